@@ -8,51 +8,60 @@
 //!
 //! In some worlds members are told to leave, and do, or burn down and are given up (H11): they never come back.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::Event;
-use super::convergence::shard_of;
 use super::crowd::{LATEST, TABLES};
-use super::history::Item;
-use super::lives::id_of;
+use super::draw::Draw;
+use super::event::{Event, MS};
+use super::input::Input;
+use super::mutation::Mutation;
 use super::network::Route;
-use super::node::{Input, Node, Seat as SeatOf, SeatId};
+use super::node::{Seat as SeatOf, id_of, owners_of};
+use super::options::Options;
 use super::world::World;
+use super::{gossip, links, process};
 use crate::protocol::ring::{Charter, Gone, Layout, Register, Seat, TableSettings, Word};
-use crate::protocol::shard::Shard;
-use crate::protocol::types::{NodeId, PartitionId, TableName};
+use crate::protocol::shard::{Broken, Shard};
+use crate::protocol::types::{NodeId, TableName};
 
-const MS: u64 = 1_000_000;
 /// A member hears of a change within so long.
 pub(super) const HEARD_MS_MAX: u64 = 3_000;
 
-/// The owners of a partition, by the numbers that nodes have here.
-pub(super) fn owners_of(layout: &Layout, partition: PartitionId) -> Vec<u16> {
-    let number = |node: NodeId| u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
-    layout.owners(partition).map(number).collect()
+/// Those who change the cluster, and what they have done so far.
+#[derive(Debug)]
+pub(super) struct Administrators {
+    changes: Draw,
+    tables: Draw,
+    /// Administrators who pause, resume and undo; none in half of the worlds.
+    doubts: Option<Draw>,
+    /// Who part with members; none in half of the worlds.
+    partings: Option<Draw>,
+    /// Members that were told to leave, or given up.
+    parted: BTreeSet<u16>,
+    /// The layout before the last change.
+    before: Option<Layout>,
 }
 
-impl World {
-    /// The owners of an item as a node knows them now.
-    pub(super) fn owners_by(&self, number: u16, item: &Item) -> Vec<u16> {
-        let node = self.nodes.get(usize::from(number)).filter(|_| self.options.moves());
-        let shard = node.and_then(|node| shard_of(node, item.partition));
-        let number = |node: NodeId| u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
-        match shard {
-            Some(shard) => shard.holding(item.partition).owners().into_iter().map(number).collect(),
-            None => item.owners.clone(),
+impl Administrators {
+    pub(super) fn new(options: &Options) -> Self {
+        let seed = options.seed;
+        Self {
+            changes: Draw::new(seed, "layouts"),
+            tables: Draw::new(seed, "tables"),
+            doubts: Some(Draw::new(seed, "doubts")).filter(|_| Draw::new(seed, "hesitating").chance(500_000)),
+            partings: Some(Draw::new(seed, "partings")).filter(|_| {
+                options.mutation == Some(Mutation::Shard(Broken::LeaveAtOnce))
+                    || Draw::new(seed, "partly").chance(500_000)
+            }),
+            parted: BTreeSet::new(),
+            before: None,
         }
     }
 
-    /// Whether a node goes by a holding in which it has all that there is of an item.
-    pub(super) fn is_settled(node: &Node, item: &Item) -> bool {
-        let shard = shard_of(node, item.partition);
-        shard.is_some_and(|shard| shard.holding(item.partition).settled().owners().contains(&node.view.me))
-    }
-
     /// What an administrator at a node wants next, as far as that node knows.
-    fn next_charter(&mut self, number: u16) -> Option<Charter> {
-        let (charter, author) = (self.nodes[usize::from(number)].charter.clone(), format!("n{}", number + 1));
+    fn next_charter(&mut self, world: &mut World, number: u16) -> Option<Charter> {
+        let (charter, author) = (world.nodes[usize::from(number)].charter.clone(), format!("n{}", number + 1));
         let layout = charter.layout();
         let is_gone = |node: NodeId| charter.register().gone(node).is_some();
         let hesitates = self.doubts.as_mut().map_or(0, |draw| draw.below(10));
@@ -76,11 +85,11 @@ impl World {
             }
         }
         // With fewer there would be fewer copies.
-        if seats.len() < usize::from(self.options.n) {
+        if seats.len() < usize::from(world.options.n) {
             return None;
         }
         let mut register = Register::default();
-        if let Some((node, is_dead)) = self.part_with(&others) {
+        if let Some((node, is_dead)) = self.part_with(world, &others) {
             if is_dead {
                 let gone = Gone { word: Word::Admin(author.clone()), accept_loss: false };
                 register = register.without(node, gone);
@@ -92,144 +101,130 @@ impl World {
     }
 
     /// Whom of these an administrator wants to leave, if anybody; or it has burned down, and is given up.
-    fn part_with(&mut self, nodes: &[NodeId]) -> Option<(NodeId, bool)> {
+    fn part_with(&mut self, world: &mut World, nodes: &[NodeId]) -> Option<(NodeId, bool)> {
         // Enough of them stay, whatever others decide who do not know of it.
-        let is_enough = self.parted.len() + usize::from(self.options.n) < usize::from(self.options.nodes);
+        let is_enough = self.parted.len() + usize::from(world.options.n) < usize::from(world.options.nodes);
         let draw = self.partings.as_mut().filter(|_| is_enough && !nodes.is_empty())?;
         let (parts, node, burns) = (draw.chance(400_000), nodes[draw.index(nodes.len())], draw.chance(300_000));
         let number = u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
-        if !parts || self.twin_of == Some(number) {
+        if !parts || world.twin_of == Some(number) {
             return None;
         }
-        let is_dead = burns && self.given_up.is_none() && self.may_damage(number);
+        let is_dead = burns && world.given_up.is_none() && world.may_damage(number);
         self.parted.insert(number);
         if is_dead {
-            self.nodes[usize::from(number)].damaged = true;
-            self.given_up = Some(number);
+            world.nodes[usize::from(number)].damaged = true;
+            world.given_up = Some(number);
             // Or it lives, and cannot be reached by whoever gives it up.
             if self.partings.as_mut().is_some_and(|draw| draw.chance(500_000)) {
-                self.retire(number, "it has burned down");
+                retire(world, number, "it has burned down");
             }
         }
         Some((node, is_dead))
     }
 
-    /// A node's process ends, and never starts again.
-    fn retire(&mut self, number: u16, why: &str) {
-        self.stop(number, why);
-        self.nodes[usize::from(number)].gone = true;
-    }
-
     /// A node that is to leave, and has nothing left, says that it is gone, and ends.
-    pub(super) fn let_go(&mut self, number: u16) {
-        let node = &self.nodes[usize::from(number)];
+    pub(super) fn let_go(&mut self, world: &mut World, number: u16) {
+        let node = &world.nodes[usize::from(number)];
         let has_left = |seat: &SeatOf| seat.shard.as_ref().is_some_and(Shard::has_left);
-        if !node.view.is_leaving() || self.twin_of.is_some() || !node.seats.iter().all(has_left) {
+        if !node.view.is_leaving() || world.twin_of.is_some() || !node.seats.iter().all(has_left) {
             return;
         }
         let gone = Register::default().without(node.view.me, Gone { word: Word::Itself, accept_loss: false });
         let charter = node.charter.next(gone, node.charter.layout().clone()).expect("its layout is made of members");
-        self.retire(number, "it has nothing left, and leaves");
-        self.spread(number, &Arc::new(charter));
+        retire(world, number, "it has nothing left, and leaves");
+        self.spread(world, number, &Arc::new(charter));
     }
 
     /// An administrator at a node changes who owns what, or stops or undoes a change.
-    pub(super) fn change_layout(&mut self, number: u16) {
-        let Some(charter) = self.next_charter(number) else { return };
-        self.before = Some(self.nodes[usize::from(number)].charter.layout().clone());
-        self.tally.layouts += 1;
-        self.log(|| format!("an administrator at n{} wants layout {}", number + 1, charter.layout().id()));
-        self.spread(number, &Arc::new(charter));
+    pub(super) fn change_layout(&mut self, world: &mut World, number: u16) {
+        let Some(charter) = self.next_charter(world, number) else { return };
+        self.before = Some(world.nodes[usize::from(number)].charter.layout().clone());
+        world.tally.layouts += 1;
+        world.log(|| format!("an administrator at n{} wants layout {}", number + 1, charter.layout().id()));
+        self.spread(world, number, &Arc::new(charter));
     }
 
     /// An administrator at a node has a table do something else with concurrent versions, as far as that node knows; or
     /// drops it, and it keeps siblings.
-    pub(super) fn change_table(&mut self, number: u16) {
+    pub(super) fn change_table(&mut self, world: &mut World, number: u16) {
         let name = self.tables.pick(&[TABLES[0], TABLES[LATEST]]);
-        let node = &self.nodes[usize::from(number)];
+        let node = &world.nodes[usize::from(number)];
         let (view, table) = (node.view.clone(), TableName::new(name.into()).expect("a name within the limits"));
         let settings = TableSettings { conflicts: view.policy(&table).other(), ..TableSettings::default() };
         let settings = Some(settings).filter(|_| self.tables.chance(800_000));
-        let wall = node.clocks(self.now).wall;
+        let wall = node.clocks(world.now).wall;
         let change = view.tables().change(&table, settings, "ann", wall).expect("a change like any other");
-        self.tally.tables += 1;
-        self.log(|| format!("an administrator at n{} gives {name} {settings:?}", number + 1));
-        let charter = self.nodes[usize::from(number)].charter.clone().with_tables(change);
-        self.spread(number, &Arc::new(charter));
+        world.tally.tables += 1;
+        world.log(|| format!("an administrator at n{} gives {name} {settings:?}", number + 1));
+        let charter = world.nodes[usize::from(number)].charter.clone().with_tables(change);
+        self.spread(world, number, &Arc::new(charter));
     }
 
     /// A member knows something new, and the others hear of it, each at its own time.
-    pub(super) fn spread(&mut self, number: u16, charter: &Arc<Charter>) {
-        self.hear_charter(number, charter);
+    pub(super) fn spread(&mut self, world: &mut World, number: u16, charter: &Arc<Charter>) {
+        hear_charter(world, number, charter);
         // Nobody talks to who was given up.
-        for other in (0..self.options.nodes).filter(|other| *other != number && self.given_up != Some(*other)) {
+        for other in (0..world.options.nodes).filter(|other| *other != number && world.given_up != Some(*other)) {
             let after = self.changes.between(0, HEARD_MS_MAX) * MS;
-            self.heap.push(self.now + after, Event::Charter { node: other, charter: charter.clone() });
+            world.heap.push(world.now + after, Event::Charter { node: other, charter: charter.clone() });
         }
     }
+}
 
-    /// A member hears what another one knows of the cluster.
-    pub(super) fn hear_charter(&mut self, number: u16, charter: &Arc<Charter>) {
-        let Some(node) = self.nodes.get_mut(usize::from(number)) else { return };
-        let next = node.charter.clone().join(Charter::clone(charter));
-        let given_up = self.given_up.filter(|of| next.register().gone(id_of(*of)).is_some() && *of != number);
-        if next == node.charter {
-            return;
-        }
-        node.charter = next;
-        self.changed_at = self.now;
-        let view = Arc::new(node.view.following(&node.charter));
-        node.view = view.clone();
-        self.tell_of_charter(number);
-        for route in
-            given_up.into_iter().flat_map(|of| Route::both(number, of).into_iter().chain(Route::both(of, number)))
-        {
-            self.break_link(route, MS);
-        }
-        let node = &self.nodes[usize::from(number)];
-        for shard in 0..node.seats.len() {
-            let shard = u16::try_from(shard).expect("at most 4 shards");
-            self.hand(SeatId { node: number, shard }, Input::View(view.clone()));
-        }
+/// A node's process ends, and never starts again.
+fn retire(world: &mut World, number: u16, why: &str) {
+    process::stop(world, number, why);
+    world.nodes[usize::from(number)].gone = true;
+}
+
+/// A member hears what another one knows of the cluster.
+pub(super) fn hear_charter(world: &mut World, number: u16, charter: &Arc<Charter>) {
+    let Some(node) = world.nodes.get_mut(usize::from(number)) else { return };
+    let next = node.charter.clone().join(Charter::clone(charter));
+    let given_up = world.given_up.filter(|of| next.register().gone(id_of(*of)).is_some() && *of != number);
+    if next == node.charter {
+        return;
     }
-
-    /// Whether two members know each other as such: nobody connects to, or lets in, who is gone.
-    pub(super) fn are_members(&self, route: Route) -> bool {
-        let knows = |number: u16, of: u16| {
-            let node = &self.nodes[usize::from(number)];
-            node.charter.register().gone(id_of(self.identity(of))).is_none()
-        };
-        knows(route.asker, route.answerer) && knows(route.answerer, route.asker)
+    node.charter = next;
+    world.changed_at = world.now;
+    let view = Arc::new(node.view.following(&node.charter));
+    node.view = view.clone();
+    gossip::tell_of_charter(world, number);
+    for route in given_up.into_iter().flat_map(|of| Route::both(number, of).into_iter().chain(Route::both(of, number)))
+    {
+        links::break_link(world, route, MS);
     }
+    world.hand_all(number, || Input::View(view.clone()));
+}
 
-    /// Everybody hears of all that anybody knows. A layout that names somebody who is gone is planned anew.
-    pub(super) fn spread_charters(&mut self) {
-        if let Some(number) = self.given_up {
-            self.retire(number, "its operator hears that it was given up");
-        }
-        let charters = self.nodes.iter().map(|node| node.charter.clone());
-        let Some(mut charter) = charters.reduce(Charter::join) else { return };
-        let (layout, register) = (charter.layout(), charter.register());
-        let is_here = |node: NodeId| register.gone(node).is_none();
-        let next = if layout.nodes().iter().any(|node| !is_here(*node)) {
-            let mut seats: Vec<Seat> = layout.seats().iter().filter(|seat| is_here(seat.node)).cloned().collect();
-            let free = register.members().filter(|member| !layout.nodes().contains(&member.id));
-            let free = free.map(|member| Seat { node: member.id, zone: member.zone.clone(), weight: 1 });
-            let missing = usize::from(self.options.n).saturating_sub(seats.len());
-            seats.extend(free.take(missing));
-            let is_leaving = |node: &&NodeId| is_here(**node) && seats.iter().all(|seat| seat.node != **node);
-            let leaving = layout.leaving().iter().filter(is_leaving).copied().collect();
-            Some(layout.next(seats, leaving, "n1").expect("enough nodes stay for all copies"))
-        } else {
-            layout.is_paused().then(|| layout.with_pause(false, "n1").expect("a layout that was one stays one"))
-        };
-        if let Some(next) = next {
-            charter = charter.next(Register::default(), next).expect("it names members only");
-        }
-        let charter = Arc::new(charter);
-        (0..self.options.nodes).for_each(|number| self.hear_charter(number, &charter));
-        for item in &mut self.oracle.items {
-            item.owners = owners_of(charter.layout(), item.partition);
-        }
+/// Everybody hears of all that anybody knows. A layout that names somebody who is gone is planned anew.
+pub(super) fn spread_charters(world: &mut World) {
+    if let Some(number) = world.given_up {
+        retire(world, number, "its operator hears that it was given up");
+    }
+    let charters = world.nodes.iter().map(|node| node.charter.clone());
+    let Some(mut charter) = charters.reduce(Charter::join) else { return };
+    let (layout, register) = (charter.layout(), charter.register());
+    let is_here = |node: NodeId| register.gone(node).is_none();
+    let next = if layout.nodes().iter().any(|node| !is_here(*node)) {
+        let mut seats: Vec<Seat> = layout.seats().iter().filter(|seat| is_here(seat.node)).cloned().collect();
+        let free = register.members().filter(|member| !layout.nodes().contains(&member.id));
+        let free = free.map(|member| Seat { node: member.id, zone: member.zone.clone(), weight: 1 });
+        let missing = usize::from(world.options.n).saturating_sub(seats.len());
+        seats.extend(free.take(missing));
+        let is_leaving = |node: &&NodeId| is_here(**node) && seats.iter().all(|seat| seat.node != **node);
+        let leaving = layout.leaving().iter().filter(is_leaving).copied().collect();
+        Some(layout.next(seats, leaving, "n1").expect("enough nodes stay for all copies"))
+    } else {
+        layout.is_paused().then(|| layout.with_pause(false, "n1").expect("a layout that was one stays one"))
+    };
+    if let Some(next) = next {
+        charter = charter.next(Register::default(), next).expect("it names members only");
+    }
+    let charter = Arc::new(charter);
+    (0..world.options.nodes).for_each(|number| hear_charter(world, number, &charter));
+    for item in &mut world.oracle.items {
+        item.owners = owners_of(charter.layout(), item.partition);
     }
 }

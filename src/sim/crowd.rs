@@ -9,9 +9,8 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::draw::Draw;
-use super::expiring::Walls;
+use super::history::Walls;
 use super::options::LoadOptions;
-use super::ranging::Expected;
 use crate::protocol::types::limits::BULK_FRAME_BYTES;
 use crate::protocol::types::{Address, Expiry, PartitionId, Strictness, WriteId};
 use crate::protocol::version::VersionVector;
@@ -70,6 +69,14 @@ impl Session {
     }
 }
 
+/// What a range must know of an item.
+#[derive(Debug, Clone)]
+pub(super) struct Expected {
+    pub(super) item: usize,
+    pub(super) floor: VersionVector,
+    pub(super) gone: VersionVector,
+}
+
 /// What is asked.
 #[derive(Debug, Clone)]
 pub(super) enum Wish {
@@ -122,7 +129,9 @@ pub(super) const LATEST: usize = 2;
 pub(super) const WRITES_PER_KEY_MAX: usize = 250;
 /// Above what replicas send whole whatever they are asked.
 const LARGE_BYTES: u64 = 4_097;
-const VALUE_BYTES_MAX: u64 = super::VALUE_BYTES_MAX as u64;
+/// Largest value that the simulated nodes take.
+pub(super) const VALUE_BYTES_TAKEN: usize = 128 * 1024;
+const VALUE_BYTES_MAX: u64 = VALUE_BYTES_TAKEN as u64;
 const BULK_BYTES: u64 = BULK_FRAME_BYTES as u64;
 /// Sessions that read everything at the end.
 const AUDITORS: usize = 16;

@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use super::draw::Draw;
-use super::lives::Papers;
+use super::input::Input;
 use super::mutation::Mutation as Broken;
-use super::node::Input;
+use super::papers::Papers;
 use crate::protocol::merkle::{Listed, Tree, TreeStamp, item_hash, leaf_of};
 use crate::protocol::replica::{
     Batch, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage,

@@ -12,7 +12,8 @@
 //! rest is one charter. With a tenth of the nodes each has ten times the partitions, and says ten times as much.
 
 use super::options::{Fault, Options, Overrides};
-use super::world::World;
+use super::run::Run;
+use super::{convergence, process};
 use crate::protocol::ring::{Register, Seat};
 
 const SECOND: u64 = 1_000_000_000;
@@ -52,11 +53,11 @@ pub fn grow(from: u16, to: u16, partitions: u32) -> Growth {
     (options.n, options.r, options.w) = (3, 2, 2);
     // Layouts are other ones now and then; nobody strikes here.
     options.nemesis.kinds = vec![Fault::Change];
-    let mut world = World::new(options);
-    (0..to).for_each(|number| world.start(number));
-    while world.now < CALM_AFTER && world.step() {}
+    let mut run = Run::new(options);
+    (0..to).for_each(|number| process::start(&mut run.world, number));
+    while run.world.now < CALM_AFTER && run.step() {}
 
-    let before = world.nodes[0].charter.clone();
+    let before = run.world.nodes[0].charter.clone();
     let seats = before.register().members().map(|member| Seat {
         node: member.id,
         zone: member.zone.clone(),
@@ -67,31 +68,31 @@ pub fn grow(from: u16, to: u16, partitions: u32) -> Growth {
         |partition| layout.owners(partition).filter(|owner| !before.layout().is_owner(partition, *owner)).count();
     let copies = layout.partitions().map(is_new).sum();
     let charter = before.next(Register::default(), layout).expect("it names members only");
-    let (began, said) = (world.now, world.tally);
+    let (began, said) = (run.world.now, run.world.tally);
     let charter_bytes = charter.to_record().len();
-    world.spread(0, &std::sync::Arc::new(charter));
-    let mut look_at = world.now;
+    run.administrators.spread(&mut run.world, 0, &std::sync::Arc::new(charter));
+    let mut look_at = run.world.now;
     loop {
-        assert!(world.finding.is_none(), "{:?}", world.finding);
-        assert!(world.now < began + GROWN_WITHIN, "it hangs: {:?}", world.moving());
-        if world.now >= look_at {
-            if world.moving().is_none() {
+        assert!(run.world.finding.is_none(), "{:?}", run.world.finding);
+        assert!(run.world.now < began + GROWN_WITHIN, "it hangs: {:?}", convergence::moving(&run.world));
+        if run.world.now >= look_at {
+            if convergence::moving(&run.world).is_none() {
                 break;
             }
-            look_at = world.now + SECOND;
+            look_at = run.world.now + SECOND;
         }
-        assert!(world.step(), "a cluster always has something to do");
+        assert!(run.step(), "a cluster always has something to do");
     }
-    let seconds = (world.now - began).div_ceil(SECOND);
+    let seconds = (run.world.now - began).div_ceil(SECOND);
     let of_a_node = |bytes: u64| bytes / u64::from(to) / seconds;
-    let seat = world.nodes[0].seats[0].shard.as_ref().expect("a calm node runs");
+    let seat = run.world.nodes[0].seats[0].shard.as_ref().expect("a calm node runs");
     Growth {
         nodes: (from, to),
         copies,
         charter_bytes,
-        holdings_bytes: world.nodes[0].view.layout.partitions().map(|at| seat.holding(at).to_record().len()).sum(),
-        frame_bytes: of_a_node(world.tally.bytes - said.bytes),
-        gossip_bytes: of_a_node(world.tally.datagram_bytes - said.datagram_bytes),
+        holdings_bytes: run.world.nodes[0].view.layout.partitions().map(|at| seat.holding(at).to_record().len()).sum(),
+        frame_bytes: of_a_node(run.world.tally.bytes - said.bytes),
+        gossip_bytes: of_a_node(run.world.tally.datagram_bytes - said.datagram_bytes),
         seconds,
     }
 }

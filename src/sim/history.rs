@@ -2,10 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::expiring::Walls;
 use crate::protocol::replica::ItemKey;
-use crate::protocol::types::{Address, Expiry, Hlc, PartitionId, WriteId};
+use crate::protocol::types::{Address, Expiry, Hlc, PartitionId, WallTime, WriteId};
 use crate::protocol::version::{ConflictPolicy, Context, Dot, Mark, Precedence, Siblings, Version, VersionVector};
+
+/// What the nodes' clocks say.
+///
+/// A client names a value's end by the right time. A node shows it until its own clock is there, so within the time by
+/// which clocks may be off it may be shown or not. Before that it must be, and after that it must not; and nobody makes
+/// a tombstone of it while some clock still shows it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Walls {
+    /// None says less.
+    pub(super) earliest: WallTime,
+    /// None says more.
+    pub(super) latest: WallTime,
+    /// By what a node knows of how far they are apart, none says less: it knows of no drift.
+    pub(super) agreed: WallTime,
+}
 
 /// What a dot's client, or its coordinator, is known to have seen.
 #[derive(Debug)]

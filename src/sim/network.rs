@@ -14,6 +14,8 @@ use bytes::Bytes;
 
 use super::draw::Draw;
 use super::options::{GossipOptions, NetworkOptions};
+use crate::protocol::ring::LayoutId;
+use crate::protocol::wire::{Frame, HEADER_BYTES, Header, Kind};
 
 /// A frame on its way.
 #[derive(Debug, Clone)]
@@ -118,6 +120,8 @@ pub(super) enum Fate {
     Lost,
 }
 
+/// Longest way from a client to a node.
+pub(super) const CLIENT_LATENCY_NS_MAX: u64 = 300_000;
 const SHARDS_MAX: usize = 4;
 const LANES_PER_PAIR: usize = SHARDS_MAX * SHARDS_MAX * 4;
 const US: u64 = 1_000;
@@ -194,12 +198,12 @@ impl Network {
         let draw = &mut self.draw;
         // A body cut short, or one of nothing but noise; a header that no request goes by.
         let body: Vec<u8> = if draw.chance(500_000) {
-            let body = bytes.get(super::FRAME_HEADER_BYTES..).unwrap_or_default();
+            let body = bytes.get(HEADER_BYTES..).unwrap_or_default();
             body.get(..draw.index(body.len() + 1)).unwrap_or_default().to_vec()
         } else {
             (0..draw.below(100)).map(|_| u8::try_from(draw.below(256)).unwrap_or_default()).collect()
         };
-        Some(super::frame_of_noise(draw, &body))
+        Some(frame_of_noise(draw, &body))
     }
 
     /// When a frame arrives, if it does.
@@ -281,4 +285,11 @@ impl Network {
     pub(super) fn piece(&mut self, length: usize) -> usize {
         if self.draw.chance(100_000) { self.draw.index(length + 1) } else { length }
     }
+}
+
+/// A frame of any kind that answers nothing and whose body makes no sense.
+fn frame_of_noise(draw: &mut Draw, body: &[u8]) -> Bytes {
+    let kind = draw.pick(Kind::ALL);
+    let header = Header::new(kind, draw.bits(), 100, LayoutId::new(1, u128::from(draw.bits()) << 64));
+    Frame::new(header, Bytes::copy_from_slice(body)).to_bytes()
 }

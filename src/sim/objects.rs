@@ -10,20 +10,20 @@
 //! *Caveats.* Nodes take no values here that are as large as a chunk, so an object has one.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
-use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 
-use super::Event;
 use super::crowd::{Trade, Wish};
 use super::draw::Draw;
-use super::finding::{Checker, Finding};
+use super::event::Event;
+use super::finding::Checker;
 use super::mutation::Mutation;
+use super::talk;
 use super::world::{Phase, TOKEN_KEYS, World};
 use crate::model::items::Items;
 use crate::model::objects::garbage::Patience;
@@ -183,7 +183,7 @@ impl Items for Counter {
 type Errand = Pin<Box<dyn Future<Output = Result<u64, String>> + Send>>;
 
 /// Somebody's work with objects.
-pub(super) struct Stall {
+struct Stall {
     counter: Counter,
     errand: Option<Errand>,
     /// Requests after which a keeper walks away.
@@ -205,41 +205,48 @@ enum Deed {
     Read,
 }
 
-impl World {
-    /// Whether keepers still come.
-    pub(super) fn has_keepers(&self) -> bool {
-        self.options.load.keepers > 0 && self.now < OPEN_NS
+/// Everybody who has to do with objects.
+#[derive(Debug)]
+pub(super) struct Keepers {
+    draw: Draw,
+    /// Where each of them is, by session.
+    stalls: BTreeMap<usize, Stall>,
+}
+
+impl Keepers {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { draw: Draw::new(seed, "errands with objects"), stalls: BTreeMap::new() }
     }
 
     /// A keeper or a sweeper goes on, up to its next request.
-    pub(super) fn attend(&mut self, number: usize) {
-        if !matches!(self.phase, Phase::Load | Phase::Check) {
+    pub(super) fn attend(&mut self, world: &mut World, number: usize) {
+        if world.crowd.sessions[number].busy || !matches!(world.phase, Phase::Load | Phase::Check) {
             return;
         }
         let mut stall = match self.stalls.remove(&number) {
             Some(stall) => stall,
-            None => self.new_stall(number),
+            None => self.new_stall(world, number),
         };
         if stall.errand.is_none() {
-            if self.phase != Phase::Load || !self.has_keepers() {
+            if world.phase != Phase::Load || !has_keepers(world) {
                 return;
             }
-            stall.errand = Some(self.choose_errand(number, &stall.counter));
-            stall.requests_left = if self.objects.chance(200_000) { self.objects.between(1, 12) } else { u64::MAX };
+            stall.errand = Some(self.choose_errand(world, number, &stall.counter));
+            stall.requests_left = if self.draw.chance(200_000) { self.draw.between(1, 12) } else { u64::MAX };
         }
-        stall.counter.slips().wall = WallTime::from_millis(self.wall());
+        stall.counter.slips().wall = WallTime::from_millis(world.wall());
         let Some(errand) = stall.errand.as_mut() else { return };
         let polled = errand.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         if let Poll::Ready(done) = polled {
-            (stall.errand, stall.counter) = (None, self.new_stall(number).counter);
+            (stall.errand, stall.counter) = (None, self.new_stall(world, number).counter);
             match done {
-                Ok(chunks) => self.tally.collected += chunks,
+                Ok(chunks) => world.tally.collected += chunks,
                 Err(text) => {
-                    self.finding.get_or_insert(Finding::new(Checker::AckedWrites, text));
+                    world.find(Checker::AckedWrites, text);
                 }
             }
-            let pause = self.objects.between(1, PAUSE_US_MAX) * 1_000;
-            self.heap.push(self.now + pause, Event::Act { session: number });
+            let pause = self.draw.between(1, PAUSE_US_MAX) * 1_000;
+            world.heap.push(world.now + pause, Event::Act { session: number });
             self.stalls.insert(number, stall);
             return;
         }
@@ -248,12 +255,12 @@ impl World {
         stall.counter.slips().sent = Some(id);
         stall.requests_left -= 1;
         if stall.requests_left == 0 {
-            (stall.errand, stall.counter) = (None, self.new_stall(number).counter);
+            (stall.errand, stall.counter) = (None, self.new_stall(world, number).counter);
         }
         self.stalls.insert(number, stall);
-        let wish = self.wish_of(request);
-        let node = self.node_for(number);
-        self.begin(number, wish, node);
+        let wish = wish_of(world, request);
+        let node = talk::node_for(world, number);
+        talk::begin(world, number, wish, node);
     }
 
     /// A session has an answer. Only those that have to do with objects wait for it.
@@ -263,8 +270,8 @@ impl World {
         }
     }
 
-    fn new_stall(&mut self, number: usize) -> Stall {
-        let trade = self.crowd.sessions[number].trade;
+    fn new_stall(&mut self, world: &World, number: usize) -> Stall {
+        let trade = world.crowd.sessions[number].trade;
         let slips = Slips {
             waiting: VecDeque::new(),
             sent: None,
@@ -272,56 +279,61 @@ impl World {
             wakers: BTreeMap::new(),
             asked: 0,
             wall: WallTime::default(),
-            draw: Draw::new(self.objects.bits(), "names"),
-            replicas: self.options.n,
-            broken: trade == Trade::Sweeper && self.options.mutation == Some(Mutation::CollectByMajority),
+            draw: Draw::new(self.draw.bits(), "names"),
+            replicas: world.options.n,
+            broken: trade == Trade::Sweeper && world.options.mutation == Some(Mutation::CollectByMajority),
         };
         Stall { counter: Counter(Arc::new(Mutex::new(slips))), errand: None, requests_left: u64::MAX }
     }
 
-    fn choose_errand(&mut self, number: usize, counter: &Counter) -> Errand {
+    fn choose_errand(&mut self, world: &World, number: usize, counter: &Counter) -> Errand {
         let objects = Objects::with_patience(counter.clone(), PATIENCE);
-        if self.crowd.sessions[number].trade == Trade::Sweeper {
+        if world.crowd.sessions[number].trade == Trade::Sweeper {
             return Box::pin(sweep(objects));
         }
-        let deed = self.objects.pick(&[Deed::Put, Deed::Put, Deed::PutInParts, Deed::Delete, Deed::Read]);
-        let names = self.objects.pick(&[NAMES_OF_MANY, NAMES]);
-        Box::pin(keep(objects, self.objects.below(names), deed, self.objects.bits()))
+        let deed = self.draw.pick(&[Deed::Put, Deed::Put, Deed::PutInParts, Deed::Delete, Deed::Read]);
+        let names = self.draw.pick(&[NAMES_OF_MANY, NAMES]);
+        Box::pin(keep(objects, self.draw.below(names), deed, self.draw.bits()))
     }
 
     /// When all is over, every object is read once more, by somebody new.
-    pub(super) fn inspect_objects(&mut self) {
+    pub(super) fn inspect(&mut self, world: &mut World) {
         self.stalls.clear();
-        if self.options.load.keepers == 0 {
+        if world.options.load.keepers == 0 {
             return;
         }
-        let number = self.crowd.add_inspector();
-        let mut stall = self.new_stall(number);
+        let number = world.crowd.add_inspector();
+        let mut stall = self.new_stall(world, number);
         let objects = Objects::with_patience(stall.counter.clone(), PATIENCE);
         stall.errand = Some(Box::pin(inspect(objects)));
         self.stalls.insert(number, stall);
-        self.heap.push(self.now + 1, Event::Act { session: number });
+        world.heap.push(world.now + 1, Event::Act { session: number });
     }
 
     /// Whether that is under way.
-    pub(super) fn inspects_objects(&self) -> bool {
+    pub(super) fn are_inspecting(&self) -> bool {
         self.stalls.values().any(|stall| stall.errand.is_some())
     }
+}
 
-    fn wish_of(&mut self, request: Request) -> Wish {
-        match request {
-            Request::Get(GetRequest { address, r, .. }) => Wish::Get { item: self.object_item(&address), r },
-            Request::Put(PutRequest { address, write_id, want, token, value, expires_at, .. }) => {
-                let item = self.object_item(&address);
-                self.wish_write(item, want, write_id, token, value, expires_at)
-            }
-            Request::Range(RangeRequest { first, until, limit, .. }) => self.wish_page(first, until, false, limit),
+/// Whether keepers still come.
+pub(super) fn has_keepers(world: &World) -> bool {
+    world.options.load.keepers > 0 && world.now < OPEN_NS
+}
+
+fn wish_of(world: &mut World, request: Request) -> Wish {
+    match request {
+        Request::Get(GetRequest { address, r, .. }) => Wish::Get { item: object_item(world, &address), r },
+        Request::Put(PutRequest { address, write_id, want, token, value, expires_at, .. }) => {
+            let item = object_item(world, &address);
+            talk::wish_write(world, item, want, write_id, token, value, expires_at)
         }
+        Request::Range(RangeRequest { first, until, limit, .. }) => talk::wish_page(world, first, until, false, limit),
     }
+}
 
-    fn object_item(&mut self, address: &Address) -> usize {
-        self.oracle.item(address, &self.nodes[0].view.layout, ConflictPolicy::Siblings)
-    }
+fn object_item(world: &mut World, address: &Address) -> usize {
+    world.oracle.item(address, &world.nodes[0].view.layout, ConflictPolicy::Siblings)
 }
 
 fn bucket() -> BucketName {

@@ -6,13 +6,11 @@
 use core::fmt;
 use std::str::FromStr;
 
+use super::draw::{Draw, MILLION};
+use super::mutation::Mutation;
 use crate::protocol::membership::Config;
 use crate::protocol::replica::{LOG_BYTES_MAX, RETRY_WINDOW_MS};
 use crate::protocol::types::Durability;
-
-use super::draw::{Draw, MILLION};
-use super::mutation::Mutation;
-use super::provoking::{NODES_MAX, provoke};
 
 /// What a person may fix; the rest is drawn.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -341,6 +339,8 @@ const WALL_DAYS_MS: u64 = 3 * 24 * 3_600 * 1000;
 /// How far they may be apart where values end.
 const WALL_MS_SWEPT: u64 = 5_000;
 
+/// Most nodes of a world whose rule is broken.
+const NODES_MAX: u16 = 6;
 /// Largest cluster with objects: their runs are long.
 const KEEPERS_NODES_MAX: u16 = 7;
 
@@ -415,7 +415,6 @@ impl Options {
         if overrides.calm {
             options.calm();
         }
-        provoke(&mut options);
         options
     }
 

@@ -28,10 +28,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::changes::owners_of;
-use super::expiring::Walls;
 use super::finding::{Checker, Finding};
-use super::history::{Item, Known, Seen};
+use super::history::{Item, Known, Seen, Walls};
+use super::node::owners_of;
 use crate::protocol::replica::ItemKey;
 use crate::protocol::ring::{KeyHash, Layout, partition_of};
 use crate::protocol::types::limits::{MERGED_VERSIONS_MAX, VECTOR_ENTRIES_MAX};

@@ -9,9 +9,6 @@ use crate::protocol::replica::LOG_BYTES_MAX;
 use crate::protocol::shard::Broken;
 use crate::protocol::types::Durability;
 
-/// Most nodes of a world whose rule is broken.
-pub(super) const NODES_MAX: u16 = 6;
-
 /// Changes what was drawn for the mutation's sake.
 pub(super) fn provoke(options: &mut Options) {
     let Some(mutation) = options.mutation else { return };

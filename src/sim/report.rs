@@ -2,10 +2,103 @@
 
 use std::fmt::Write as _;
 
-use super::COMMIT;
 use super::finding::Finding;
 use super::options::{Options, Overrides};
-use super::world::Tally;
+
+/// The commit that this program is made from; `src/build.rs` asks git. A seed replays on the commit it was run on.
+pub const COMMIT: &str = match option_env!("QUORATE_COMMIT") {
+    Some(commit) => commit,
+    None => "unknown",
+};
+
+/// Counts of a run.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// Events.
+    pub events: u64,
+    /// Processes that started.
+    pub starts: u64,
+    /// Layouts that administrators made.
+    pub layouts: u64,
+    /// Tables that they changed.
+    pub tables: u64,
+    /// Frames between nodes.
+    pub frames: u64,
+    /// Their bytes.
+    pub bytes: u64,
+    /// Datagrams of gossip.
+    pub datagrams: u64,
+    /// Their bytes.
+    pub datagram_bytes: u64,
+    /// Times that a node gave a member up as unreachable.
+    pub verdicts: u64,
+    /// Reads answered.
+    pub gets: u64,
+    /// Writes acknowledged.
+    pub puts: u64,
+    /// Scans answered.
+    pub scans: u64,
+    /// Ranges answered.
+    pub ranges: u64,
+    /// Requests that a node said it could not serve.
+    pub failures: u64,
+    /// Requests that nobody answered in time.
+    pub timeouts: u64,
+    /// Virtual milliseconds.
+    pub virtual_ms: u64,
+    /// Items written.
+    pub items: u64,
+    /// Writes acknowledged with a stand-in's copy among those that counted.
+    pub hinted: u64,
+    /// Second processes of a node that ran beside the first.
+    pub twins: u64,
+    /// Connections of theirs that a peer let in.
+    pub twins_let_in: u64,
+    /// Connections of theirs that a peer refused.
+    pub twins_refused: u64,
+    /// Items reaped.
+    pub reaped: u64,
+    /// Values whose time was over, by their tombstones.
+    pub swept: u64,
+    /// Vectors stripped.
+    pub stripped: u64,
+    /// Chunks collected that no object named any more.
+    pub collected: u64,
+    /// Most versions that one item had.
+    pub versions_max: u64,
+}
+
+impl Tally {
+    /// Adds the counts of another run.
+    pub fn add(&mut self, run: &Self) {
+        self.events += run.events;
+        self.starts += run.starts;
+        self.layouts += run.layouts;
+        self.tables += run.tables;
+        self.frames += run.frames;
+        self.bytes += run.bytes;
+        self.datagrams += run.datagrams;
+        self.datagram_bytes += run.datagram_bytes;
+        self.verdicts += run.verdicts;
+        self.gets += run.gets;
+        self.puts += run.puts;
+        self.scans += run.scans;
+        self.ranges += run.ranges;
+        self.failures += run.failures;
+        self.timeouts += run.timeouts;
+        self.virtual_ms += run.virtual_ms;
+        self.items += run.items;
+        self.hinted += run.hinted;
+        self.twins += run.twins;
+        self.twins_let_in += run.twins_let_in;
+        self.twins_refused += run.twins_refused;
+        self.reaped += run.reaped;
+        self.swept += run.swept;
+        self.stripped += run.stripped;
+        self.collected += run.collected;
+        self.versions_max = self.versions_max.max(run.versions_max);
+    }
+}
 
 /// How a run went.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,0 +1,265 @@
+//! What clients hear, or wait for in vain: the oracle judges each answer, and a write that failed is sent again.
+
+use bytes::Bytes;
+
+use super::crowd::{Operation, Trade, Wish};
+use super::event::MS;
+use super::finding::{Checker, Finding};
+use super::history::Walls;
+use super::objects::{Answer, Keepers};
+use super::world::World;
+use super::{ranging, talk};
+use crate::protocol::replica::ItemKey;
+use crate::protocol::shard::PeerIndex;
+use crate::protocol::types::Strictness;
+use crate::protocol::types::limits::FRAME_BYTES_MAX;
+use crate::protocol::version::Siblings;
+use crate::protocol::wire::{
+    Failure, FailureCode, FrameDecoder, GetReply, Kind, PutReply, RangeReply, ScanReply, decode_control,
+};
+
+/// How often the final read of an item through one node is tried.
+const AUDIT_TRIES_MAX: u32 = 5;
+
+/// A client hears an answer.
+pub(super) fn hear(world: &mut World, keepers: &Keepers, id: u64, attempt: u32, bytes: &Bytes) {
+    if world.crowd.operations.get(&id).is_none_or(|operation| operation.attempt != attempt) {
+        return;
+    }
+    let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
+    decoder.extend(bytes);
+    let frame = decoder.next_frame().ok().flatten().expect("a node's frame is whole");
+    match frame.kind() {
+        Some(Kind::Error) => {
+            let failure = decode_control::<Failure>(&frame.body, "error").expect("a node's failure decodes");
+            failed(world, keepers, id, &failure);
+        }
+        Some(Kind::GetReply) => {
+            let reply = GetReply::decode(frame.body).expect("a node's answer decodes");
+            got(world, keepers, id, reply);
+        }
+        Some(Kind::PutReply) => {
+            let reply = PutReply::decode(frame.body).expect("a node's answer decodes");
+            put(world, keepers, id, reply);
+        }
+        Some(Kind::RangeReply) => {
+            let reply = RangeReply::decode(frame.body).expect("a node's answer decodes");
+            ranging::ranged(world, keepers, id, reply);
+        }
+        Some(Kind::ScanReply) => {
+            let reply = ScanReply::decode(frame.body).expect("a node's answer decodes");
+            scanned(world, id, &reply);
+        }
+        kind => {
+            let text = format!("operation {id} was answered with a frame of kind {kind:?}");
+            world.find(Checker::Termination, text);
+        }
+    }
+}
+
+fn got(world: &mut World, keepers: &Keepers, id: u64, reply: GetReply) {
+    let Some(operation) = world.crowd.operations.remove(&id) else { return };
+    let Wish::Get { item, .. } = operation.wish else { return };
+    let context = talk::context_of(world, item, &reply.token);
+    let (now, node) = (world.now / MS, operation.node + 1);
+    let who = format!("operation {id} (session {}, at n{node}, answered at {now} ms)", operation.session);
+    world.log(|| format!("{who} read item {item}: {} versions, past {:?}", reply.versions.len(), context.vector));
+    let walls = Walls { latest: world.walls().latest, ..operation.walls };
+    if let Err(finding) =
+        world.oracle.read(item, &reply.versions, &context, (&operation.floor, &operation.gone), walls, &who)
+    {
+        world.finding.get_or_insert(finding);
+    }
+    if world.options.reads_are_monotonic() && operation.strictness == Strictness::Strict && !world.has_split_owner(item)
+    {
+        world.oracle.items[item].floor.join(&context.vector);
+    }
+    world.tally.gets += 1;
+    world.crowd.sessions[operation.session].tokens.insert(item, reply.token.clone());
+    keepers.hand_back(operation.session, || Answer::Item(reply));
+    talk::rest(world, operation.session);
+}
+
+fn put(world: &mut World, keepers: &Keepers, id: u64, reply: PutReply) {
+    let Some(operation) = world.crowd.operations.remove(&id) else { return };
+    let Wish::Put { item, write_id, checksum, .. } = operation.wish else { return };
+    talk::retry_late(world, id, &operation);
+    if let Err(finding) = world.oracle.named(item, reply.dot, checksum) {
+        world.finding.get_or_insert(finding);
+    }
+    world.log(|| format!("operation {id} wrote item {item} at n{}: dot {}", operation.node + 1, reply.dot));
+    if usize::try_from(operation.attempt).is_ok_and(|attempt| attempt > 1) {
+        world.oracle.items[item].unknown += operation.attempt as usize - 1;
+    }
+    if operation.strictness == Strictness::Strict && reply.stored.primaries() < usize::from(world.options.w) {
+        let text = format!(
+            "operation {id} asked for a strict quorum and was confirmed with {} owners and {} stand-ins of {}",
+            reply.stored.primaries(),
+            reply.stored.fallbacks(),
+            world.options.w
+        );
+        world.find(Checker::Durability, text);
+    }
+    world.tally.hinted += u64::from(reply.stored.primaries() < usize::from(world.options.w));
+    check_copies(world, id, item, &reply);
+    let number = |id: crate::protocol::types::NodeId| world.nodes[0].view.peer_of(id).map(PeerIndex::as_u16);
+    let copies = reply.stored.copies.iter().filter_map(|copy| Some((number(copy.node)?, copy.fsynced))).collect();
+    if let Some(write) = world.oracle.writes.get_mut(&write_id) {
+        write.acked.push((reply.dot, copies));
+    }
+    let whole = |node| number(node).is_some_and(|at| !world.nodes[usize::from(at)].split);
+    let primaries = reply.stored.copies.iter().filter(|copy| copy.primary && whole(copy.node)).count();
+    // While a partition moves there are more owners than one crew has: W of them are no quorum of each.
+    let counts = primaries >= usize::from(world.options.w) && (reply.stored.fallbacks() == 0 || !world.options.moves());
+    if world.options.reads_see_writes() && counts {
+        world.oracle.items[item].floor.add(reply.dot);
+    }
+    world.tally.puts += 1;
+    world.crowd.sessions[operation.session].tokens.insert(item, reply.token.clone());
+    keepers.hand_back(operation.session, || Answer::Written(reply));
+    talk::rest(world, operation.session);
+}
+
+/// W is honest: whoever is named has it, and on its platter if that is said (rule 7).
+fn check_copies(world: &mut World, id: u64, item: usize, reply: &PutReply) {
+    let seen = &world.oracle.items[item];
+    let wanted = usize::from(world.options.w);
+    if reply.stored.copies.len() < wanted {
+        let text = format!("operation {id} was confirmed with {} of {wanted} copies", reply.stored.copies.len());
+        world.finding.get_or_insert(Finding::new(Checker::Durability, text));
+    }
+    for copy in &reply.stored.copies {
+        let peer = world.nodes[0].view.peer_of(copy.node);
+        let Some(node) = peer.and_then(|peer| world.nodes.get(peer.as_index())) else { continue };
+        // An owner of before has given away what it had.
+        let has_left = world.options.moves() && copy.primary && !node.is_settled(seen.partition);
+        if node.damaged || seen.is_over(reply.dot) || has_left {
+            continue;
+        }
+        let knows = |node: &super::node::Node, key: &Bytes| {
+            let durably = || node.disk.held_durably(seen.partition, key);
+            let held = if copy.fsynced { durably() } else { node.disk.held(seen.partition, key) };
+            // Of an entry that was stripped since, a newer version of its actor may be all that is left.
+            let covers = |item: &Siblings| seen.shortened && item.context().covers(reply.dot);
+            let item = held.and_then(|record| Siblings::decode(record).ok());
+            item.is_some_and(|item| item.knows(reply.dot) || covers(&item))
+        };
+        let hinted = |(key, _): (&Bytes, &Bytes)| {
+            let parts = ItemKey::from_hint_bytes(key.clone()).and_then(|key| key.hint_parts());
+            parts.is_some_and(|(_, _, item)| item == seen.key) && knows(node, key)
+        };
+        let owners = world.owners_by(PeerIndex::as_u16(peer.unwrap_or(PeerIndex::new(0))), seen);
+        let mut owners = owners.into_iter().map(|owner| &world.nodes[usize::from(owner)]);
+        let found = match copy.primary {
+            true => knows(node, seen.key.as_bytes()),
+            // A hint, or what became of it; or the copy of an owner that stood in for one of another crew.
+            false => {
+                knows(node, seen.key.as_bytes())
+                    || node.disk.stored_hints().any(hinted)
+                    || owners.any(|owner| knows(owner, seen.key.as_bytes()) || owner.damaged)
+            }
+        };
+        if !found {
+            let text = format!(
+                "operation {id} was told that dot {} of {:?} is {} on {}, and it is not there",
+                reply.dot,
+                seen.address,
+                if copy.fsynced { "fsynced" } else { "stored" },
+                world.nodes[0].view.roster.name_of(copy.node)
+            );
+            world.finding.get_or_insert(Finding::new(Checker::Durability, text));
+        }
+    }
+}
+
+fn scanned(world: &mut World, id: u64, reply: &ScanReply) {
+    let Some(operation) = world.crowd.operations.remove(&id) else { return };
+    let Wish::Scan { partition, after } = operation.wish else { return };
+    let rises = reply.keys.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
+    let follows = reply.keys.first().is_none_or(|first| *first > after);
+    if !rises || !follows {
+        let text = format!("operation {id} listed {partition} out of order");
+        world.find(Checker::Siblings, text);
+    }
+    world.tally.scans += 1;
+    match reply.keys.last().filter(|_| reply.more) {
+        Some(last) => {
+            let wish = Wish::Scan { partition, after: last.clone() };
+            talk::begin(world, operation.session, wish, operation.node);
+        }
+        None => talk::rest(world, operation.session),
+    }
+}
+
+fn failed(world: &mut World, keepers: &Keepers, id: u64, failure: &Failure) {
+    let Some(node) = world.crowd.operations.get(&id).map(|operation| operation.node + 1) else { return };
+    world.log(|| format!("operation {id} failed at n{node}: {}", failure.message));
+    world.tally.failures += 1;
+    let Some(operation) = world.crowd.operations.get(&id) else { return };
+    let ours = matches!(
+        failure.code,
+        FailureCode::BadInput | FailureCode::NotAllowed | FailureCode::Uninitialised | FailureCode::Unsupported
+    );
+    let scan = matches!(operation.wish, Wish::Scan { .. });
+    if ours || (failure.code == FailureCode::Stale && !scan) {
+        let text = format!("operation {id} was refused though nothing is wrong with it: {}", failure.message);
+        world.find(Checker::Termination, text);
+    }
+    match failure.code {
+        FailureCode::TooLarge | FailureCode::Conflict => give_up_for_good(world, keepers, id, &failure.message),
+        _ => retry(world, keepers, id, &failure.message),
+    }
+}
+
+/// A client waited long enough for an attempt.
+pub(super) fn give_up(world: &mut World, keepers: &Keepers, id: u64, attempt: u32) {
+    if world.crowd.operations.get(&id).is_some_and(|operation| operation.attempt == attempt) {
+        world.tally.timeouts += 1;
+        retry(world, keepers, id, "no answer in time");
+    }
+}
+
+fn retry(world: &mut World, keepers: &Keepers, id: u64, why: &str) {
+    let Some(operation) = world.crowd.operations.get(&id) else { return };
+    let most = match &operation.wish {
+        Wish::Put { .. } => world.options.load.attempts_max,
+        Wish::Get { .. } | Wish::Scan { .. } | Wish::Range { .. } => 1,
+    };
+    if operation.attempt >= most {
+        return give_up_for_good(world, keepers, id, why);
+    }
+    let node = u16::try_from(world.crowd.draw.below(u64::from(world.options.nodes))).expect("at most 50");
+    talk::attempt(world, id, node);
+}
+
+fn give_up_for_good(world: &mut World, keepers: &Keepers, id: u64, why: &str) {
+    let Some(operation) = world.crowd.operations.remove(&id) else { return };
+    let session = operation.session;
+    talk::retry_late(world, id, &operation);
+    if world.crowd.sessions[session].trade == Trade::Auditor {
+        return audit_failed(world, &operation, why);
+    }
+    if let Wish::Put { item, .. } = operation.wish {
+        world.oracle.items[item].unknown += operation.attempt as usize;
+    }
+    keepers.hand_back(session, || Answer::Failed);
+    // What it wanted to write rested on a read that it does not have.
+    world.crowd.sessions[session].next = None;
+    talk::rest(world, session);
+}
+
+fn audit_failed(world: &mut World, operation: &Operation, why: &str) {
+    let Wish::Get { item, .. } = operation.wish else { return };
+    let tries = u32::from(world.crowd.sessions[operation.session].home) + 1;
+    if tries >= AUDIT_TRIES_MAX {
+        let address = &world.oracle.items[item].address;
+        let text = format!(
+            "all faults are mended, and {address:?} cannot be read at n{} in {tries} tries: {why}",
+            operation.node + 1
+        );
+        world.find(Checker::Termination, text);
+        return;
+    }
+    world.crowd.audits.push_back((item, operation.node, tries));
+    talk::rest(world, operation.session);
+}

@@ -1,0 +1,72 @@
+//! What a shard is handed for its next turn, and by whom.
+
+use std::sync::Arc;
+
+use crate::protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage};
+use crate::protocol::shard::View;
+use crate::protocol::types::{Instant, PartitionId};
+use crate::protocol::wire::Frame;
+
+/// Which shard of which node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct SeatId {
+    pub(super) node: u16,
+    pub(super) shard: u16,
+}
+
+/// Who asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Asker {
+    /// A client's operation, and which attempt of it.
+    Client { operation: u64, attempt: u32 },
+    /// A shard of a peer, in one epoch of its link.
+    Peer { node: u16, shard: u16, epoch: u32 },
+}
+
+/// Something for a shard's next turn.
+#[derive(Debug)]
+pub(super) enum Input {
+    Request {
+        asker: Asker,
+        frame: Frame,
+        arrived: Instant,
+    },
+    Answer {
+        peer: u16,
+        frame: Frame,
+    },
+    Read {
+        id: ReadId,
+        result: Result<Option<bytes::Bytes>, ReadError>,
+    },
+    Scan {
+        id: ReadId,
+        page: ScanPage,
+    },
+    Hints {
+        id: ReadId,
+        page: HintPage,
+    },
+    Items {
+        id: ReadId,
+        page: ItemPage,
+    },
+    Range {
+        id: ReadId,
+        page: RangePage,
+    },
+    Durable(u64),
+    Link {
+        peer: u16,
+        up: bool,
+    },
+    Standing {
+        peer: u16,
+        reachable: bool,
+    },
+    Unverified(bool),
+    /// There is a place for a partition now.
+    Created(PartitionId),
+    /// Another layout is wanted.
+    View(Arc<View>),
+}

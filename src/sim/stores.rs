@@ -1,0 +1,154 @@
+//! Checkers that look into disks and clocks, and ask no node: what is said to be there, or to be known, is.
+
+use std::collections::BTreeMap;
+
+use super::finding::{Checker, Finding};
+use super::history::Item;
+use super::node::shard_of;
+use super::world::World;
+use crate::protocol::replica::{ItemKey, open_copy};
+use crate::protocol::types::NodeId;
+use crate::protocol::version::VersionVector;
+
+/// Checker 7: N distinct owners, and all nodes have one layout.
+pub(super) fn check_owners(world: &mut World) {
+    let first = &world.nodes[0].view.layout;
+    let differs = world.nodes.iter().any(|node| node.view.layout != *first);
+    let short = first.partitions().find(|partition| {
+        let mut owners = first.owner_indices(*partition).to_vec();
+        owners.sort_unstable();
+        owners.dedup();
+        owners.len() != usize::from(world.options.n)
+    });
+    if differs || short.is_some() {
+        let text = format!("the nodes' layouts differ ({differs}) or {short:?} has fewer than N distinct owners");
+        world.finding = Some(Finding::new(Checker::Owners, text));
+    }
+}
+
+/// Checkers 1 and 10, without asking the nodes: what was acknowledged is known to the owners together, and each
+/// owner that was named and lost nothing still has it.
+pub(super) fn look_into_stores(world: &mut World) {
+    for (at, item) in world.oracle.items.iter().enumerate() {
+        let mut together = VersionVector::new();
+        for owner in &item.owners {
+            let node = &world.nodes[usize::from(*owner)];
+            let Some(record) = node.disk.held(item.partition, item.key.as_bytes()) else { continue };
+            // A damaged copy says nothing.
+            let Ok(held) = open_copy(&item.address, record) else { continue };
+            together.join(&held.context());
+        }
+        let damaged = |node: u16| world.nodes[usize::from(node)].damaged;
+        if let Some((write, dot)) = world.oracle.lost(at, &together, usize::from(world.options.w), &damaged) {
+            let text = format!(
+                "acknowledged write {write} (dot {dot}) of {:?} is on no owner any more, and nothing replaced it; \
+                 owners (counted from 0) {:?}, confirmed by {:?}, lost something {:?}",
+                item.address,
+                item.owners,
+                world.oracle.writes.get(&write).map(|write| &write.acked),
+                world.nodes.iter().enumerate().filter(|(_, node)| node.damaged).map(|(at, _)| at).collect::<Vec<_>>()
+            );
+            world.find(Checker::AckedWrites, text);
+            return;
+        }
+    }
+    for (write_id, item, dot, copies) in world.oracle.acknowledged() {
+        for (number, fsynced) in copies {
+            // What a stand-in kept went home.
+            if !item.owners.contains(number) {
+                continue;
+            }
+            let node = &world.nodes[usize::from(*number)];
+            let record = node.disk.held(item.partition, item.key.as_bytes());
+            let knows = record.and_then(|record| open_copy(&item.address, record).ok());
+            if node.damaged || item.is_over(dot) || knows.is_some_and(|held| held.context().covers(dot)) {
+                continue;
+            }
+            let text = format!(
+                "n{} confirmed write {write_id} (dot {dot}, fsynced: {fsynced}) of {:?}, lost nothing since, and \
+                 does not know it",
+                number + 1,
+                item.address
+            );
+            world.finding.get_or_insert(Finding::new(Checker::Durability, text));
+            return;
+        }
+    }
+}
+
+/// Checker 9: what a node counts of its hints is what lies on its disk: reaping goes by that. And it keeps no more
+/// bytes of them for one node than it was told to.
+pub(super) fn check_hint_stocks(world: &mut World) {
+    for (node, number) in world.nodes.iter().zip(1..).filter(|(node, _)| node.running) {
+        let counted: u64 = node.seats.iter().filter_map(|seat| Some(seat.shard.as_ref()?.hint_stock().0)).sum();
+        let stored = node.disk.stored_hints().count() as u64;
+        if counted != stored {
+            let text = format!("n{number} counts {counted} hints, and has {stored}");
+            world.find(Checker::Bounds, text);
+            return;
+        }
+    }
+    for (node, number) in world.nodes.iter().zip(1..) {
+        let mut homes: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for (key, record) in node.disk.stored_hints() {
+            let parts = ItemKey::from_hint_bytes(key.clone()).and_then(|key| key.hint_parts());
+            let Some((home, _, _)) = parts else { continue };
+            *homes.entry(home).or_default() += record.len() as u64;
+        }
+        let most = world.options.hint_bytes_max * node.seats.len() as u64;
+        // What was kept for nodes that own a partition no more is kept for those who do, and never refused.
+        let most = if world.options.moves() { most * u64::from(world.options.nodes) } else { most };
+        if let Some((home, bytes)) = homes.into_iter().find(|(_, bytes)| *bytes > most) {
+            let text = format!("n{number} keeps {bytes} bytes of hints for {home}; {most} are the limit");
+            world.find(Checker::Bounds, text);
+            return;
+        }
+    }
+}
+
+/// Checker 3, the other way round: what a clock covers is held here or was replaced. Rule 8 will refuse it
+/// otherwise.
+pub(super) fn check_clocks(world: &mut World) {
+    let unfounded = |item: &Item| {
+        item.owners.iter().find_map(|owner| {
+            let node = &world.nodes[usize::from(*owner)];
+            let clock = shard_of(node, item.partition)?.clock(item.partition)?;
+            let record = node.disk.held(item.partition, item.key.as_bytes());
+            let held = match record.map(|record| open_copy(&item.address, record)) {
+                None => VersionVector::new(),
+                Some(Ok(held)) => held.context(),
+                // Until it is restored nobody knows.
+                Some(Err(_)) => return None,
+            };
+            let dot = item.all_dots().find(|dot| clock.covers(*dot) && !held.covers(*dot) && !item.is_over(*dot))?;
+            Some(format!(
+                "the clock of n{} covers {dot} of {:?}, which its copy does not know",
+                owner + 1,
+                item.address
+            ))
+        })
+    };
+    if let Some(text) = world.oracle.items.iter().find_map(unfounded) {
+        world.find(Checker::Convergence, text);
+    }
+}
+
+/// Checker 3: what a process loads of its clock covers all that it holds, for both were written as one.
+pub(super) fn check_loaded_clock(world: &mut World, number: u16) {
+    let node = &world.nodes[usize::from(number)];
+    // To cover less is always safe. A clock is forgotten where a record was damaged, and on an old disk as well:
+    // that may hold what was replaced and stripped since, and whoever tells it so seems to have what it has lost.
+    if node.rotten || node.forgetful {
+        return;
+    }
+    let unfounded = |item: &Item| {
+        let clock = shard_of(node, item.partition)?.clock(item.partition)?;
+        let held = open_copy(&item.address, node.disk.held(item.partition, item.key.as_bytes())?).ok()?;
+        let known = held.versions().iter().map(|version| version.dot).chain(held.vector().iter());
+        let missing = known.into_iter().find(|dot| !clock.covers(*dot))?;
+        Some(format!("n{} starts with a clock without {missing} of {:?}, which it holds", number + 1, item.address))
+    };
+    if let Some(text) = world.oracle.items.iter().find_map(unfounded) {
+        world.find(Checker::Convergence, text);
+    }
+}
