@@ -266,8 +266,9 @@ fn hopeless_partitions(world: &World) -> Vec<PartitionId> {
 /// Nobody can restore it.
 fn is_hopeless(world: &World, item: &Item) -> bool {
     let rotten = |owner: &&u16| {
-        let record = world.nodes[usize::from(**owner)].disk.held(item.partition, item.key.as_bytes());
-        record.is_some_and(|record| open_copy(&item.address, record).is_err())
+        let node = &world.nodes[usize::from(**owner)];
+        let record = || node.disk.held(item.partition, item.key.as_bytes());
+        node.rotten && record().is_some_and(|record| open_copy(&item.address, record).is_err())
     };
     let rotten = item.owners.iter().filter(rotten).count();
     rotten > 1 || (rotten == 1 && item.owners.len() == 1)

@@ -8,7 +8,8 @@
 //!
 //! A batch is atomic, as a `WriteBatch` of RocksDB is; its log's checksums cut a torn one off.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
+use std::ops::Bound;
 
 use bytes::Bytes;
 
@@ -360,8 +361,7 @@ impl Disk {
 
     /// The hints that are stored: for checkers.
     pub(super) fn stored_hints(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        let hint = |(key, _): &(&Bytes, &Bytes)| key.first() == Some(&(KeyKind::Hint as u8));
-        self.committed.values().flatten().filter(hint)
+        self.committed.values().flat_map(|map| of_kind(map, KeyKind::Hint))
     }
 
     /// Damages one stored item below the checksums' eyes: a value changes, or the record is cut short.
@@ -414,10 +414,10 @@ impl Disk {
     }
 
     fn any_item(&self, draw: &mut Draw) -> Option<(PartitionId, Bytes)> {
-        let items = self.committed.iter().flat_map(|(partition, map)| {
-            let is_item = |key: &&Bytes| key.first() == Some(&(KeyKind::Item as u8));
-            map.keys().filter(is_item).map(|key| (*partition, key.clone()))
-        });
+        let items = self
+            .committed
+            .iter()
+            .flat_map(|(partition, map)| of_kind(map, KeyKind::Item).map(|(key, _)| (*partition, key.clone())));
         let items: Vec<(PartitionId, Bytes)> = items.collect();
         if items.is_empty() { None } else { Some(items[draw.index(items.len())].clone()) }
     }
@@ -448,6 +448,11 @@ fn damage(draw: &mut Draw, key: &Bytes, record: &Bytes, broken: Option<Broken>) 
         version.checksum = checksum(&address, version.write_id, false, &version.value);
     }
     Siblings::from_parts(item.vector().clone(), versions).map(|item| item.to_record())
+}
+
+/// The rows of one kind.
+fn of_kind(map: &BTreeMap<Bytes, Bytes>, kind: KeyKind) -> btree_map::Range<'_, Bytes, Bytes> {
+    map.range::<[u8], _>((Bound::Included(&[kind as u8][..]), Bound::Excluded(&[kind as u8 + 1][..])))
 }
 
 fn table_of(key: &Bytes) -> Option<Vec<u8>> {
@@ -487,8 +492,7 @@ impl Desk<'_> {
     fn shown_tree(&self, record: &Bytes, map: &BTreeMap<Bytes, Bytes>) -> Bytes {
         let stamped = Tree::from_record(record).filter(|_| self.broken == Some(Broken::BelieveStaleTree));
         let Some((tree, stamp)) = stamped else { return record.clone() };
-        let log = Bytes::from_static(&[KeyKind::Change as u8])..Bytes::from_static(&[KeyKind::Change as u8 + 1]);
-        let newest = map.range(log).next_back().and_then(|(key, _)| key.get(1..)?.try_into().ok());
+        let newest = of_kind(map, KeyKind::Change).next_back().and_then(|(key, _)| key.get(1..)?.try_into().ok());
         let sequence = newest.map_or(stamp.sequence, u64::from_be_bytes);
         tree.to_record(TreeStamp { sequence, ..stamp }).expect("a stored tree is ready")
     }
@@ -542,7 +546,6 @@ impl Storage for Desk<'_> {
 
     fn load(&mut self, partition: PartitionId) -> Result<PartitionImage, ReadError> {
         let Some(map) = self.disk.committed.get(&partition) else { return Ok(PartitionImage::default()) };
-        let log = Bytes::from_static(&[KeyKind::Change as u8])..Bytes::from_static(&[KeyKind::Change as u8 + 1]);
         let entry = |(key, value): (&Bytes, &Bytes)| {
             let sequence = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
             let sequence = sequence.ok_or_else(|| ReadError("a key of the change log has no sequence".to_owned()))?;
@@ -550,7 +553,7 @@ impl Storage for Desk<'_> {
         };
         Ok(PartitionImage {
             clock: map.get([KeyKind::Clock as u8].as_slice()).cloned(),
-            log: map.range(log).map(entry).collect::<Result<_, ReadError>>()?,
+            log: of_kind(map, KeyKind::Change).map(entry).collect::<Result<_, ReadError>>()?,
             tree: map.get([KeyKind::Tree as u8].as_slice()).map(|record| self.shown_tree(record, map)),
             filled: map.get([KeyKind::Filled as u8].as_slice()).cloned(),
         })

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::disk::Asked;
 use super::input::SeatId;
@@ -21,7 +21,7 @@ pub(super) enum Event {
     /// A frame arrives.
     Deliver(Flight),
     /// A lookup or a scan is over.
-    Looked { seat: SeatId, life: u32, ask: Asked },
+    Looked { seat: SeatId, life: u32, ask: Box<Asked> },
     /// An fsync is over.
     Synced { node: u16, life: u32, to: u64, fails: bool },
     /// The interval between two fsyncs is over.
@@ -101,7 +101,7 @@ impl Event {
         head[8] = kind;
         head[9..17].copy_from_slice(&a.to_be_bytes());
         head[17..].copy_from_slice(&b.to_be_bytes());
-        let hash = xxh3_64_with_seed(&head, hash);
-        if bytes.is_empty() { hash } else { xxh3_64_with_seed(bytes, hash) }
+        // Not with a seed: over long inputs that costs a secret of its own each time.
+        xxh3_64_with_seed(&head, hash ^ xxh3_64(bytes))
     }
 }

@@ -23,6 +23,7 @@ use bytes::Bytes;
 
 use super::event::Event;
 use super::finding::Checker;
+use super::heap::Alarm;
 use super::input::Input;
 use super::lives::{self, Heard};
 use super::mutation::Mutation;
@@ -80,7 +81,7 @@ pub(super) fn begin(world: &mut World, number: u16, generation: BootGeneration) 
     let mut machine = Membership::new(config, node.view.me, generation, roster, seed, now);
     let (of_roster, of_layout) = node.charter.digests();
     machine.set_digests(of_roster, of_layout);
-    node.gossip = Some(Gossip { machine, inbox: VecDeque::new(), turn_at: None, restless: 0 });
+    node.gossip = Some(Gossip { machine, inbox: VecDeque::new(), alarm: Alarm::default(), restless: 0 });
     world.schedule_gossip(number, world.now + 1);
     world.tally.starts += 1;
 }
@@ -107,10 +108,9 @@ pub(super) fn take_turn(world: &mut World, number: u16) {
     let until = node.paused_until;
     let now = Instant::from_nanos(world.now);
     let Some(gossip) = &mut node.gossip else { return };
-    if gossip.turn_at != Some(world.now) {
+    if !gossip.alarm.ring(world.now) {
         return;
     }
-    gossip.turn_at = None;
     if until > world.now {
         return world.schedule_gossip(number, until);
     }

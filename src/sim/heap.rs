@@ -31,3 +31,33 @@ impl<E> Heap<E> {
         Some((at, self.events.remove(place)))
     }
 }
+
+/// When something is to have its next turn.
+///
+/// A turn ends by asking for one at the next deadline, mostly the same as last time. The event for that is in the heap
+/// already: one more with each turn would be most of what the heap holds.
+#[derive(Debug, Default)]
+pub(super) struct Alarm {
+    wanted: Option<u64>,
+    /// Times for which there is an event.
+    set: Vec<u64>,
+}
+
+impl Alarm {
+    /// Asks for a turn by then. Whether that takes an event.
+    pub(super) fn ask(&mut self, at: u64) -> bool {
+        if self.wanted.is_some_and(|wanted| wanted <= at) {
+            return false;
+        }
+        self.wanted = Some(at);
+        let is_new = !self.set.contains(&at);
+        self.set.extend(is_new.then_some(at));
+        is_new
+    }
+
+    /// An event has come. Whether a turn is still wanted now.
+    pub(super) fn ring(&mut self, now: u64) -> bool {
+        self.set.retain(|at| *at > now);
+        self.wanted.take_if(|wanted| *wanted == now).is_some()
+    }
+}

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::disk::Disk;
 use super::draw::Draw;
+use super::heap::Alarm;
 use super::input::{Asker, Input};
 use super::network::Letter;
 use crate::protocol::lives::{Lives, Verification};
@@ -23,7 +24,7 @@ pub(super) struct Seat {
     pub(super) shard: Option<Shard>,
     pub(super) inbox: VecDeque<Input>,
     pub(super) decoder: FrameDecoder,
-    pub(super) turn_at: Option<u64>,
+    pub(super) alarm: Alarm,
     /// Who waits, and when the answer is due; `u64::MAX` for a peer's lookups and merges, which wait for the disk.
     pub(super) waiting: BTreeMap<u64, (Asker, u64)>,
     pub(super) due: BTreeSet<(u64, u64)>,
@@ -35,7 +36,7 @@ pub(super) struct Seat {
 pub(super) struct Gossip {
     pub(super) machine: Membership,
     pub(super) inbox: VecDeque<News>,
-    pub(super) turn_at: Option<u64>,
+    pub(super) alarm: Alarm,
     /// Turns in a row that ended with the wish for one at once.
     pub(super) restless: u32,
 }
@@ -92,7 +93,7 @@ impl Node {
             shard: None,
             inbox: VecDeque::new(),
             decoder: FrameDecoder::new(FRAME_BYTES_MAX),
-            turn_at: None,
+            alarm: Alarm::default(),
             waiting: BTreeMap::new(),
             due: BTreeSet::new(),
             sources: 0,

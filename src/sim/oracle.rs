@@ -160,7 +160,7 @@ impl Oracle {
         key: &Bytes,
         record: &Bytes,
     ) -> Result<(), Finding> {
-        let node = &format!("n{}", number + 1);
+        let node = format_args!("n{}", number + 1);
         let Some(&at) = self.by_key.get(key) else {
             let text = format!("{node} stored an item that nobody ever wrote: key {}", key.escape_ascii());
             return Err(Finding::new(Checker::Siblings, text));
@@ -405,7 +405,7 @@ impl Oracle {
 
     /// Takes a version in, or compares it with what it was when it was first seen.
     fn meet(&mut self, number: u16, at: usize, version: &Version, state: &Siblings) -> Result<(), Finding> {
-        let node = &format!("n{}", number + 1);
+        let node = format_args!("n{}", number + 1);
         let item = &mut self.items[at];
         if let Some(seen) = item.places.get(&version.dot).and_then(|place| item.dots.get(*place)) {
             let same = seen.write_id == version.write_id

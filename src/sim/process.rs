@@ -9,6 +9,7 @@ use super::crowd::VALUE_BYTES_TAKEN;
 use super::disk::{Asked, Desk};
 use super::event::Event;
 use super::finding::{Checker, Finding};
+use super::heap::Alarm;
 use super::input::{Asker, Input, SeatId};
 use super::mutation::Mutation;
 use super::node::{Node, Seat};
@@ -149,7 +150,7 @@ pub(super) fn stop(world: &mut World, number: u16, why: &str) {
         seat.inbox.clear();
         seat.waiting.clear();
         seat.due.clear();
-        seat.turn_at = None;
+        seat.alarm = Alarm::default();
         seat.decoder = FrameDecoder::new(FRAME_BYTES_MAX);
     }
     links::break_all_of(world, number);
@@ -160,10 +161,9 @@ pub(super) fn take_turn(world: &mut World, seat: SeatId) -> bool {
     let index = usize::from(seat.node);
     let node = &mut world.nodes[index];
     let place = &mut node.seats[usize::from(seat.shard)];
-    if place.turn_at != Some(world.now) {
+    if !place.alarm.ring(world.now) {
         return false;
     }
-    place.turn_at = None;
     if node.paused_until > world.now {
         let until = node.paused_until;
         world.schedule_turn(seat, until);
@@ -381,7 +381,7 @@ fn take_asks(world: &mut World, seat: SeatId, asks: Vec<Asked>) {
     let (life, slowness) = (node.life, node.disk.slowness);
     for ask in asks {
         let took = world.disks.between(50, world.options.disk.read_us_max) * 1_000 * slowness;
-        world.heap.push(world.now + took, Event::Looked { seat, life, ask });
+        world.heap.push(world.now + took, Event::Looked { seat, life, ask: Box::new(ask) });
     }
 }
 

@@ -92,7 +92,7 @@ impl Run {
                     self.administrators.let_go(world, seat.node);
                 }
             }
-            Event::Looked { seat, life, ask } if lives(world, seat.node, life) => process::looked(world, seat, ask),
+            Event::Looked { seat, life, ask } if lives(world, seat.node, life) => process::looked(world, seat, *ask),
             Event::Synced { node, life, to, fails } if lives(world, node, life) => {
                 process::synced(world, node, to, fails);
             }

@@ -186,8 +186,7 @@ impl World {
         let node = &mut self.nodes[usize::from(seat.node)];
         let life = node.life;
         let place = &mut node.seats[usize::from(seat.shard)];
-        if place.turn_at.is_none_or(|planned| planned > at) {
-            place.turn_at = Some(at);
+        if place.alarm.ask(at) {
             self.heap.push(at, Event::Turn { seat, life });
         }
     }
@@ -235,8 +234,7 @@ impl World {
         let node = &mut self.nodes[usize::from(number)];
         let life = node.life;
         let Some(gossip) = &mut node.gossip else { return };
-        if gossip.turn_at.is_none_or(|planned| planned > at) {
-            gossip.turn_at = Some(at);
+        if gossip.alarm.ask(at) {
             self.heap.push(at, Event::Gossip { node: number, life });
         }
     }
