@@ -21,6 +21,7 @@ use swarm::{Plan, Sum};
 /// commit replay a run exactly, on any machine. A run that breaks a promise prints the seed, the commit, all that was
 /// drawn, what happened last and which promise was broken, and the exit code is 1.
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "switches of a command line")]
 pub struct SimArgs {
     /// One seed: everything that it draws is printed.
     #[arg(long, value_name = "N", required_unless_present_any = ["seeds", "soak", "detector"])]
@@ -61,6 +62,9 @@ pub struct SimArgs {
     /// Break a rule on purpose, to see what a failure looks like; the names are in src/sim/mutation.rs.
     #[arg(long = "break", value_name = "RULE", value_parser = parse_mutation)]
     mutation: Option<Mutation>,
+    /// Of a seed that fails print all that happened, with every frame and every write: megabytes, for grep.
+    #[arg(long, conflicts_with_all = ["seeds", "soak", "detector"])]
+    trace: bool,
 }
 
 /// Carries the command out.
@@ -72,8 +76,8 @@ pub fn run(args: SimArgs) -> anyhow::Result<()> {
     if args.detector {
         return detector::run(args.seed.unwrap_or(1));
     }
-    let SimArgs { nodes, operations, calm, faults, mutation, .. } = args;
-    let overrides = Overrides { nodes, operations, calm, faults, mutation };
+    let SimArgs { nodes, operations, calm, faults, mutation, trace, .. } = args;
+    let overrides = Overrides { nodes, operations, calm, faults, mutation, trace };
     if let Some(seed) = args.seed {
         return run_one(seed, &overrides);
     }

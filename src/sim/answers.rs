@@ -6,17 +6,15 @@ use super::crowd::{Operation, Trade, Wish};
 use super::event::MS;
 use super::finding::{Checker, Finding};
 use super::history::Walls;
+use super::network::frame_of;
 use super::objects::{Answer, Keepers};
 use super::world::World;
 use super::{ranging, talk};
 use crate::protocol::replica::ItemKey;
 use crate::protocol::shard::PeerIndex;
 use crate::protocol::types::Strictness;
-use crate::protocol::types::limits::FRAME_BYTES_MAX;
 use crate::protocol::version::Siblings;
-use crate::protocol::wire::{
-    Failure, FailureCode, FrameDecoder, GetReply, Kind, PutReply, RangeReply, ScanReply, decode_control,
-};
+use crate::protocol::wire::{Failure, FailureCode, GetReply, Kind, PutReply, RangeReply, ScanReply, decode_control};
 
 /// How often the final read of an item through one node is tried.
 const AUDIT_TRIES_MAX: u32 = 5;
@@ -26,9 +24,7 @@ pub(super) fn hear(world: &mut World, keepers: &Keepers, id: u64, attempt: u32, 
     if world.crowd.operations.get(&id).is_none_or(|operation| operation.attempt != attempt) {
         return;
     }
-    let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
-    decoder.extend(bytes);
-    let frame = decoder.next_frame().ok().flatten().expect("a node's frame is whole");
+    let frame = frame_of(bytes);
     match frame.kind() {
         Some(Kind::Error) => {
             let failure = decode_control::<Failure>(&frame.body, "error").expect("a node's failure decodes");
@@ -63,7 +59,8 @@ fn got(world: &mut World, keepers: &Keepers, id: u64, reply: GetReply) {
     let context = talk::context_of(world, item, &reply.token);
     let (now, node) = (world.now / MS, operation.node + 1);
     let who = format!("operation {id} (session {}, at n{node}, answered at {now} ms)", operation.session);
-    world.log(|| format!("{who} read item {item}: {} versions, past {:?}", reply.versions.len(), context.vector));
+    let address = world.oracle.items[item].address.clone();
+    world.log(|| format!("{who} read {address:?}: {} versions, past {:?}", reply.versions.len(), context.vector));
     let walls = Walls { latest: world.walls().latest, ..operation.walls };
     if let Err(finding) =
         world.oracle.read(item, &reply.versions, &context, (&operation.floor, &operation.gone), walls, &who)
@@ -87,7 +84,8 @@ fn put(world: &mut World, keepers: &Keepers, id: u64, reply: PutReply) {
     if let Err(finding) = world.oracle.named(item, reply.dot, checksum) {
         world.finding.get_or_insert(finding);
     }
-    world.log(|| format!("operation {id} wrote item {item} at n{}: dot {}", operation.node + 1, reply.dot));
+    let address = world.oracle.items[item].address.clone();
+    world.log(|| format!("operation {id} wrote {address:?} at n{}: dot {}", operation.node + 1, reply.dot));
     if usize::try_from(operation.attempt).is_ok_and(|attempt| attempt > 1) {
         world.oracle.items[item].unknown += operation.attempt as usize - 1;
     }

@@ -27,15 +27,14 @@ use super::heap::Alarm;
 use super::input::Input;
 use super::lives::{self, Heard};
 use super::mutation::Mutation;
-use super::network::{Letter, Route};
+use super::network::{Letter, Route, frame_of};
 use super::node::{Gossip, News};
 use super::report::Tally;
 use super::world::World;
 use crate::protocol::membership::{DATAGRAM_BYTES_MAX, Matter, Membership, Output, Roster, Standing};
 use crate::protocol::ring::Charter;
-use crate::protocol::types::limits::FRAME_BYTES_MAX;
 use crate::protocol::types::{BootGeneration, Instant, NodeId};
-use crate::protocol::wire::{Frame, FrameDecoder, Header, Kind};
+use crate::protocol::wire::{Frame, Header, Kind};
 
 /// With the server's figures: the longest wait between two pings to an unreachable member, 30 s; the time in which the
 /// last verdicts fall, 24 s for ten members; the patience before differing tables are fetched, 30 s.
@@ -275,12 +274,6 @@ pub(super) fn check_pace(world: &mut World) {
 
 fn gossip_pace(world: &World) -> u64 {
     u64::from(world.options.nodes) * u64::from(world.options.gossip.speed)
-}
-
-fn frame_of(bytes: &Bytes) -> Frame {
-    let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
-    decoder.extend(bytes);
-    decoder.next_frame().ok().flatten().expect("a node's frame is whole")
 }
 
 /// The members whose answers a detector waits for.

@@ -6,8 +6,9 @@ use super::event::{Event, MS};
 use super::finding::Checker;
 use super::input::{Asker, Input, SeatId};
 use super::mutation::Mutation;
-use super::network::{CLIENT_LATENCY_NS_MAX, Fate, Flight, Purpose, Route};
+use super::network::{CLIENT_LATENCY_NS_MAX, Fate, Flight, Purpose, Route, frame_of};
 use super::node::{News, id_of};
+use super::trace;
 use super::world::{Phase, World};
 use crate::protocol::shard::PeerIndex;
 use crate::protocol::types::limits::FRAME_BYTES_MAX;
@@ -39,6 +40,9 @@ pub(super) fn send(world: &mut World, seat: SeatId, peer: PeerIndex, partition: 
         return false;
     }
     let to = u16::try_from(peer.as_index()).expect("a peer of at most 50");
+    world.trace(|| {
+        Some(format!("n{} asks n{} {partition} {}", seat.node + 1, to + 1, trace::of_frame(&frame_of(&bytes))))
+    });
     let shards = world.nodes[usize::from(to)].seats.len();
     let to_shard = u16::try_from(partition.as_index() % shards).expect("at most 4 shards");
     let epoch = world.network.link(Route::data(seat.node, to)).epoch;
@@ -120,6 +124,7 @@ pub(super) fn deliver(world: &mut World, flight: &Flight) {
     if flight.garbage && world.options.mutation == Some(Mutation::PanicOnGarbage) {
         assert!(decode_any(&frame.body) > 0, "a frame that makes no sense ended the process");
     }
+    world.trace(|| Some(format!("n{} hears n{} {}", flight.to + 1, flight.from + 1, trace::of_frame(&frame))));
     world.note_asked(flight.to, &frame);
     let input = if flight.answer {
         Input::Answer { peer: flight.from, frame }
@@ -234,9 +239,7 @@ pub(super) fn cut(world: &mut World, from: u16, to: u16, add: bool) {
 
 /// Lets a mutation have its way with a request between nodes. True when the frame goes no further.
 fn mutate(world: &mut World, flight: &mut Flight) -> bool {
-    let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
-    decoder.extend(&flight.bytes);
-    let Ok(Some(frame)) = decoder.next_frame() else { return false };
+    let frame = frame_of(&flight.bytes);
     if frame.kind() == Some(Kind::Hint) && world.options.mutation == Some(Mutation::LoseHint) {
         confirm(world, flight, &frame, Kind::HintReply);
         return true;

@@ -66,6 +66,7 @@ mod report;
 mod run;
 mod stores;
 mod talk;
+mod trace;
 mod twin;
 mod world;
 
@@ -88,6 +89,7 @@ pub fn run(seed: u64, overrides: &Overrides) -> Report {
     let mut options = Options::draw(seed, overrides);
     provoke(&mut options);
     let mut run = Run::new(options);
+    run.world.traces = overrides.trace;
     // Checker 9: an assertion in the rules is a finding like any other.
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run.play())) {
         run.world.finding = Some(Finding::new(Checker::Bounds, format!("a node panicked: {}", words(panic.as_ref()))));

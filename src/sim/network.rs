@@ -15,7 +15,8 @@ use bytes::Bytes;
 use super::draw::Draw;
 use super::options::{GossipOptions, NetworkOptions};
 use crate::protocol::ring::LayoutId;
-use crate::protocol::wire::{Frame, HEADER_BYTES, Header, Kind};
+use crate::protocol::types::limits::FRAME_BYTES_MAX;
+use crate::protocol::wire::{Frame, FrameDecoder, HEADER_BYTES, Header, Kind};
 
 /// A frame on its way.
 #[derive(Debug, Clone)]
@@ -292,4 +293,11 @@ fn frame_of_noise(draw: &mut Draw, body: &[u8]) -> Bytes {
     let kind = draw.pick(Kind::ALL);
     let header = Header::new(kind, draw.bits(), 100, LayoutId::new(1, u128::from(draw.bits()) << 64));
     Frame::new(header, Bytes::copy_from_slice(body)).to_bytes()
+}
+
+/// A frame as its sender made it.
+pub(super) fn frame_of(bytes: &Bytes) -> Frame {
+    let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
+    decoder.extend(bytes);
+    decoder.next_frame().ok().flatten().expect("a frame is whole when it is sent")
 }

@@ -25,6 +25,8 @@ pub struct Overrides {
     pub faults: Option<Faults>,
     /// The rule that the world breaks.
     pub mutation: Option<Mutation>,
+    /// The report has all that happened, with every frame and every write. The run is the same.
+    pub trace: bool,
 }
 
 /// Everything that a seed draws.

@@ -14,7 +14,7 @@ use super::input::{Asker, Input, SeatId};
 use super::mutation::Mutation;
 use super::node::{Node, Seat};
 use super::world::{Phase, World};
-use super::{deletes, gossip, links, lives, stores};
+use super::{deletes, gossip, links, lives, stores, trace};
 use crate::protocol::replica::{Batch, KeyKind};
 use crate::protocol::shard::{Now, Output, PeerIndex, Shard, ShardConfig, Source, SourceId};
 use crate::protocol::types::limits::{BUDGET_MS_MAX, FRAME_BYTES_MAX};
@@ -292,6 +292,9 @@ fn commit(world: &mut World, number: u16, mut batch: Batch) -> Option<u64> {
 }
 
 fn commit_now(world: &mut World, number: u16, batch: Batch) -> Option<()> {
+    for mutation in &batch.mutations {
+        world.trace(|| Some(format!("n{} writes {}", number + 1, trace::of_write(mutation)?)));
+    }
     let named = world.identity(number);
     let disk = &mut world.nodes[usize::from(number)].disk;
     let kinds = [KeyKind::Item as u8, KeyKind::Hint as u8];
@@ -447,7 +450,10 @@ fn carry_out(world: &mut World, seat: SeatId) -> Vec<(PeerIndex, u64)> {
                 world.nodes[usize::from(seat.node)].disk.make_places([partition]);
                 world.hand(seat, Input::Created(partition));
             }
-            Output::Drop(partition) => world.nodes[usize::from(seat.node)].disk.give_back(partition),
+            Output::Drop(partition) => {
+                world.trace(|| Some(format!("n{} drops {partition}", seat.node + 1)));
+                world.nodes[usize::from(seat.node)].disk.give_back(partition);
+            }
             Output::Forward { shard, source, frame } => {
                 let Some(asker) = answered(world, seat, source) else { continue };
                 let arrived = source.arrived;

@@ -6,16 +6,13 @@ use super::crowd::{Expected, LATEST, MODIFIED, Operation, TABLES, Trade, WRITES_
 use super::event::{Event, MS};
 use super::input::{Asker, Input, SeatId};
 use super::mutation::Mutation;
-use super::network::CLIENT_LATENCY_NS_MAX;
+use super::network::{CLIENT_LATENCY_NS_MAX, frame_of};
 use super::oracle::{Past, Sent, Write};
 use super::world::{Phase, World};
 use crate::protocol::ring::{KeyHash, partition_of};
-use crate::protocol::types::limits::FRAME_BYTES_MAX;
 use crate::protocol::types::{Address, Expiry, Instant, PartitionId, Strictness, WriteId};
 use crate::protocol::version::{ConflictPolicy, Context, VersionVector, checksum};
-use crate::protocol::wire::{
-    Frame, FrameDecoder, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, Want,
-};
+use crate::protocol::wire::{Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, Want};
 
 /// How much longer than its budget a client waits.
 const PATIENCE_NS: u64 = 200 * MS;
@@ -305,9 +302,7 @@ pub(super) fn request(world: &mut World, node: u16, operation: u64, attempt: u32
         world.heap.push(world.now + MS, Event::GiveUp { operation, attempt });
         return;
     }
-    let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
-    decoder.extend(bytes);
-    let frame = decoder.next_frame().ok().flatten().expect("a client's frame is whole");
+    let frame = frame_of(bytes);
     world.note_asked(node, &frame);
     let shards = world.nodes[usize::from(node)].seats.len();
     let knows = world.crowd.draw.chance(900_000);

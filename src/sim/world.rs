@@ -61,6 +61,8 @@ pub(super) struct World {
     pub(super) tally: Tally,
     pub(super) phase: Phase,
     pub(super) last: VecDeque<(u64, String)>,
+    /// All that happened is kept, and more is said of it.
+    pub(super) traces: bool,
     pub(super) boot: Draw,
     pub(super) disks: Draw,
     pub(super) turns: Draw,
@@ -115,6 +117,7 @@ impl World {
             tally: Tally::default(),
             phase: Phase::Load,
             last: VecDeque::new(),
+            traces: false,
             boot: Draw::new(seed, "boot"),
             disks: Draw::new(seed, "disks"),
             turns: Draw::new(seed, "turns"),
@@ -132,9 +135,16 @@ impl World {
         }
     }
 
+    /// Keeps a line that only a trace has.
+    pub(super) fn trace(&mut self, line: impl FnOnce() -> Option<String>) {
+        if self.traces {
+            self.last.extend(line().map(|line| (self.now, line)));
+        }
+    }
+
     /// Keeps a line for the report of a failure.
     pub(super) fn log(&mut self, line: impl FnOnce() -> String) {
-        if self.last.len() == LOG_LINES_MAX {
+        if self.last.len() == LOG_LINES_MAX && !self.traces {
             self.last.pop_front();
         }
         let now = self.now;
