@@ -13,8 +13,10 @@ use super::finding::{Checker, Finding};
 use super::node::{Node, shard_of};
 use super::oracle::Kept;
 use super::world::World;
+use crate::protocol::merkle::item_hash;
 use crate::protocol::replica::{ItemKey, KeyKind, Mutation, open_copy};
 use crate::protocol::version::{Dot, Siblings, VersionVector};
+use crate::protocol::wire::{ConfirmRequest, Frame, Kind, Reapable};
 
 /// A round of reaping may go by what a member said so long ago.
 const HINT_AGE_NS: u64 = 6_000_000_000;
@@ -83,7 +85,7 @@ fn reaped(world: &mut World, number: u16, at: usize, before: &Siblings) -> Resul
     }
     let past = before.context();
     if !item.gone.descends(&past) {
-        if let Some((other, why)) = ignorant(world, number, at, &past.iter().collect::<Vec<_>>()) {
+        if let Some((other, why)) = ignorant(world, number, (at, before), &past.iter().collect::<Vec<_>>()) {
             let text = format!("{node} reaped {address:?} with the past {past:?} too early: n{} {why}", other + 1);
             return Err(Finding::new(Checker::Deletes, text));
         }
@@ -131,7 +133,7 @@ fn stripped(world: &mut World, number: u16, at: usize, before: &Siblings, after:
         return Ok(());
     }
     let proven: Vec<Dot> = entries.iter().chain(ended.iter().copied()).collect();
-    if let Some((other, why)) = ignorant(world, number, at, &proven) {
+    if let Some((other, why)) = ignorant(world, number, (at, before), &proven) {
         let text =
             format!("n{} stripped {entries:?} from {:?} without proof: n{} {why}", number + 1, item.address, other + 1);
         return Err(Finding::new(Checker::Deletes, text));
@@ -145,20 +147,42 @@ fn stripped(world: &mut World, number: u16, at: usize, before: &Siblings, after:
     Ok(())
 }
 
-/// Another owner, undamaged, that does not know all of a past.
-fn ignorant(world: &World, number: u16, at: usize, past: &[Dot]) -> Option<(u16, String)> {
+/// A node asks a peer something: perhaps what may be forgotten.
+pub(super) fn asked(world: &mut World, number: u16, frame: &Frame) {
+    if frame.kind() != Some(Kind::Confirm) {
+        return;
+    }
+    for Reapable { key, hash, .. } in
+        ConfirmRequest::decode(frame.body.clone()).expect("a node's question decodes").items
+    {
+        let Some(at) = world.oracle.place_of(&key) else { continue };
+        let owners = world.owners_by(number, &world.oracle.items[at]);
+        world.oracle.items[at].rounds.insert(number, (hash, owners));
+    }
+}
+
+/// Another owner, undamaged, that does not know all that is forgotten of a copy.
+///
+/// A round asks the owners of one name (H12), and its end waits for the disk: meanwhile another one may have become an
+/// owner (seed 569593763303445). To that one it is as if the item had ended a moment before it came: it is not ready
+/// before it has the clock of a settled owner, which covers what is forgotten (H5), and has dropped what that refuses
+/// (H8). `stays_gone` and every read hold it to that. So it is enough that all know who owned the item when this very
+/// record was asked about, whether they were asked or not.
+fn ignorant(world: &World, number: u16, (at, copy): (usize, &Siblings), past: &[Dot]) -> Option<(u16, String)> {
     let item = &world.oracle.items[at];
-    world.owners_by(number, item).into_iter().filter(|owner| *owner != number).find_map(|owner| {
+    let lacks = |owner: u16| {
         let node = &world.nodes[usize::from(owner)];
-        let record = node.disk.held(item.partition, item.key.as_bytes());
-        let held = match record.map(|record| open_copy(&item.address, record)) {
-            None => VersionVector::new(),
-            Some(Ok(held)) => held.context(),
-            Some(Err(_)) => return None,
-        };
+        let held = item.past_of(node.disk.held(item.partition, item.key.as_bytes()))?;
         let missing = past.iter().find(|dot| !held.covers(**dot) && !item.is_over(**dot))?;
         (!node.damaged).then(|| (owner, format!("does not know {missing}; it has {held:?}")))
-    })
+    };
+    let among = |owners: &[u16]| owners.iter().copied().filter(|owner| *owner != number).find_map(lacks);
+    let is_proof = |(hash, owners): &(u64, Vec<u16>)| {
+        owners.contains(&number)
+            && *hash == item_hash(item.key.as_bytes(), &copy.to_record())
+            && among(owners).is_none()
+    };
+    among(&world.owners_by(number, item)).filter(|_| !item.rounds.values().any(is_proof))
 }
 
 /// No owner stores a value again that is gone.

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::replica::ItemKey;
+use bytes::Bytes;
+
+use crate::protocol::replica::{ItemKey, open_copy};
 use crate::protocol::types::{Address, Expiry, Hlc, PartitionId, WallTime, WriteId};
 use crate::protocol::version::{ConflictPolicy, Context, Dot, Mark, Precedence, Siblings, Version, VersionVector};
 
@@ -78,6 +80,8 @@ pub(super) struct Item {
     /// was replaced, and an earlier sibling of the same actor may stand beside it. They are not over before an entry
     /// that covers them is stripped where they are not held.
     pub(super) spared: BTreeSet<Dot>,
+    /// What each node last asked to have confirmed of it, while partitions move: a record's hash, and who owned it then.
+    pub(super) rounds: BTreeMap<u16, (u64, Vec<u16>)>,
     /// Sessions that write it, when all of them read first.
     pub(super) modifiers: Option<usize>,
     /// Attempts of writes whose outcome no client knows.
@@ -152,6 +156,11 @@ impl Item {
     /// The policy under which a version was written.
     pub(super) fn policy_of(&self, version: &Version) -> ConflictPolicy {
         version.policy(self.first)
+    }
+
+    /// What a stored copy knows; where there is none, nothing. Of a damaged one nobody can tell.
+    pub(super) fn past_of(&self, record: Option<&Bytes>) -> Option<VersionVector> {
+        record.map_or(Some(VersionVector::new()), |record| Some(open_copy(&self.address, record).ok()?.context()))
     }
 
     /// Every dot that a commit ever showed.

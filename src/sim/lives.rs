@@ -21,6 +21,7 @@ use super::mutation::Mutation;
 use super::network::{Letter, Route};
 use super::node::{Node, id_of};
 use super::papers::Traces;
+use super::stores;
 use super::world::World;
 use crate::protocol::lives::{Found, Lives, Output, Record, Verification};
 use crate::protocol::shard::Shard;
@@ -124,6 +125,7 @@ pub(super) fn look_at_doubts(world: &mut World, number: u16) {
     });
     if !doubts {
         lives.handle_compared();
+        stores::check_restored(world, number);
         carry_out(world, number);
     }
 }

@@ -29,6 +29,8 @@ pub(super) struct Seat {
     pub(super) waiting: BTreeMap<u64, (Asker, u64)>,
     pub(super) due: BTreeSet<(u64, u64)>,
     pub(super) sources: u64,
+    /// How often its shard had joined a clock by its last commit.
+    pub(super) clocks_joined: u64,
 }
 
 /// A node's detector, and what waits for its turn.
@@ -97,6 +99,7 @@ impl Node {
             waiting: BTreeMap::new(),
             due: BTreeSet::new(),
             sources: 0,
+            clocks_joined: 0,
         };
         let half = i64::try_from(wall_ms_max / 2).unwrap_or_default();
         let offset = i64::try_from(draw.between(0, wall_ms_max)).unwrap_or_default() - half;

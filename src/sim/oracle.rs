@@ -136,6 +136,7 @@ impl Oracle {
             stripped: VersionVector::new(),
             shortened: false,
             spared: BTreeSet::new(),
+            rounds: BTreeMap::new(),
             modifiers: None,
             unknown: 0,
         });

@@ -12,13 +12,14 @@ use super::finding::{Checker, Finding};
 use super::heap::Alarm;
 use super::input::{Asker, Input, SeatId};
 use super::mutation::Mutation;
+use super::network::frame_of;
 use super::node::{Node, Seat};
 use super::world::{Phase, World};
 use super::{deletes, gossip, links, lives, stores, trace};
 use crate::protocol::replica::{Batch, KeyKind};
 use crate::protocol::shard::{Now, Output, PeerIndex, Shard, ShardConfig, Source, SourceId};
 use crate::protocol::types::limits::{BUDGET_MS_MAX, FRAME_BYTES_MAX};
-use crate::protocol::types::{Durability, Instant};
+use crate::protocol::types::{Durability, Instant, PartitionId};
 use crate::protocol::wire::{Frame, FrameDecoder, Kind};
 
 /// Inputs of one turn at most, as in the driver.
@@ -148,6 +149,7 @@ pub(super) fn stop(world: &mut World, number: u16, why: &str) {
     for seat in &mut node.seats {
         seat.shard = None;
         seat.inbox.clear();
+        seat.clocks_joined = 0;
         seat.waiting.clear();
         seat.due.clear();
         seat.alarm = Alarm::default();
@@ -181,6 +183,10 @@ pub(super) fn take_turn(world: &mut World, seat: SeatId) -> bool {
             break;
         }
         let batch = shard.take_turn(now);
+        let has_joined =
+            std::mem::replace(&mut place.clocks_joined, shard.counters().clocks_joined) != place.clocks_joined;
+        let clocks = batch.mutations.iter().filter(|write| has_joined && write.key[..] == [KeyKind::Clock as u8]);
+        let joined: Vec<PartitionId> = clocks.map(|write| write.partition).collect();
         world.oracle.newest.clear();
         let Some(sequence) = commit(world, seat.node, batch) else {
             if let Some(shard) = world.nodes[index].seats[usize::from(seat.shard)].shard.as_mut() {
@@ -189,6 +195,10 @@ pub(super) fn take_turn(world: &mut World, seat: SeatId) -> bool {
             disk_failed(world, seat.node, "a commit failed: the disk is full");
             return false;
         };
+        // What is kept back on purpose is for other checkers to miss.
+        if has_joined && broken.is_none_or(|broken| broken.rule().is_some()) {
+            stores::check_joined_clocks(world, seat.node, &joined);
+        }
         let Node { seats, disk, .. } = &mut world.nodes[index];
         let Some(shard) = &mut seats[usize::from(seat.shard)].shard else { return false };
         let mut desk = Desk { disk, draw: &mut world.disks, asks: &mut asks, pending, broken };
@@ -434,6 +444,9 @@ fn carry_out(world: &mut World, seat: SeatId) -> Vec<(PeerIndex, u64)> {
     for output in outputs {
         match output {
             Output::Send { peer, partition, correlation, bytes } => {
+                if world.options.moves() {
+                    deletes::asked(world, seat.node, &frame_of(&bytes));
+                }
                 if !links::send(world, seat, peer, partition, bytes) {
                     failed.push((peer, correlation));
                 }

@@ -76,7 +76,7 @@ fn provoke_shard(options: &mut Options, rule: Broken) {
             among(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
             (options.load.keys, options.load.rangers, options.network.loss) = (10, 4, 50_000);
         }
-        Broken::KeepActorOfLostRecord | Broken::SettleOtherLife => {
+        Broken::KeepActorOfLostRecord => {
             among(options, &[Fault::BitRot, Fault::HeaderRot, Fault::Reset], options.durability);
             (options.nemesis.every_ms, options.load.keys, options.load.blind_writers) = (20, 3, 4);
         }
@@ -85,19 +85,19 @@ fn provoke_shard(options: &mut Options, rule: Broken) {
             (options.load.keys, options.load.blind_writers) = (3, 4);
         }
         // Items that are deleted while something old is on its way, or kept for somebody.
-        Broken::ReapTooEarly
-        | Broken::ReapDespiteHints
-        | Broken::TakeObsoleteBack
-        | Broken::ConfirmUnverified
-        | Broken::TrustEarlyCopies => {
-            let kinds = match rule {
-                Broken::ConfirmUnverified => &[Fault::LoseDisk, Fault::RestoreBackup][..],
-                _ => &[Fault::Clog, Fault::OneWayCut, Fault::Crash][..],
-            };
-            among(options, kinds, options.durability);
+        Broken::ReapTooEarly | Broken::ReapDespiteHints | Broken::TakeObsoleteBack | Broken::TrustEarlyCopies => {
+            among(options, &[Fault::Clog, Fault::OneWayCut, Fault::Crash], options.durability);
             options.settling_ms = 0;
             (options.load.keys, options.load.deleters) = (10, 4);
             options.load.sloppy = if rule == Broken::ReapDespiteHints { 1_000_000 } else { 0 };
+        }
+        // Two old disks with the same value, which was deleted and reaped since: each is the other's witness.
+        Broken::ConfirmUnverified => {
+            among(options, &[Fault::RestoreBackup], options.durability);
+            (options.nodes, options.founders, options.shards) = (5, 5, vec![1; 5]);
+            (options.n, options.r, options.w, options.partitions) = (5, 3, 3, 8);
+            (options.settling_ms, options.nemesis.every_ms, options.nemesis.duration_ms_max) = (0, 1_000, 3_000);
+            (options.load.keys, options.load.deleters, options.load.think_us_max) = (10, 6, 1_000_000);
         }
         Broken::ExpireLocally => {
             (options.load.expiring, options.load.ttl_ms_max, options.nemesis.wall_ms_max) = (500_000, 1_000, 50);
@@ -120,8 +120,7 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
         | Broken::SettleUncompared
         | Broken::CompareSettledCrewOnly
         | Broken::KeepHintsOfFormerOwners
-        | Broken::LeaveAtOnce
-        | Broken::TakeLateSettle => {
+        | Broken::LeaveAtOnce => {
             moving(options, &[Fault::Change, Fault::OneWayCut, Fault::Partition]);
             (options.nemesis.every_ms, options.load.keys, options.load.chain_writers) = (500, 10, 4);
         }
@@ -130,6 +129,11 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
             (options.nemesis.every_ms, options.load.keys, options.load.blind_writers) = (200, 3, 3);
             (options.load.readers, options.load.attempts_max, options.load.sloppy) = (5, 1, 0);
             (options.load.late_retries, options.network.duplicate, options.network.loss) = (0, 0, 50_000);
+        }
+        // A partition is given back and taken again while an exchange with its earlier copy is on a slow way.
+        Broken::SettleOtherLife | Broken::TakeLateSettle => {
+            moving(options, &[Fault::Change, Fault::Change, Fault::Clog, Fault::SlowDisk]);
+            (options.nemesis.every_ms, options.load.think_us_max, options.partitions) = (50, 100_000, 8);
         }
         Broken::KeepActorOnMove => {
             moving(options, &[Fault::Change, Fault::Partition, Fault::OneWayCut, Fault::Crash]);

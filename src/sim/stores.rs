@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use super::finding::{Checker, Finding};
 use super::history::Item;
 use super::node::shard_of;
+use super::options::Fault;
 use super::world::World;
 use crate::protocol::replica::{ItemKey, open_copy};
-use crate::protocol::types::NodeId;
-use crate::protocol::version::VersionVector;
+use crate::protocol::types::{NodeId, PartitionId, WriteId};
+use crate::protocol::version::{Dot, VersionVector};
 
 /// Checker 7: N distinct owners, and all nodes have one layout.
 pub(super) fn check_owners(world: &mut World) {
@@ -109,28 +110,48 @@ pub(super) fn check_hint_stocks(world: &mut World) {
 /// Checker 3, the other way round: what a clock covers is held here or was replaced. Rule 8 will refuse it
 /// otherwise.
 pub(super) fn check_clocks(world: &mut World) {
-    let unfounded = |item: &Item| {
-        item.owners.iter().find_map(|owner| {
-            let node = &world.nodes[usize::from(*owner)];
-            let clock = shard_of(node, item.partition)?.clock(item.partition)?;
-            let record = node.disk.held(item.partition, item.key.as_bytes());
-            let held = match record.map(|record| open_copy(&item.address, record)) {
-                None => VersionVector::new(),
-                Some(Ok(held)) => held.context(),
-                // Until it is restored nobody knows.
-                Some(Err(_)) => return None,
-            };
-            let dot = item.all_dots().find(|dot| clock.covers(*dot) && !held.covers(*dot) && !item.is_over(*dot))?;
-            Some(format!(
-                "the clock of n{} covers {dot} of {:?}, which its copy does not know",
-                owner + 1,
-                item.address
-            ))
-        })
-    };
-    if let Some(text) = world.oracle.items.iter().find_map(unfounded) {
+    let of_owners = |item: &Item| item.owners.iter().find_map(|owner| unfounded(world, *owner, item));
+    if let Some(text) = world.oracle.items.iter().find_map(of_owners) {
         world.find(Checker::Convergence, text);
     }
+}
+
+/// The same of clocks that a node has just joined with another's. By the end of a run an exchange has mostly brought
+/// what such a clock lacks, or every owner has dropped it.
+pub(super) fn check_joined_clocks(world: &mut World, number: u16, partitions: &[PartitionId]) {
+    let mut items = world.oracle.items.iter().filter(|item| partitions.contains(&item.partition));
+    if let Some(text) = items.find_map(|item| unfounded(world, number, item)) {
+        world.find(Checker::Convergence, text);
+    }
+}
+
+/// A write that a node's clock covers, and its copy does not know.
+fn unfounded(world: &World, number: u16, item: &Item) -> Option<String> {
+    let node = &world.nodes[usize::from(number)];
+    let clock = shard_of(node, item.partition)?.clock(item.partition)?;
+    let held = item.past_of(node.disk.held(item.partition, item.key.as_bytes()))?;
+    let dot = item.all_dots().find(|dot| !held.covers(*dot) && clock.covers(*dot) && !item.is_over(*dot))?;
+    Some(format!("the clock of n{} covers {dot} of {:?}, which its copy does not know", number + 1, item.address))
+}
+
+/// Checker 10: a node that counts again because it was compared has on its platter all that it once called fsynced. A
+/// power loss in this moment would not be held against it.
+pub(super) fn check_restored(world: &mut World, number: u16) {
+    let node = &world.nodes[usize::from(number)];
+    // Whoever is compared gives what it can read of a partition that it owns.
+    if world.options.moves() || world.options.nemesis.kinds.contains(&Fault::ReadErrors) || node.split {
+        return;
+    }
+    let is_missing = |(_, item, dot, copies): &(WriteId, &Item, Dot, &Vec<(u16, bool)>)| {
+        let gives = |(other, _): &(u16, bool)| item.owners.contains(other) && !world.nodes[usize::from(*other)].damaged;
+        let is_owed = item.owners.contains(&number) && copies.contains(&(number, true)) && copies.iter().any(gives);
+        let held = || item.past_of(node.disk.held_durably(item.partition, item.key.as_bytes()));
+        is_owed && !item.is_over(*dot) && held().is_some_and(|held| !held.covers(*dot))
+    };
+    let Some((_, item, dot, _)) = world.oracle.acknowledged().find(is_missing) else { return };
+    let text =
+        format!("n{} counts again, and {dot} of {:?}, which it called fsynced, is not", number + 1, item.address);
+    world.find(Checker::Durability, text);
 }
 
 /// Checker 3: what a process loads of its clock covers all that it holds, for both were written as one.
