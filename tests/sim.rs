@@ -355,7 +355,9 @@ fn every_broken_rule_is_found() {
         match (0..*seeds).filter_map(finding).find(|(_, finding)| checkers.contains(&finding.checker)) {
             Some((seed, finding)) => {
                 println!("{mutation}: seed {seed}: {finding}\n");
-                None
+                // A world that fails by itself finds every rule broken, and proves nothing of any.
+                let control = run(seed, &Overrides { control: true, ..overrides });
+                control.finding.is_some().then(|| control.failure())
             }
             None => Some(format!("{mutation}: not found by {checkers:?} within {seeds} seeds")),
         }

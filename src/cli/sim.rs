@@ -62,6 +62,9 @@ pub struct SimArgs {
     /// Break a rule on purpose, to see what a failure looks like; the names are in src/sim/mutation.rs.
     #[arg(long = "break", value_name = "RULE", value_parser = parse_mutation)]
     mutation: Option<Mutation>,
+    /// Run the harsh world that --break makes for a rule, and keep the rule: nothing may be found.
+    #[arg(long, requires = "mutation")]
+    control: bool,
     /// Of a seed that fails print all that happened, with every frame and every write: megabytes, for grep.
     #[arg(long, conflicts_with_all = ["seeds", "soak", "detector"])]
     trace: bool,
@@ -76,8 +79,8 @@ pub fn run(args: SimArgs) -> anyhow::Result<()> {
     if args.detector {
         return detector::run(args.seed.unwrap_or(1));
     }
-    let SimArgs { nodes, operations, calm, faults, mutation, trace, .. } = args;
-    let overrides = Overrides { nodes, operations, calm, faults, mutation, trace };
+    let SimArgs { nodes, operations, calm, faults, mutation, control, trace, .. } = args;
+    let overrides = Overrides { nodes, operations, calm, faults, mutation, control, trace };
     if let Some(seed) = args.seed {
         return run_one(seed, &overrides);
     }

@@ -88,6 +88,7 @@ use self::run::Run;
 pub fn run(seed: u64, overrides: &Overrides) -> Report {
     let mut options = Options::draw(seed, overrides);
     provoke(&mut options);
+    options.mutation.take_if(|_| overrides.control);
     let mut run = Run::new(options);
     run.world.traces = overrides.trace;
     // Checker 9: an assertion in the rules is a finding like any other.

@@ -25,6 +25,8 @@ pub struct Overrides {
     pub faults: Option<Faults>,
     /// The rule that the world breaks.
     pub mutation: Option<Mutation>,
+    /// The world is the one made for that rule, and the rule is kept: what is found there is not the rule's doing.
+    pub control: bool,
     /// The report has all that happened, with every frame and every write. The run is the same.
     pub trace: bool,
 }
@@ -416,6 +418,11 @@ impl Options {
         }
         if overrides.calm {
             options.calm();
+        }
+        // Where the ring changes, some may begin with nothing.
+        let mut newcomers = Draw::new(seed, "newcomers");
+        if options.moves() && newcomers.chance(500_000) {
+            options.founders = u16::try_from(newcomers.between(n.into(), nodes.into())).expect("some of the nodes");
         }
         options
     }

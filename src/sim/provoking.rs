@@ -168,6 +168,7 @@ fn moving(options: &mut Options, kinds: &[Fault]) {
 fn among(options: &mut Options, kinds: &[Fault], durability: Durability) {
     if options.nodes >= 3 {
         (options.n, options.r, options.w) = (3, 2, 2);
+        options.founders = options.founders.max(3);
     }
     options.nemesis.kinds = kinds.to_vec();
     options.durability = durability;

@@ -124,12 +124,15 @@ impl Report {
     /// The command that runs the same again.
     #[must_use]
     pub fn again(&self) -> String {
-        let Overrides { nodes, operations, calm, faults, mutation, trace: _ } = self.overrides;
+        let Overrides { nodes, operations, calm, faults, mutation, control, trace: _ } = self.overrides;
         let mut command = format!("quorate sim --seed {}", self.options.seed);
         command.push_str(&nodes.map(|count| format!(" --nodes {count}")).unwrap_or_default());
         command.push_str(&operations.map(|count| format!(" --operations {count}")).unwrap_or_default());
         command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());
         command.push_str(&mutation.map(|mutation| format!(" --break {mutation}")).unwrap_or_default());
+        if control {
+            command.push_str(" --control");
+        }
         if calm {
             command.push_str(" --calm");
         }

@@ -15,7 +15,7 @@ use super::history::{Item, Walls};
 use super::input::{Input, SeatId};
 use super::mutation::Mutation;
 use super::network::{Fate, Letter, Network};
-use super::node::{News, Node, WALL_START_MS, shard_of};
+use super::node::{News, Node, WALL_START_MS, id_of, shard_of};
 use super::options::{Fault, Options};
 use super::oracle::Oracle;
 use super::report::Tally;
@@ -103,6 +103,8 @@ impl World {
                 Node::new((Arc::new(view), charter), *shards, &mut clocks, options.nemesis.wall_ms_max)
             })
             .collect();
+        let is_in_order = |node: &Node| node.view.numbered().iter().copied().eq((0..options.nodes).map(id_of));
+        assert!(nodes.iter().all(is_in_order), "the network takes a peer's number for its place among the nodes");
         let places = options.nodes + u16::from(options.nemesis.kinds.contains(&Fault::Twin));
         let moves = options.moves();
         let remembered = options.quorums_remember().then_some(usize::from(options.w));

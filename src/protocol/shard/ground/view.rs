@@ -77,7 +77,7 @@ impl View {
         // Members who own nothing have numbers, too: they may keep hints. And so have those who are gone: a partition
         // that has not moved since is owned by them.
         let members: Vec<NodeId> = self.register.everybody().map(|member| member.id).collect();
-        for node in layout.nodes().iter().copied().chain([self.me]).chain(members) {
+        for node in layout.nodes().iter().copied().chain(members).chain([self.me]) {
             if !self.numbers.contains_key(&node) {
                 let next = u16::try_from(self.numbered.len()).expect("a cluster has fewer nodes than numbers");
                 self.numbers.insert(node, PeerIndex::new(next));
