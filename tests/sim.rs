@@ -57,6 +57,7 @@ const FOUND: &[(u64, &str)] = &[
     (5_800_000_233, "the checker counted an exchange that had begun before all were equal"),
     (5_810_000_162, "the checker took questions about what may be reaped to be shorter than they are"),
     (7_000_000_150, "an owner that alone had a value and those who were taking over waited for each other for ever"),
+    (569_593_763_303_445, "the checker of deletes asked one that became an owner after the round of reaping"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.
@@ -67,7 +68,7 @@ const FIXED: std::ops::Range<u64> = 0..400;
 /// Fresh seeds of every run: a defect of one seed in two thousand must not live for weeks.
 const FRESH: u64 = 1_000;
 /// What the first 200 seeds draw, as one number: draws are integers, so it is the same on every machine.
-const DRAWN: u64 = 0xe167_17e0_915f_a357;
+const DRAWN: u64 = 0x7a19_0c17_ba7d_281a;
 /// Seeds that are run twice.
 const TWICE: std::ops::Range<u64> = 1_000..1_020;
 
@@ -252,6 +253,9 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::Shard(Broken::PassLatch), &[Checker::AckedWrites, Checker::Siblings], 60),
     (Mutation::Shard(Broken::TrimNeededLog), &[Checker::Convergence], 60),
     (Mutation::Shard(Broken::KeepActorOfLostRecord), &[Checker::Siblings, Checker::AckedWrites], 800),
+    (Mutation::Shard(Broken::CompareBeforeFsync), &[Checker::Durability], 60),
+    (Mutation::Shard(Broken::SettleOtherLife), &[Checker::Convergence], 60),
+    (Mutation::Shard(Broken::ConfirmUnverified), &[Checker::Deletes], 60),
     (Mutation::BlessRot, &[Checker::Siblings], 400),
     (Mutation::RetrySync, &[Checker::Durability], 400),
     (Mutation::ConfirmUnstored, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 60),
@@ -290,13 +294,14 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::KeepReturnsFromShards, &[Checker::Convergence, Checker::Termination], 200),
     // Partitions on the move, by the rules of `protocol::ring::ownership` and `protocol::shard::moving`.
     (Mutation::Shard(Broken::AnswerUnderAnyName), &[Checker::Convergence], 60),
-    (Mutation::Shard(Broken::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 1_200),
+    (Mutation::Shard(Broken::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 600),
     (Mutation::Shard(Broken::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 800),
     (Mutation::Shard(Broken::ForgetHolding), &[Checker::Bounds, Checker::AckedWrites], 60),
     (Mutation::Shard(Broken::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 400),
     (Mutation::Shard(Broken::ReadyWithoutClock), &[Checker::Deletes], 400),
-    (Mutation::Shard(Broken::JoinerJudges), &[Checker::Deletes], 1_000),
-    (Mutation::Shard(Broken::KeepReaped), &[Checker::Deletes], 800),
+    (Mutation::Shard(Broken::JoinerJudges), &[Checker::Deletes], 100),
+    // Two newcomers that ask each other what is over wait for ever.
+    (Mutation::Shard(Broken::KeepReaped), &[Checker::Deletes, Checker::Convergence], 200),
     (Mutation::Shard(Broken::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 100),
     (Mutation::Shard(Broken::LeaveAtOnce), &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes], 400),
     (Mutation::Shard(Broken::ReapBySettledCrew), &[Checker::Deletes], 400),
@@ -316,12 +321,6 @@ const UNSEEN: &[(Mutation, &str)] = &[
         "`read_that_takes_long_does_not_show_what_was_deleted_before_it_began`",
     ),
     (Mutation::Shard(Broken::CountGoneCopies), "`copy_that_was_lost_before_its_write_had_a_quorum_is_not_counted`"),
-    (Mutation::Shard(Broken::CompareBeforeFsync), "`rule_4_what_an_exchange_brought_is_fsynced_before_it_counts`"),
-    (
-        Mutation::Shard(Broken::SettleOtherLife),
-        "`rule_8_*` in `shard/tests/exchanges.rs`; restoring brings the record back too soon here",
-    ),
-    (Mutation::Shard(Broken::ConfirmUnverified), "`rule_8_an_owner_that_does_not_count_blocks_reaping`"),
     (
         Mutation::Shard(Broken::ObsoleteOverGaps),
         "`rule_8_what_follows_a_gap_in_the_clock_is_not_obsolete`: it takes a record that is lost without a word",

@@ -15,6 +15,7 @@ use super::oracle::Kept;
 use super::world::World;
 use crate::protocol::merkle::item_hash;
 use crate::protocol::replica::{ItemKey, KeyKind, Mutation, open_copy};
+use crate::protocol::ring::Holding;
 use crate::protocol::version::{Dot, Siblings, VersionVector};
 use crate::protocol::wire::{ConfirmRequest, Frame, Kind, Reapable};
 
@@ -183,6 +184,31 @@ fn ignorant(world: &World, number: u16, (at, copy): (usize, &Siblings), past: &[
             && among(owners).is_none()
     };
     among(&world.owners_by(number, item)).filter(|_| !item.rounds.values().any(is_proof))
+}
+
+/// A node writes down who owns a partition. If it is one of the settled owners from now on, it has dropped what was
+/// reaped since it began to copy (H8): its answers count, and no other clock judges what it shows.
+pub(super) fn check_heir(world: &mut World, number: u16, Mutation { partition, key, value }: &Mutation) {
+    let node = &world.nodes[usize::from(number)];
+    let record = value.as_ref().filter(|_| key.first() == Some(&(KeyKind::Holding as u8)));
+    let holding = record.and_then(|record| Holding::from_record(record).ok());
+    let settles = holding.is_some_and(|holding| holding.settled().owners().contains(&node.view.me));
+    if !settles || node.damaged || node.is_settled(*partition) {
+        return;
+    }
+    let kept = world.oracle.items.iter().filter(|item| item.partition == *partition).find_map(|item| {
+        let held = Siblings::decode(node.disk.held(*partition, item.key.as_bytes())?).ok()?;
+        let back = held.versions().iter().find(|held| !held.tombstone && item.gone.covers(held.dot))?;
+        Some(format!(
+            "n{} takes {partition} over with {} of {:?}, which was deleted and reaped",
+            number + 1,
+            back.dot,
+            item.address
+        ))
+    });
+    if let Some(text) = kept {
+        world.find(Checker::Deletes, text);
+    }
 }
 
 /// No owner stores a value again that is gone.

@@ -105,7 +105,7 @@ pub(super) fn deliver(world: &mut World, flight: &Flight) {
     let route = Route::data(asker, answerer);
     let link = *world.network.link(route);
     if !link.alive || link.epoch != flight.epoch {
-        return;
+        return world.network.strand(flight);
     }
     let piece = world.network.piece(flight.bytes.len());
     let place = &mut world.nodes[usize::from(flight.to)].seats[usize::from(flight.to_shard)];
@@ -176,7 +176,11 @@ pub(super) fn dial(world: &mut World, route: Route) {
     link.alive = true;
     link.told = true;
     link.epoch += 1;
+    let epoch = link.epoch;
     tell_link(world, route, true);
+    for flight in world.network.take_stranded(route) {
+        fly(world, &Flight { epoch, ..flight });
+    }
 }
 
 /// A cut has lasted for as long as a connection lives without hearing anything.
@@ -200,6 +204,7 @@ fn tell_link(world: &mut World, route: Route, up: bool) {
 pub(super) fn break_all_of(world: &mut World, number: u16) {
     for other in (0..world.options.nodes).filter(|other| *other != number) {
         for own in Route::both(number, other) {
+            world.network.take_stranded(own);
             let own = world.network.link(own);
             own.alive = false;
             own.told = false;

@@ -105,6 +105,8 @@ pub(super) struct Network {
     links: Vec<Link>,
     /// When the last frame of each lane arrives.
     lanes: Vec<u64>,
+    /// Requests that wait for the next connection.
+    stranded: Vec<Flight>,
     draw: Draw,
     /// Of datagrams: there are many, and they must not shift the fates of all else.
     datagrams: Draw,
@@ -143,6 +145,7 @@ impl Network {
             ways,
             links: vec![Link::default(); nodes * nodes * 2],
             lanes: vec![0; nodes * nodes * LANES_PER_PAIR],
+            stranded: Vec::new(),
             draw,
             datagrams: Draw::new(seed, "datagrams"),
         }
@@ -183,7 +186,27 @@ impl Network {
         let options = &mut self.options;
         (options.loss, options.duplicate, options.reorder) = (0, 0, 0);
         (options.lane_full, options.garbage, options.tail) = (0, 0, 0);
+        options.resent = 0;
         self.gossip.calm();
+    }
+
+    /// A frame's connection broke while it was on its way.
+    pub(super) fn strand(&mut self, flight: &Flight) {
+        // Whose link is not told to be down yet is still the process that asked.
+        let link = *self.link(Route::data(flight.from, flight.to));
+        if !flight.answer
+            && link.told
+            && !link.alive
+            && link.epoch == flight.epoch + 1
+            && self.draw.chance(self.options.resent)
+        {
+            self.stranded.push(flight.clone());
+        }
+    }
+
+    /// Takes what waits for a connection.
+    pub(super) fn take_stranded(&mut self, route: Route) -> Vec<Flight> {
+        self.stranded.extract_if(.., |flight| Route::data(flight.from, flight.to) == route).collect()
     }
 
     /// Whether a lane refuses a frame.

@@ -146,6 +146,9 @@ pub struct NetworkOptions {
     pub lane_full: u32,
     /// Chance that a frame that makes no sense follows one that does.
     pub garbage: u32,
+    /// Chance that a request which was lost with its connection comes over the next one, perhaps to another process.
+    /// Harsher than QUIC.
+    pub resent: u32,
 }
 
 /// The detectors' pace, and the faults of their datagrams. Chances are in a million.
@@ -385,7 +388,7 @@ impl Options {
             log_bytes_max: Draw::new(seed, "change logs").pick(&[2_000, 20_000, LOG_BYTES_MAX, LOG_BYTES_MAX]),
             settling_ms: Draw::new(seed, "settling").pick(&[0, 500, 4_000, 4_000]),
             load: load(&mut draw, seed),
-            network: network(&mut draw),
+            network: network(&mut draw, seed),
             gossip: GossipOptions { speed: 1, loss: 0, late: 0, duplicate: 0 },
             disk: DiskOptions {
                 pending: draw.pick(&[0, 10_000, 200_000, 600_000]),
@@ -462,6 +465,14 @@ impl Options {
         self.nemesis.kinds.contains(&Fault::Change)
     }
 
+    /// Whether nothing else happens: every member can be reached all the time.
+    pub(super) fn only_moves(&self) -> bool {
+        let (network, gossip) = (&self.network, &self.gossip);
+        let chances =
+            [network.tail, network.loss, network.reorder, network.lane_full, network.garbage, gossip.loss, gossip.late];
+        self.nemesis.kinds == [Fault::Change] && chances == [0; 7]
+    }
+
     /// Whether tables do now this and now that with concurrent versions.
     #[must_use]
     pub fn tables_change(&self) -> bool {
@@ -475,7 +486,8 @@ impl Options {
         (self.w - 1).min(self.n - self.r).min(self.n - self.w)
     }
 
-    fn calm(&mut self) {
+    /// Without faults.
+    pub(super) fn calm(&mut self) {
         self.nemesis.kinds.clear();
         self.nemesis.power_loss_at_end = false;
         self.load.answer_loss = 0;
@@ -548,7 +560,7 @@ fn load(draw: &mut Draw, seed: u64) -> LoadOptions {
     }
 }
 
-fn network(draw: &mut Draw) -> NetworkOptions {
+fn network(draw: &mut Draw, seed: u64) -> NetworkOptions {
     let (latency_us_min, latency_us_max) = draw.pick(&[(20, 200), (100, 2_000), (1_000, 40_000)]);
     let mut rarely = |rates: [u32; 2]| if draw.chance(300_000) { draw.pick(&rates) } else { 0 };
     NetworkOptions {
@@ -560,6 +572,8 @@ fn network(draw: &mut Draw) -> NetworkOptions {
         reorder: rarely([1_000, 100_000]),
         lane_full: rarely([500, 10_000]),
         garbage: rarely([500, 5_000]),
+        // This came later: a stream of its own leaves the draws of all else what they were.
+        resent: Draw::new(seed, "resent").pick(&[0, 0, 0, 500_000]),
     }
 }
 

@@ -80,6 +80,13 @@ fn provoke_shard(options: &mut Options, rule: Broken) {
             among(options, &[Fault::BitRot, Fault::HeaderRot, Fault::Reset], options.durability);
             (options.nemesis.every_ms, options.load.keys, options.load.blind_writers) = (20, 3, 4);
         }
+        // A settlement that was meant for one process reaches the next, on an older disk.
+        Broken::SettleOtherLife => {
+            among(options, &[Fault::RestoreBackup, Fault::Clog, Fault::Reset], options.durability);
+            (options.network.resent, options.network.loss) = (1_000_000, 20_000);
+            (options.nemesis.every_ms, options.nemesis.duration_ms_max, options.load.think_us_max) =
+                (100, 500, 300_000);
+        }
         Broken::ObsoleteOverGaps => {
             among(options, &[Fault::OneWayCut, Fault::Clog, Fault::Reset], options.durability);
             (options.load.keys, options.load.blind_writers) = (3, 4);
@@ -115,7 +122,6 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
     match rule {
         // Partitions that move all the time, under writes and deletes of few items.
         Broken::AnswerUnderAnyName
-        | Broken::ReadOldCrewOnly
         | Broken::CountOldCrewOnly
         | Broken::SettleUncompared
         | Broken::CompareSettledCrewOnly
@@ -124,6 +130,13 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
             moving(options, &[Fault::Change, Fault::OneWayCut, Fault::Partition]);
             (options.nemesis.every_ms, options.load.keys, options.load.chain_writers) = (500, 10, 4);
         }
+        // An owner of before hears late that the new ones have settled, and is a read quorum by itself.
+        Broken::ReadOldCrewOnly => {
+            moving(options, &[Fault::Change, Fault::Partition, Fault::Clog]);
+            (options.nemesis.every_ms, options.nemesis.duration_ms_max, options.partitions) = (100, 300, 8);
+            (options.n, options.r, options.w) = (2, 1, 2);
+            (options.load.keys, options.load.sloppy, options.load.think_us_max) = (3, 0, 100_000);
+        }
         Broken::StoreMergeOnOldCrewOnly => {
             moving(options, &[Fault::Change, Fault::OneWayCut, Fault::Clog]);
             (options.nemesis.every_ms, options.load.keys, options.load.blind_writers) = (200, 3, 3);
@@ -131,13 +144,16 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
             (options.load.late_retries, options.network.duplicate, options.network.loss) = (0, 0, 50_000);
         }
         // A partition is given back and taken again while an exchange with its earlier copy is on a slow way.
-        Broken::SettleOtherLife | Broken::TakeLateSettle => {
+        Broken::TakeLateSettle => {
             moving(options, &[Fault::Change, Fault::Change, Fault::Clog, Fault::SlowDisk]);
             (options.nemesis.every_ms, options.load.think_us_max, options.partitions) = (50, 100_000, 8);
         }
         Broken::KeepActorOnMove => {
             moving(options, &[Fault::Change, Fault::Partition, Fault::OneWayCut, Fault::Crash]);
             (options.nemesis.every_ms, options.load.keys, options.load.sloppy) = (200, 3, 1_000_000);
+            // A stand-in coordinates when no owner answers: with one owner that is often.
+            (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
+            (options.nemesis.duration_ms_max, options.load.think_us_max) = (1_500, 300_000);
         }
         // What only one node has matters where others lose theirs.
         Broken::DropBeforeLastExchange => {
@@ -148,7 +164,23 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
             moving(options, &[Fault::Change, Fault::Crash, Fault::Partition]);
             (options.nemesis.every_ms, options.load.keys) = (500, 10);
         }
-        Broken::ReadyWithoutClock | Broken::JoinerJudges | Broken::KeepReaped | Broken::ReapBySettledCrew => {
+        // Values that are deleted, and left so, between a guest's copy and the moment at which it counts.
+        Broken::JoinerJudges | Broken::KeepReaped => {
+            match rule {
+                Broken::KeepReaped => moving(options, &[Fault::Change, Fault::Clog]),
+                // A strict read learns of it when its write-back is refused. A sloppy one has this rule alone.
+                _ => {
+                    options.calm();
+                    moving(options, &[Fault::Change]);
+                    options.load.sloppy = 1_000_000;
+                }
+            }
+            (options.nemesis.every_ms, options.settling_ms, options.partitions) = (500, 0, 8);
+            let load = &mut options.load;
+            (load.keys, load.hot, load.think_us_max, load.operations) = (5, 0, 200_000, 2_000);
+            (load.readers, load.deleters, load.modifiers, load.chain_writers, load.blind_writers) = (12, 2, 0, 0, 1);
+        }
+        Broken::ReadyWithoutClock | Broken::ReapBySettledCrew => {
             moving(options, &[Fault::Change, Fault::Clog, Fault::OneWayCut]);
             options.settling_ms = 0;
             (options.nemesis.every_ms, options.load.keys, options.load.deleters) = (500, 10, 4);

@@ -194,7 +194,9 @@ pub(super) fn begin(world: &mut World, number: usize, wish: Wish, node: u16) {
     let floor = if sloppy { VersionVector::new() } else { floor };
     // A sloppy read may miss a delete as it may miss any write: while the owners that have all of it are away, it
     // is shown what a newcomer had copied before. No strict read counts that copy until it was compared.
-    let gone = if sloppy && world.options.moves() { VersionVector::new() } else { gone };
+    let may_be_away =
+        || !world.options.only_moves() || world.given_up.is_some() || world.nodes.iter().any(|node| node.gone);
+    let gone = if sloppy && world.options.moves() && may_be_away() { VersionVector::new() } else { gone };
     if let Wish::Put { item, want, write_id, .. } = &wish
         && (want.reads_first() || world.oracle.items[*item].keeps_last_only())
         && !sloppy
