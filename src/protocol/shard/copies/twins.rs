@@ -38,9 +38,10 @@ pub(crate) fn twins_of_replaced(
     item: &Siblings,
     seen: &Context,
 ) -> Vec<Dot> {
-    let pastless = item.vector().is_empty() && seen.is_empty();
+    // As after nearly every merge: one version, which is beside no other. The log is not searched for it.
+    let has_none = seen.is_empty() && (item.vector().is_empty() || item.versions().len() < 2);
     let is_sibling = |version: &Version| version.policy(first) == ConflictPolicy::Siblings;
-    if pastless || !item.versions().iter().any(is_sibling) {
+    if has_none || !item.versions().iter().any(is_sibling) {
         return Vec::new();
     }
     let is_twin = |version: &&Version| {
