@@ -217,6 +217,7 @@ impl Machines {
         let background = self.exchanges.next_wake().into_iter().chain(self.reaping.next_wake(ground, held));
         let background = background.chain(Sweeping::next_wake(ground, held));
         let moves = self.moving.next_wake().into_iter().chain(self.filling.next_wake(held));
+        let moves = moves.chain(self.comparing.next_wake());
         requests.chain(hints).chain(background).chain(moves).min()
     }
 
@@ -228,6 +229,7 @@ impl Machines {
         self.handoff.handle_tick(copies);
         self.moving.handle_tick(copies);
         self.filling.handle_tick(copies);
+        self.comparing.handle_tick(copies);
         self.take_notes(copies);
         if self.exchanges.is_due(copies.now) {
             copies.held.damages.expire(copies.now);

@@ -1,6 +1,7 @@
 //! What exchanges and trees stand on: sums told to peers, and lists of items read from the disk.
 
-use std::collections::BTreeMap;
+use core::time::Duration;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
@@ -8,6 +9,7 @@ use crate::protocol::merkle::{FANOUT, LEAVES, Listed, running_hash};
 use crate::protocol::replica::{ItemPage, ItemRange, KeyKind, PartitionClock, ReadError, ReadId};
 use crate::protocol::shard::copies::{Copies, PAGE_ITEMS};
 use crate::protocol::shard::ground::{Broken, RETRY_AFTER, Source, refusal};
+use crate::protocol::types::Instant;
 use crate::protocol::wire::{
     CompareReply, CompareRequest, Failure, FailureCode, Frame, Header, KeysReply, KeysRequest, Kind, PageReply,
     PageRequest, Reach, SettleRequest,
@@ -18,6 +20,9 @@ const SERVED_MAX: usize = 64;
 
 /// Bytes of records in a page of whole items, about: a shard joins them in a few milliseconds.
 const RECORD_BYTES: usize = 256 * 1024;
+/// Between two such pages, when background work has less than all of its share: down to 8 MiB a second, at which the
+/// last of all who may wait is served after 2 s, before it gives up.
+const PACE: Duration = Duration::from_millis(2);
 
 /// A peer that waits for a page of items.
 #[derive(Debug)]
@@ -39,6 +44,9 @@ enum Wants {
 #[derive(Debug, Default)]
 pub(crate) struct Comparing {
     lists: BTreeMap<ReadId, Listing>,
+    /// Pages of whole items that are not being read yet, and from when on the next one may be.
+    paced: VecDeque<(ReadId, ItemRange)>,
+    not_before: Instant,
 }
 
 impl Comparing {
@@ -109,8 +117,26 @@ impl Comparing {
         let (until, limit, record_bytes) = (None, PAGE_ITEMS, RECORD_BYTES);
         let id = copies.held.items.next_read();
         self.lists.insert(id, Listing { source, correlation: header.correlation, wants: Wants::Records });
-        copies.storage.items(id, ItemRange { partition, from, after: request.after, until, limit, record_bytes });
+        self.paced.push_back((id, ItemRange { partition, from, after: request.after, until, limit, record_bytes }));
+        self.handle_tick(copies);
         Ok(())
+    }
+
+    /// When the next page of whole items is due.
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.paced.front().map(|_| self.not_before)
+    }
+
+    /// Has those read that are due. Who gives sets a pace of its own: a new node has no clients by whom it could tell.
+    pub(crate) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
+        while self.not_before <= copies.now.instant
+            && let Some((id, range)) = self.paced.pop_front()
+        {
+            if copies.ground.throttle.is_narrow() {
+                self.not_before = copies.now.instant.after(copies.ground.throttle.pause(PACE));
+            }
+            copies.storage.items(id, range);
+        }
     }
 
     /// Begins to list a leaf for a peer.

@@ -238,7 +238,6 @@ pub(super) enum Told {
     Inspected(InspectReply),
     Ranged(RangeReply),
     Failed(Failure),
-    #[expect(dead_code, reason = "shown when a test fails")]
     Other(Kind),
 }
 

@@ -8,9 +8,9 @@ use super::cluster::{Cluster, Flight, Told, address, put_of, values};
 use crate::protocol::ring::{KeyHash, partition_of};
 use crate::protocol::shard::requests::{OPERATIONS_MAX, Operations};
 use crate::protocol::shard::{Room, Shard, Source, SourceId, Space};
-use crate::protocol::types::{Address, Durability, Instant, Strictness};
+use crate::protocol::types::{Address, Durability, Instant, PartitionId, Strictness};
 use crate::protocol::version::Siblings;
-use crate::protocol::wire::{FailureCode, Frame, GetRequest, Header, Kind, PutRequest, Want};
+use crate::protocol::wire::{FailureCode, Frame, GetRequest, Header, Kind, PageRequest, PutRequest, Want};
 
 fn three() -> Cluster {
     Cluster::new(3, 3, Durability::Os)
@@ -310,6 +310,30 @@ fn request_that_a_full_node_refuses_is_passed_on_to_another_owner() {
     assert_eq!(values(&cluster.get(stranger, &k, 2).got()), ["v"]);
 }
 
+/// A second in which the clients of node 0 wait for slow disks.
+fn slow_second(cluster: &mut Cluster) {
+    let mut id = u128::from(cluster.now.instant.as_nanos());
+    cluster.nodes.iter_mut().for_each(|node| node.hold_fsync = true);
+    let ids: Vec<u64> = (0..100)
+        .map(|_| {
+            id += 1;
+            cluster.ask_put(0, &put_of(&address(&format!("slow {id}")), id, "v", &Bytes::new()))
+        })
+        .collect();
+    cluster.settle();
+    cluster.pass(ms(200));
+    cluster.nodes.iter_mut().for_each(|node| node.hold_fsync = false);
+    (0..3).for_each(|at| cluster.fsync(at));
+    cluster.settle();
+    for id in ids {
+        drop(cluster.told_now(id).put());
+    }
+    (0..4).for_each(|_| {
+        cluster.pass(ms(250));
+        cluster.settle();
+    });
+}
+
 /// Slow foreground narrows what repairs get, and they end all the same.
 #[test]
 fn background_work_gives_way_to_a_suffering_foreground_and_still_ends() {
@@ -319,28 +343,6 @@ fn background_work_gives_way_to_a_suffering_foreground_and_still_ends() {
         cluster.settle();
     }
     assert_eq!(shard(&mut cluster, 0).background_permille(), 1_000);
-    let mut id = 0;
-    let mut slow_second = |cluster: &mut Cluster| {
-        cluster.nodes.iter_mut().for_each(|node| node.hold_fsync = true);
-        let ids: Vec<u64> = (0..100)
-            .map(|_| {
-                id += 1;
-                cluster.ask_put(0, &put_of(&address(&format!("slow {id}")), id, "v", &Bytes::new()))
-            })
-            .collect();
-        cluster.settle();
-        cluster.pass(ms(200));
-        cluster.nodes.iter_mut().for_each(|node| node.hold_fsync = false);
-        (0..3).for_each(|at| cluster.fsync(at));
-        cluster.settle();
-        for id in ids {
-            drop(cluster.told_now(id).put());
-        }
-        (0..4).for_each(|_| {
-            cluster.pass(ms(250));
-            cluster.settle();
-        });
-    };
     // Node 2 misses sixty writes, which an exchange has to bring.
     cluster.lose = Box::new(|flight| flight.to == 2 && flight.frame.kind() == Some(Kind::Merge));
     let missed: Vec<Address> = (0..60).map(|n| address(&format!("missed {n}"))).collect();
@@ -364,4 +366,23 @@ fn background_work_gives_way_to_a_suffering_foreground_and_still_ends() {
         cluster.settle();
     }
     assert_eq!(shard(&mut cluster, 0).background_permille(), 1_000, "and has all of it afterwards");
+}
+
+/// Only who took a partition was paced, by its own clients, and a new node has none.
+#[test]
+fn owner_whose_clients_suffer_gives_its_pages_slower() {
+    let mut cluster = Cluster::new(3, 3, Durability::Sync);
+    let pages_after = |cluster: &mut Cluster| {
+        let mut body = Vec::new();
+        PageRequest { partition: PartitionId::new(0), after: Bytes::new() }.encode(&mut body);
+        let ids: Vec<u64> = (0..3).map(|_| cluster.request(0, Kind::Page, body.clone())).collect();
+        [0, 40, 40].map(|millis| {
+            cluster.pass(ms(millis));
+            cluster.settle();
+            ids.iter().filter(|id| matches!(cluster.told.get(id), Some(Told::Other(Kind::PageReply)))).count()
+        })
+    };
+    assert_eq!(pages_after(&mut cluster), [3, 3, 3]);
+    (0..6).for_each(|_| slow_second(&mut cluster));
+    assert_eq!(pages_after(&mut cluster), [1, 2, 3]);
 }
