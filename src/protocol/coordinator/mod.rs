@@ -16,40 +16,7 @@ mod quorums;
 
 pub use get::{Get, GetFinal, GetResponse, Replied};
 pub use put::{Copied, Copy, Holder, Put, PutResponse};
-pub use quorums::{Quorums, SLOTS_MAX, Slots};
-
-/// Whether a decision has heard enough.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Enough {
-    /// More answers may still help.
-    Wait,
-    /// The quorum is met.
-    Met,
-    /// The quorum cannot be met any more.
-    Failed,
-}
-
-/// A replica's position in its partition's list of owners.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Slot(u8);
-
-impl Slot {
-    /// The slot with this number.
-    ///
-    /// # Panics
-    /// When an operation cannot have so many slots.
-    #[must_use]
-    pub fn new(at: usize) -> Self {
-        assert!(at < SLOTS_MAX, "slot {at} is beyond {SLOTS_MAX}");
-        Self(u8::try_from(at).expect("SLOTS_MAX fits a byte"))
-    }
-
-    /// The slot as an index.
-    #[must_use]
-    pub fn as_index(self) -> usize {
-        usize::from(self.0)
-    }
-}
+pub use quorums::{Enough, Quorums, SLOTS_MAX, Slot, Slots};
 
 #[cfg(test)]
 mod tests;

@@ -9,8 +9,40 @@
 //!   crew    a  b     m       a and c: the second has 1, so the write waits for b or m
 //! ```
 
-use super::{Enough, Slot};
 use crate::protocol::types::limits::REPLICAS_MAX;
+
+/// Whether a decision has heard enough.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Enough {
+    /// More answers may still help.
+    Wait,
+    /// The quorum is met.
+    Met,
+    /// The quorum cannot be met any more.
+    Failed,
+}
+
+/// A replica's position in its partition's list of owners.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Slot(u8);
+
+impl Slot {
+    /// The slot with this number.
+    ///
+    /// # Panics
+    /// When an operation cannot have so many slots.
+    #[must_use]
+    pub fn new(at: usize) -> Self {
+        assert!(at < SLOTS_MAX, "slot {at} is beyond {SLOTS_MAX}");
+        Self(u8::try_from(at).expect("SLOTS_MAX fits a byte"))
+    }
+
+    /// The slot as an index.
+    #[must_use]
+    pub fn as_index(self) -> usize {
+        usize::from(self.0)
+    }
+}
 
 /// Some of an operation's slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

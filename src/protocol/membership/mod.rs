@@ -360,6 +360,14 @@ impl Membership {
         }
     }
 
+    /// The probe was answered in time.
+    fn succeed(&mut self, now: Instant) {
+        if let Some(probe) = self.probe.take() {
+            self.counters.probe_times.record_time(now.since(probe.began));
+        }
+        self.health.mend();
+    }
+
     /// Tells everybody this node's own edition.
     fn announce(&mut self, now: Instant, here: Place) {
         self.table.set(here, self.edition, Standing::Alive);

@@ -171,14 +171,6 @@ impl Membership {
         self.accuse(now, probe.target, edition, here);
     }
 
-    /// The probe was answered in time.
-    pub(super) fn succeed(&mut self, now: Instant) {
-        if let Some(probe) = self.probe.take() {
-            self.counters.probe_times.record_time(now.since(probe.began));
-        }
-        self.health.mend();
-    }
-
     fn gossip(&mut self) {
         let near = self.draw_some(self.config.gossip_targets, |machine, place| {
             machine.table.standing(place) != Standing::Unreachable && machine.is_near(place)

@@ -1,168 +1,9 @@
 //! A layout: the map from partition to owners, numbered and named by its content.
 
-use std::fmt;
-
-use serde::{Deserialize, Serialize};
-
-use super::content::Content;
-use super::{Member, Roster, Seat, plan, replan};
-use crate::protocol::types::limits::{NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
+use super::content::{Content, LayoutError, LayoutId, Parameters};
+use super::replan::rearrange;
+use super::{Member, Roster, Seat, plan};
 use crate::protocol::types::{NodeId, PartitionId};
-
-/// A layout's name: its number in the line of changes, and the hash of all that decides it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct LayoutId {
-    number: u32,
-    hash: u128,
-}
-
-impl LayoutId {
-    /// The name from its parts.
-    #[must_use]
-    pub const fn new(number: u32, hash: u128) -> Self {
-        Self { number, hash }
-    }
-
-    /// Its number; 0 means "none known".
-    #[must_use]
-    pub const fn number(self) -> u32 {
-        self.number
-    }
-
-    pub(super) const fn hash(self) -> u128 {
-        self.hash
-    }
-
-    /// The first 64 bits of its hash, as frames carry them.
-    #[must_use]
-    pub const fn hash_prefix(self) -> u64 {
-        (self.hash >> 64) as u64
-    }
-}
-
-impl fmt::Display for LayoutId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:016x}", self.number, self.hash_prefix())
-    }
-}
-
-impl fmt::Debug for LayoutId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "LayoutId({self})")
-    }
-}
-
-/// What is chosen once, when the cluster is created.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Parameters {
-    /// Q, a power of two.
-    pub partitions: u32,
-    /// N, the owners of each partition.
-    pub replicas: u8,
-    /// Seed of the key hash.
-    pub hash_seed: u64,
-}
-
-impl Parameters {
-    /// Whether a cluster can have them.
-    pub(super) fn check(self) -> Result<(), LayoutError> {
-        let count = self.partitions;
-        if !count.is_power_of_two() || usize::try_from(count).map_or(true, |count| count > PARTITIONS_MAX) {
-            return Err(LayoutError::Partitions(count));
-        }
-        if self.replicas == 0 || usize::from(self.replicas) > REPLICAS_MAX {
-            return Err(LayoutError::Replicas(self.replicas));
-        }
-        Ok(())
-    }
-}
-
-/// Whose fault: whoever made the layout. It is not taken over.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum LayoutError {
-    /// Not a power of two, or too many.
-    #[error("{0} partitions: use a power of two from 1 to {PARTITIONS_MAX}")]
-    Partitions(u32),
-    /// No replica, or too many.
-    #[error("{0} replicas: use 1 to {REPLICAS_MAX}")]
-    Replicas(u8),
-    /// A layout that was named and not shown is another one.
-    #[error("layout {claimed} does not follow from its roster and parameters, which give {computed}; it is refused")]
-    Differs {
-        /// The name that came with it.
-        claimed: LayoutId,
-        /// The name that this node computed.
-        computed: LayoutId,
-    },
-    /// The layout that was shown is not the one that was named, or has other parameters.
-    #[error("layout {shown} was shown in place of layout {claimed}; it is refused")]
-    Other {
-        /// The name that was expected.
-        claimed: LayoutId,
-        /// The one that came.
-        shown: LayoutId,
-    },
-    /// A node that owns partitions and is no member.
-    #[error("the layout gives partitions to node {0}, which is no member; it is refused")]
-    Stranger(NodeId),
-    /// A record that a later program wrote.
-    #[error("the layout has format {0}, which this program does not know: it needs a newer one")]
-    Format(u8),
-    /// Bytes that are no layout.
-    #[error("the layout's record is malformed")]
-    Malformed,
-    /// The hash of a record is not that of its content.
-    #[error("the layout's record is damaged: it says {claimed} and holds {computed}")]
-    Damaged {
-        /// The name in the record.
-        claimed: LayoutId,
-        /// The name of what it holds.
-        computed: LayoutId,
-    },
-    /// It does not follow the layout that it says it changes.
-    #[error("layout {number} cannot come after layout {parent}")]
-    Parent {
-        /// Its number.
-        number: u32,
-        /// What it says it changes.
-        parent: LayoutId,
-    },
-    /// Nobody who owns anything, or more nodes than this program is made for.
-    #[error("the layout has {owning} nodes, and {leaving} that leave; use 1 to {NODES_MAX}")]
-    Nodes {
-        /// Nodes that may own partitions.
-        owning: usize,
-        /// Nodes that are to go.
-        leaving: usize,
-    },
-    /// Its nodes are not in order, or one has a zone or a weight that no member can have.
-    #[error("the layout's nodes are out of order, or beyond the limits of zone and weight")]
-    Seats,
-    /// The nodes that leave are not in order, or own partitions.
-    #[error("the layout's leaving nodes are out of order, or are to stay")]
-    Leaving,
-    /// An author whose name is too long.
-    #[error("the layout's author has a name of {0} bytes")]
-    Author(usize),
-    /// Owners are missing, or there are too many.
-    #[error("the layout names {found} owners; {partitions} partitions with {size} each have another number")]
-    Owners {
-        /// How many it names.
-        found: usize,
-        /// Its partitions.
-        partitions: usize,
-        /// Owners of each.
-        size: usize,
-    },
-    /// An owner twice, or one that is no node of the layout.
-    #[error("partition {partition} of the layout does not have {size} different owners among its nodes")]
-    Crew {
-        /// Which partition.
-        partition: usize,
-        /// Owners that it should have.
-        size: usize,
-    },
-}
 
 /// The map from partition to its owners.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -381,6 +222,21 @@ impl From<Content> for Layout {
         let nodes = content.seats.iter().map(|seat| seat.node).collect();
         Self { id: content.id(), nodes, content }
     }
+}
+
+/// The owners of every partition after a change: places in `seats`, which rise by node, as a layout has them.
+///
+/// # Panics
+/// When there are no seats.
+#[must_use]
+pub fn replan(now: &Layout, seats: &[Seat]) -> Vec<u16> {
+    assert!(!seats.is_empty(), "somebody has to own the partitions");
+    let place = |node: NodeId| {
+        let at = seats.binary_search_by_key(&node, |seat| seat.node).ok()?;
+        u16::try_from(at).ok()
+    };
+    let before: Vec<Vec<u16>> = now.partitions().map(|at| now.owners(at).filter_map(place).collect()).collect();
+    rearrange(&before, seats, now.parameters())
 }
 
 #[cfg(test)]

@@ -25,16 +25,15 @@ mod share;
 mod tables;
 
 pub use charter::{Charter, CharterError};
-pub use content::Seat;
+pub use content::{LayoutError, LayoutId, Parameters, Seat};
 pub use granularity::{is_too_coarse, partitions_for};
 pub use hash::{KeyHash, partition_of};
 pub use holding::{Crew, Holding, HoldingError};
-pub use layout::{Layout, LayoutError, LayoutId, Parameters};
+pub use layout::{Layout, replan};
 pub use ownership::{Claim, Duty, Others, Ownership, Part};
 pub use plan::plan;
 pub use preference::PreferenceList;
 pub use register::{Gone, Register, RegisterError, Word};
-pub use replan::replan;
 pub use roster::{Member, Roster, RosterError};
 pub use tables::{TableEntry, TableSettings, Tables, TablesError};
 

@@ -7,28 +7,17 @@
 
 use super::balance::{Balance, Rule};
 use super::share::{Share, shares, zones_of};
-use super::{Layout, Seat};
-use crate::protocol::types::NodeId;
+use super::{Parameters, Seat};
 
-/// The owners of every partition after a change: places in `seats`, which rise by node, as a layout has them.
-///
-/// # Panics
-/// When there are no seats.
-#[must_use]
-pub fn replan(now: &Layout, seats: &[Seat]) -> Vec<u16> {
-    assert!(!seats.is_empty(), "somebody has to own the partitions");
-    let (zones, parameters) = (zones_of(seats), now.parameters());
+/// The owners of every partition, from those that it had `before` and that still have a seat: all as places in `seats`.
+pub(super) fn rearrange(before: &[Vec<u16>], seats: &[Seat], parameters: Parameters) -> Vec<u16> {
+    let zones = zones_of(seats);
     let size = usize::from(parameters.replicas).min(seats.len());
     let shares = shares(seats, &zones, parameters.partitions, size);
     let rule = Spread::new(zones, size);
-    let place = |node: NodeId| {
-        let at = seats.binary_search_by_key(&node, |seat| seat.node).ok()?;
-        u16::try_from(at).ok()
-    };
-    let before: Vec<Vec<u16>> = now.partitions().map(|at| now.owners(at).filter_map(place).collect()).collect();
     let kept = before.iter().map(|crew| rule.keep(crew, size)).collect();
-    let mut crews = Balance::new(rule, shares, size, before.clone(), kept).settle();
-    for (crew, before) in crews.iter_mut().zip(&before) {
+    let mut crews = Balance::new(rule, shares, size, before.to_vec(), kept).settle();
+    for (crew, before) in crews.iter_mut().zip(before) {
         // Who has the data stays in front, in the order of before.
         crew.sort_by_key(|node| (before.iter().position(|other| other == node).unwrap_or(usize::MAX), *node));
     }

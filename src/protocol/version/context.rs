@@ -21,8 +21,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::{Hasher128, SipHasher24};
-use xxhash_rust::xxh3::Xxh3Default;
 
+use super::seen::Context;
 use super::{Dot, Lone, Siblings, VersionVector};
 use crate::protocol::types::limits::VECTOR_ENTRIES_MAX;
 use crate::protocol::types::{ActorId, Address, Hlc};
@@ -112,22 +112,11 @@ impl TokenKeys {
     }
 }
 
-/// What a client has seen of one item.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Context {
-    /// Its causal past.
-    pub vector: VersionVector,
-    /// Its own last write, seen without the siblings beside it.
-    pub own: Option<Dot>,
-    /// The highest stamp it has seen.
-    pub hlc: Hlc,
-}
-
 impl Context {
     /// What a client has seen that was shown this item.
     #[must_use]
     pub fn of(item: &Siblings) -> Self {
-        Self { vector: item.context(), own: None, hlc: item.hlc() }
+        item.seen()
     }
 
     /// What a client has seen that handed in `self` and was told that its write became `dot` of `item`.
@@ -138,33 +127,6 @@ impl Context {
             [only] if only.dot == dot => Self::of(item),
             _ => Self { vector: self.vector.clone(), own: Some(dot), hlc: item.hlc() },
         }
-    }
-
-    /// Whether the client has seen this write, or one that replaced it.
-    #[must_use]
-    pub fn covers(&self, dot: Dot) -> bool {
-        self.own == Some(dot) || self.vector.covers(dot)
-    }
-
-    /// Whether the client has seen nothing.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.vector.is_empty() && self.own.is_none()
-    }
-
-    /// A short name for what the client has seen, the same in every retry of its request; 0 when it has seen nothing.
-    #[must_use]
-    pub fn fingerprint(&self) -> u16 {
-        if self.is_empty() {
-            return 0;
-        }
-        let mut hash = Xxh3Default::new();
-        for dot in self.vector.iter().chain(self.own) {
-            hash.update(&dot.actor().as_u64().to_be_bytes());
-            hash.update(&dot.counter().to_be_bytes());
-        }
-        let [.., high, low] = hash.digest().to_be_bytes();
-        u16::from_be_bytes([high, low]).max(1)
     }
 
     /// The token for a client, bound to the address.

@@ -26,16 +26,18 @@ mod lone;
 mod mark;
 mod record;
 mod rotation;
+mod seen;
 mod siblings;
 mod vector;
 
 pub use crate::protocol::types::ConflictPolicy;
-pub use context::{Context, ContextError, Mint, TokenKey, TokenKeys};
+pub use context::{ContextError, Mint, TokenKey, TokenKeys};
 pub use dot::Dot;
 pub use lone::Lone;
 pub use mark::{Mark, WriteUse};
 pub use record::{Head, RecordError, first_expiry, is_reapable, shows_nothing};
 pub use rotation::Rotation;
+pub use seen::Context;
 pub use siblings::{Precedence, Retired, Shown, Siblings, Version, checksum};
 pub use vector::VersionVector;
 

@@ -230,6 +230,11 @@ impl Siblings {
         self.vector.covers(dot) && self.versions.binary_search_by_key(&dot, |version| version.dot).is_err()
     }
 
+    /// What a client has seen that is shown this item.
+    pub(super) fn seen(&self) -> Context {
+        Context { vector: self.context(), own: None, hlc: self.hlc() }
+    }
+
     /// Whether everything that the client has seen is known here.
     #[must_use]
     pub fn knows_all(&self, seen: &Context) -> bool {
@@ -421,7 +426,7 @@ impl Siblings {
                 live.push(version.clone());
             }
         }
-        Shown { live, context: Context::of(self) }
+        Shown { live, context: self.seen() }
     }
 
     /// The same, of an item that nobody needs afterwards: its values are handed on.
@@ -430,7 +435,7 @@ impl Siblings {
         if self.versions.len() > 1 {
             return self.show(now);
         }
-        let context = Context::of(&self);
+        let context = self.seen();
         self.versions.retain(|version| version.is_live(now));
         Shown { live: self.versions, context }
     }

@@ -6,6 +6,9 @@ use crate::protocol::ring::HoldingError;
 use crate::protocol::types::{Address, AddressError};
 use crate::protocol::version::RecordError;
 
+/// The protocol version that this program speaks.
+pub const PROTOCOL_VERSION: u8 = 1;
+
 /// A frame that cannot be understood. Whose fault: the sender's. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
@@ -24,7 +27,7 @@ pub enum WireError {
         limit: usize,
     },
     /// A frame of a protocol that this program does not speak.
-    #[error("the frame speaks protocol version {0}; this node speaks {version}", version = super::PROTOCOL_VERSION)]
+    #[error("the frame speaks protocol version {0}; this node speaks {PROTOCOL_VERSION}")]
     Version(u8),
     /// A value that its field cannot have.
     #[error("the frame's {what} cannot be {found}")]

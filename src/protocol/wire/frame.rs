@@ -3,11 +3,10 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::WireError;
+use super::codec::PROTOCOL_VERSION;
 use super::kind::Kind;
 use crate::protocol::ring::LayoutId;
 
-/// The protocol version that this program speaks.
-pub const PROTOCOL_VERSION: u8 = 1;
 /// Bytes of a header, its length field included.
 pub const HEADER_BYTES: usize = 32;
 /// Bytes of the length field, which counts what follows it.

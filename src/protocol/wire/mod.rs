@@ -28,7 +28,7 @@ mod replication;
 mod request;
 
 pub use access::{ACCESS_KEYS_MAX, AccessKey, AccessKeys, AccessKeysRequest, AccessSecret};
-pub use codec::WireError;
+pub use codec::{PROTOCOL_VERSION, WireError};
 pub use consultation::{ConsultReply, ConsultRequest, USES_MAX};
 pub use control::{
     Absent, Creation, Hello, Life, NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, Rekey,
@@ -40,7 +40,7 @@ pub use exchange::{
     CompareReply, CompareRequest, KeysReply, KeysRequest, PageReply, PageRequest, Reach, SettleRequest,
 };
 pub use failure::{Failure, FailureCode};
-pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header, PROTOCOL_VERSION};
+pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
 pub use holding::{HeldReply, HoldRequest, LogReply, LogRequest};
 pub use inspection::{InspectReply, InspectRequest, Inspected};
 pub use kind::{Kind, Sender};
