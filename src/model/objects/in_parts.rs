@@ -16,7 +16,7 @@ use super::names::{BucketName, ObjectName};
 use super::piece::{OBJECT_BYTES_MAX, Piece};
 use super::reading::{Info, manifest_at, names_upload};
 use super::store::{Failed, Objects, misplaced, newest};
-use super::upload::{ListedPart, Part, Upload, WholePart, list_at, part_at, part_of, upload_at};
+use super::upload::{FIRST_NAME, ListedPart, OBJECTS, Part, Upload, WholePart, list_at, part_at, part_of, upload_at};
 use super::writing::Claim;
 use crate::model::items::Items;
 use crate::protocol::types::{Address, WriteId};
@@ -231,6 +231,31 @@ impl<I: Items> Objects<I> {
             Err(ObjectError::Items(error)) if I::is_crowded(&error) => Ok(()),
             written => written.map(drop),
         }
+    }
+
+    /// Every upload under way, where its record lies, and a token that has seen it.
+    pub(super) async fn all_uploads(&self, bucket: &BucketName) -> Result<Vec<(Address, Bytes, Upload)>, Failed<I>> {
+        let at = |sort: Bytes| {
+            Address::new(OBJECTS.into(), bucket.to_key(), sort).map_err(|_| misplaced("record of an upload"))
+        };
+        let (mut all, mut next) = (Vec::new(), Some(Bytes::new()));
+        while let Some(from) = next {
+            let range = RangeRequest {
+                until: Bytes::from_static(FIRST_NAME),
+                limit: RANGE_ITEMS_MAX,
+                ..RangeRequest::from(at(from)?)
+            };
+            let (items, rest) = self.page(range).await?;
+            for (sort, found) in items {
+                let Some(version) = newest(&found.versions) else { continue };
+                // By the clock of a node: a writer's may be days behind, and it would be taken for one that is gone.
+                let touched = version.hlc.wall().as_millis();
+                let upload = Upload { touched, ..Upload::decode(&version.value)? };
+                all.push((at(sort)?, found.token, upload));
+            }
+            next = rest;
+        }
+        Ok(all)
     }
 
     /// Every attempt of every part.

@@ -3,21 +3,16 @@
 //! Anybody may sweep at any time, also two at once: whatever is done twice is done once.
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::garbage::{Cause, Garbage, Patience, Trace, Verdict, garbage_at};
 use super::names::{BucketName, ObjectName};
-use super::piece::chunk_at;
 use super::reading::{manifest_at, names_upload};
 use super::store::{Failed, Objects, misplaced, newest};
-use super::upload::{FIRST_NAME, OBJECTS, Upload, list_at, part_at, upload_at};
+use super::upload::{Upload, list_at, part_at, upload_at};
 use crate::model::items::Items;
 use crate::protocol::types::{Address, WallTime};
 use crate::protocol::version::Context;
-use crate::protocol::wire::{RANGE_ITEMS_MAX, RangeRequest};
-
-/// Chunks that are deleted at once.
-const AT_ONCE: usize = 8;
+use crate::protocol::wire::RangeRequest;
 
 /// What a sweep did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -96,31 +91,6 @@ impl<I: Items> Objects<I> {
         Ok(false)
     }
 
-    /// Every upload under way, where its record lies, and a token that has seen it.
-    pub(super) async fn all_uploads(&self, bucket: &BucketName) -> Result<Vec<(Address, Bytes, Upload)>, Failed<I>> {
-        let at = |sort: Bytes| {
-            Address::new(OBJECTS.into(), bucket.to_key(), sort).map_err(|_| misplaced("record of an upload"))
-        };
-        let (mut all, mut next) = (Vec::new(), Some(Bytes::new()));
-        while let Some(from) = next {
-            let range = RangeRequest {
-                until: Bytes::from_static(FIRST_NAME),
-                limit: RANGE_ITEMS_MAX,
-                ..RangeRequest::from(at(from)?)
-            };
-            let (items, rest) = self.page(range).await?;
-            for (sort, found) in items {
-                let Some(version) = newest(&found.versions) else { continue };
-                // By the clock of a node: a writer's may be days behind, and it would be taken for one that is gone.
-                let touched = version.hlc.wall().as_millis();
-                let upload = Upload { touched, ..Upload::decode(&version.value)? };
-                all.push((at(sort)?, found.token, upload));
-            }
-            next = rest;
-        }
-        Ok(all)
-    }
-
     /// Ends the record of an upload whose writer is gone. Whether it did.
     async fn look_after(
         &self,
@@ -194,10 +164,5 @@ impl<I: Items> Objects<I> {
             self.remove(list_at(upload), Bytes::new()).await?;
         }
         Ok(chunks)
-    }
-
-    pub(super) async fn delete_piece(&self, piece: u128, chunks: u32) -> Result<u64, Failed<I>> {
-        let deleted = stream::iter(0..chunks).map(|number| self.remove(chunk_at(piece, number), Bytes::new()));
-        deleted.buffer_unordered(AT_ONCE).try_fold(0, async |count, ()| Ok(count + 1)).await
     }
 }

@@ -8,8 +8,8 @@
 //! A reader sees the old object or the new one: the manifest is one item, and no chunk is ever written over.
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use std::io;
 
 use super::chunking::{Chunks, Source};
@@ -38,6 +38,9 @@ const TOUCHED_MS: u64 = 600_000;
 /// Times that a manifest is written at most when too many write its name at once. An item takes 64 versions, so as many
 /// come through each time; a door has 1,024 connections.
 const ROUNDS_MAX: usize = 16;
+
+/// Chunks that are deleted at once.
+const DELETES_AT_ONCE: usize = 8;
 
 /// The right to write chunks: a record that says how many there may be.
 pub(super) struct Claim {
@@ -223,6 +226,11 @@ impl<I: Items> Objects<I> {
             self.note(bucket, &Garbage { name: name.to_string(), upload, cause, chunks, in_parts, since }).await?;
         }
         Ok(())
+    }
+
+    pub(super) async fn delete_piece(&self, piece: u128, chunks: u32) -> Result<u64, Failed<I>> {
+        let deleted = stream::iter(0..chunks).map(|number| self.remove(chunk_at(piece, number), Bytes::new()));
+        deleted.buffer_unordered(DELETES_AT_ONCE).try_fold(0, async |count, ()| Ok(count + 1)).await
     }
 
     /// Notes that chunks may be garbage.
