@@ -36,6 +36,7 @@
 pub mod authority;
 mod chain;
 pub mod credentials;
+mod credentials_error;
 pub mod current;
 pub mod description;
 pub mod identity;

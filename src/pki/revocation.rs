@@ -23,7 +23,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer};
 use x509_parser::revocation_list::RevokedCertificate;
 
 use super::authority::{Authority, AuthorityError};
-use super::credentials::CredentialsError;
+use super::credentials_error::CredentialsError;
 use super::identity::{Identity, IdentityError, parse_certificate};
 use super::moment::Moment;
 use super::pem;

@@ -68,7 +68,7 @@ pub fn server_config(credentials: &Credentials, alpn: &[u8]) -> Result<ServerCon
     };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(Arc::new(RoleVerifier::new(credentials)))
+        .with_client_cert_verifier(Arc::new(RoleVerifier::new(credentials.trust())))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(credentials.key().clone())));
     config.alpn_protocols = vec![alpn.to_vec()];
     config.ignore_client_order = true;
@@ -116,7 +116,7 @@ pub fn client_config(credentials: &Credentials, alpn: &[u8], expected: Expected)
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(NodeVerifier::new(credentials, expected)))
+        .with_custom_certificate_verifier(Arc::new(NodeVerifier::new(credentials.trust(), expected)))
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(credentials.key().clone())));
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();

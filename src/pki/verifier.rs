@@ -21,7 +21,6 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::chain::{Chains, Purpose};
-use super::credentials::Credentials;
 use super::identity::{Identity, IdentityError, Role};
 use super::moment::Moment;
 use crate::protocol::types::{ClusterId, NodeId};
@@ -87,16 +86,12 @@ impl From<PeerError> for Error {
 
 /// Our side of every judgement.
 #[derive(Debug)]
-struct Trust {
-    chains: Arc<Chains>,
-    cluster: ClusterId,
+pub(super) struct Trust {
+    pub(super) chains: Arc<Chains>,
+    pub(super) cluster: ClusterId,
 }
 
 impl Trust {
-    fn new(credentials: &Credentials) -> Self {
-        Self { chains: credentials.chains().clone(), cluster: credentials.cluster() }
-    }
-
     /// The identity of a peer with a valid chain in our trust domain.
     fn judge(
         &self,
@@ -117,15 +112,15 @@ impl Trust {
     }
 }
 
-/// Who showed this chain, if these credentials believe it.
+/// Who showed this chain, if it is believed.
 pub(super) fn judge(
-    credentials: &Credentials,
+    trust: &Trust,
     chain: &[CertificateDer<'_>],
     purpose: Purpose,
     now: Moment,
 ) -> Result<Identity, PeerError> {
     let (leaf, intermediates) = chain.split_first().ok_or(PeerError::NoCertificate)?;
-    Trust::new(credentials).judge(leaf, intermediates, purpose, now.to_unix_time())
+    trust.judge(leaf, intermediates, purpose, now.to_unix_time())
 }
 
 /// Words a library's error for an operator.
@@ -162,8 +157,8 @@ pub(super) struct NodeVerifier {
 }
 
 impl NodeVerifier {
-    pub(super) fn new(credentials: &Credentials, expected: Expected) -> Self {
-        Self { trust: Trust::new(credentials), expected }
+    pub(super) fn new(trust: Trust, expected: Expected) -> Self {
+        Self { trust, expected }
     }
 }
 
@@ -216,8 +211,8 @@ pub(super) struct RoleVerifier {
 }
 
 impl RoleVerifier {
-    pub(super) fn new(credentials: &Credentials) -> Self {
-        Self { trust: Trust::new(credentials) }
+    pub(super) fn new(trust: Trust) -> Self {
+        Self { trust }
     }
 }
 

@@ -222,7 +222,7 @@ fn server_refuses_strangers_and_the_expired() {
 #[test]
 fn server_refuses_a_client_without_certificate() {
     let authority = authority(CLUSTER);
-    let verifier = Arc::new(NodeVerifier::new(&client(&authority), Expected::AnyNode));
+    let verifier = Arc::new(NodeVerifier::new(client(&authority).trust(), Expected::AnyNode));
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
