@@ -16,52 +16,13 @@ use toml::de::{DeTable, DeValue};
 use super::choice::nearest;
 use super::environment::Environment;
 
+pub use super::error::ConfigError;
+
 /// 1 MiB: a configuration is a page; a wrong path may be a disk image.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// At most this many characters of a value go into an error.
 const FOUND_CHARACTERS_MAX: usize = 64;
-
-/// What is wrong with a file. Nothing was started or changed; whose fault: whoever wrote it.
-#[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
-pub enum ConfigError {
-    /// There is no such file.
-    #[error("there is no file {}; check the path, or write the file", .0.display())]
-    Missing(PathBuf),
-    /// It is there, and cannot be read.
-    #[error("cannot read {}: {source}", path.display())]
-    Unreadable { path: PathBuf, source: io::Error },
-    /// It cannot be written.
-    #[error("cannot write {}: {source}", path.display())]
-    Unwritable { path: PathBuf, source: io::Error },
-    /// Not TOML, or not text.
-    #[error("{}:{line}: {reason}", path.display())]
-    Syntax { path: PathBuf, line: usize, reason: String },
-    /// A field that does not exist, as a rule a slip.
-    #[error("{}:{line}: unknown field \"{field}\"{}; {hint}", path.display(), in_section(section))]
-    UnknownField {
-        path: PathBuf,
-        line: usize,
-        /// Where it stands, such as `http.data`; empty at the top.
-        section: String,
-        field: String,
-        /// The near name, or all names.
-        hint: String,
-    },
-    /// A field that has no default.
-    #[error("{}: the field \"{field}\" is missing; add the line {example}{}", path.display(), under(field))]
-    MissingField { path: PathBuf, field: &'static str, example: &'static str },
-    /// A value of the wrong type or outside its limits, or one that contradicts another.
-    #[error("{}:{line}: {field} = {found}: {reason}", path.display())]
-    Value { path: PathBuf, line: usize, field: String, found: String, reason: String },
-    /// The same of a value that an environment variable gave.
-    #[error("environment: {variable} = {found}: {reason}")]
-    Variable { variable: String, found: String, reason: String },
-    /// An environment variable that is named nearly like one of ours.
-    #[error("environment: unknown variable {variable}; did you mean {near}?")]
-    UnknownVariable { variable: String, near: String },
-}
 
 /// The text of a file with its name, and what the environment says over it.
 ///
@@ -253,12 +214,4 @@ fn plain_words(message: &str) -> String {
         return format!("{found}, expected a section with fields of its own");
     }
     message.replace("expected i64", "expected a whole number").replace("expected a sequence", "expected a list [..]")
-}
-
-fn in_section(section: &str) -> String {
-    if section.is_empty() { String::new() } else { format!(" in [{section}]") }
-}
-
-fn under(field: &str) -> String {
-    field.rsplit_once('.').map(|(section, _)| format!(" under [{section}]")).unwrap_or_default()
 }

@@ -12,9 +12,11 @@ use std::fmt::Write as _;
 use std::ops::Range;
 
 use super::choice::nearest;
-use super::document::ConfigError;
+use super::error::ConfigError;
 use super::field::{Field, Kind, Section, VARIABLE_PREFIX};
-use super::profile::PROFILE_VARIABLE;
+
+/// The environment variable that names a profile.
+pub const PROFILE_VARIABLE: &str = "QUORATE_PROFILE";
 
 /// Variables with our prefix that are no field: the client's profile, and the places that the Makefile uses.
 const OTHERS: [&str; 3] = [PROFILE_VARIABLE, "QUORATE_CACHE", "QUORATE_CACHE_USED"];

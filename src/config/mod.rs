@@ -14,12 +14,13 @@
 mod choice;
 pub mod document;
 mod environment;
+mod error;
 mod field;
 pub mod profile;
 pub mod quantity;
 pub mod server;
 
-pub use document::ConfigError;
+pub use error::ConfigError;
 pub use profile::{Profile, ProfileError};
 pub use quantity::ByteSize;
 pub use server::{HttpConfig, HttpData, LogConfig, LogFormat, LogLevel, ServerConfig, StorageConfig};

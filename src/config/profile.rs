@@ -22,13 +22,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use super::document::{ConfigError, Document};
+use super::document::Document;
+use super::error::ConfigError;
 use super::quantity::Period;
 use super::server::{replicas_max, request_timeout};
 use crate::pki::CredentialFiles;
 
-/// The environment variable that names a profile.
-pub const PROFILE_VARIABLE: &str = "QUORATE_PROFILE";
+pub use super::environment::PROFILE_VARIABLE;
+
 /// Where `quorate dev` writes its profile, seen from the current directory.
 pub const PROFILE_PATH: &str = ".quorate/client.toml";
 /// Most first contacts: a few are enough, the roster has the rest.

@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use toml::Spanned;
 
-use super::raw::{self, Bytes, Text, Time};
-use super::{
+use super::checked::{
     BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LABEL_BYTES_MAX, LogConfig, LogFormat,
     LogLevel, MEMORY_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig, StorageConfig,
     WRITE_BUFFERS_MIN, shard_port,
 };
+use super::raw::{self, Bytes, Text, Time};
 use crate::config::choice;
-use crate::config::document::{ConfigError, Document};
+use crate::config::document::Document;
+use crate::config::error::ConfigError;
 use crate::config::quantity::ByteSize;
 use crate::pki::CredentialFiles;
 use crate::protocol::types::Durability;

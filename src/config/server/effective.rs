@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::{HttpData, S3Tls, ServerConfig};
+use super::checked::{HttpData, S3Tls, ServerConfig};
 use crate::protocol::types::Durability;
 
 /// A field with its sections, and its value as TOML.

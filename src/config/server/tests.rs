@@ -2,6 +2,11 @@
 
 use super::*;
 use std::fs;
+use std::time::Duration;
+
+use crate::config::quantity::ByteSize;
+use crate::pki::CredentialFiles;
+use crate::protocol::types::Durability;
 
 mod source;
 
