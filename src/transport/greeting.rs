@@ -18,7 +18,8 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::time::{Instant, timeout_at};
 
 use super::closing::explain;
-use super::session::{Peer, Session, SessionError, Shown, Terms};
+use super::session::{Peer, Session, Shown, Terms};
+use super::session_error::SessionError;
 use super::settings::widen;
 use super::tally::{Event, Tally};
 use crate::pki::{Identity, PeerError, Role, tls::SERVER_NAME};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::purse::Allowance;
-use super::session::SessionError;
+use super::session_error::SessionError;
 use crate::protocol::types::limits::BUDGET_MS_MAX;
 use crate::protocol::wire::{Failure, FrameDecoder, Header, WireError};
 

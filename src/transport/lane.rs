@@ -29,9 +29,9 @@ use super::closing::explain;
 use super::gate::Gate;
 use super::intake::Intake;
 use super::purse::Allowance;
-use super::service::failure_frame;
-use super::session::SessionError;
-use crate::protocol::wire::{Frame, FrameDecoder, WireError};
+use super::session_error::SessionError;
+use crate::protocol::ring::LayoutId;
+use crate::protocol::wire::{Failure, Frame, FrameDecoder, Header, Kind, WireError, encode_control};
 
 /// Bytes that may wait in a lane, or be half written: what a gigabit link carries in 32 ms.
 pub const LANE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -417,4 +417,10 @@ async fn pass(leave: impl Future<Output = ()>, connection: &quinn::Connection) -
         () = leave => Ok(()),
         error = connection.closed() => Err(SessionError::Lost(explain(&error))),
     }
+}
+
+/// The failure that answers a frame which was not carried out, as a frame.
+#[must_use]
+pub fn failure_frame(correlation: u64, failure: &Failure) -> Bytes {
+    Frame::new(Header::new(Kind::Error, correlation, 0, LayoutId::default()), encode_control(failure)).to_bytes()
 }

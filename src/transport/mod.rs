@@ -27,7 +27,7 @@
 //! | [`accounts`] | what each name holds of what all share |
 //! | [`purse`] | what many lanes may hold together |
 //! | [`greeting`] | TLS, belief and hello: what makes a connection a session |
-//! | [`session`] | a connection whose peer is known |
+//! | [`session`], `session_error` | a connection whose peer is known; why there is none |
 //! | [`service`] | the answering side of a session |
 //! | [`conversation`] | the asking side of a session |
 //! | [`link`] | an asking side that comes back by itself |
@@ -59,6 +59,7 @@ pub mod link;
 pub mod purse;
 pub mod service;
 pub mod session;
+mod session_error;
 pub mod settings;
 pub mod tally;
 pub mod tenure;

@@ -14,14 +14,14 @@ use super::closing::explain;
 use super::gate::Gate;
 use super::intake::Intake;
 use super::lane::{Class, Heed, LaneError, LaneQueue, LaneSender, read_lane, write_lane};
-use super::session::{Allowances, Peer, Session, SessionError};
+use super::session::{Allowances, Peer, Session};
+use super::session_error::SessionError;
 use super::settings::Purpose;
 use super::tally::{Event, Tally};
 use super::tenure::{End, Tenure};
-use crate::protocol::ring::LayoutId;
-use crate::protocol::wire::{
-    Failure, FailureCode, Frame, FrameDecoder, Header, Kind, PROTOCOL_VERSION, encode_control,
-};
+use crate::protocol::wire::{Failure, FailureCode, Frame, FrameDecoder, Header, Kind, PROTOCOL_VERSION};
+
+pub use super::lane::failure_frame;
 
 /// Takes what a peer asks. A closure that takes frames is one.
 pub trait Handler {
@@ -44,12 +44,6 @@ impl<F: Fn(&Peer, &LaneSender, Frame)> Handler for F {
     fn on_frame(&self, peer: &Peer, lane: &LaneSender, frame: Frame) {
         self(peer, lane, frame);
     }
-}
-
-/// The failure that answers a frame which was not carried out, as a frame.
-#[must_use]
-pub fn failure_frame(correlation: u64, failure: &Failure) -> Bytes {
-    Frame::new(Header::new(Kind::Error, correlation, 0, LayoutId::default()), encode_control(failure)).to_bytes()
 }
 
 /// What this program cannot understand about a header, if anything.

@@ -11,12 +11,13 @@ use super::closing::{CloseCode, close, explain};
 use super::lane::LaneError;
 use super::purse::{Allowance, Purse};
 use super::settings::{Purpose, widen};
-use super::tenure::AGE_MAX;
 use crate::pki::tls::peer_chain;
 use crate::pki::{Identity, Moment, PeerError, Renewals, Role, Validity};
+use crate::protocol::types::NodeId;
 use crate::protocol::types::limits::{CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, FRAME_BYTES_MAX};
-use crate::protocol::types::{ClusterId, NodeId};
-use crate::protocol::wire::{Hello, Sender, WireError};
+use crate::protocol::wire::{Hello, Sender};
+
+pub use super::session_error::SessionError;
 
 /// How long TLS and hello may take, each way of connecting.
 pub const DEADLINE: Duration = Duration::from_secs(5);
@@ -45,123 +46,6 @@ impl Terms {
             (Purpose::Control, _) => CONTROL_FRAME_BYTES_MAX,
             (Purpose::Data | Purpose::Client, Sender::Node) => FRAME_BYTES_MAX,
             (Purpose::Data | Purpose::Client, Sender::Client | Sender::Admin) => CLIENT_FRAME_BYTES_MAX,
-        }
-    }
-}
-
-/// Why there is no session, or why it ended. What was on its way when it ended is unknown. A new attempt may succeed,
-/// except where the text names something to change.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
-pub enum SessionError {
-    /// The connection ended, or was refused by the other end; the text says why.
-    #[error("{0}")]
-    Lost(String),
-    /// No connection could be begun from this endpoint. Whose fault: this end's.
-    #[error("cannot connect from this endpoint: {0}")]
-    Connect(String),
-    /// Nothing, or only a part of TLS, came back.
-    #[error(
-        "no connection within {} ms; check that the peer runs, its address, and that UDP passes the firewalls",
-        .0.as_millis()
-    )]
-    Unreachable(Duration),
-    /// It was not through its handshake when the newest of very many came. Try again.
-    #[error("the handshake took too long while very many others were begun; try again")]
-    MadeWay,
-    /// TLS succeeded, then nothing.
-    #[error("the hello did not come within {} ms", .0.as_millis())]
-    HelloLate(Duration),
-    /// Something else came first.
-    #[error("the first frame must be a hello, but its kind is {0}")]
-    NotHello(u8),
-    /// A hello where a request should be.
-    #[error("a second hello came; only the first frame of a connection is one")]
-    SecondHello,
-    /// An old program and a new one.
-    #[error(
-        "no common protocol version: the peer speaks {} to {}, this end {} to {}; upgrade the older one",
-        theirs.0, theirs.1, ours.0, ours.1
-    )]
-    Versions { ours: (u8, u8), theirs: (u8, u8) },
-    /// An address of another cluster, or a data directory of another.
-    #[error("the peer belongs to cluster {theirs}, this end to {ours}; check the address and the data directory")]
-    Cluster { ours: ClusterId, theirs: ClusterId },
-    /// A hello that its certificate does not bear out.
-    #[error("the hello is of {}, but the certificate is of {certificate}", shown(*.hello))]
-    NotCertified { hello: Option<NodeId>, certificate: Role },
-    /// Another node than the one that was looked for.
-    #[error("the peer is {found} but node {expected} was expected; check the roster and the addresses")]
-    OtherNode { expected: NodeId, found: Role },
-    /// The certificate names nobody.
-    #[error(transparent)]
-    Peer(#[from] PeerError),
-    /// This end's policy does not believe the peer; the text is the policy's.
-    #[error("{0}")]
-    NotBelieved(String),
-    /// A frame that cannot be understood. Whose fault: the peer's.
-    #[error("malformed frame: {0}")]
-    Malformed(#[from] WireError),
-    /// A question from a peer that should only answer. Whose fault: the peer's.
-    #[error("the peer asked ({0}) on a lane where it may only answer")]
-    Asked(u8),
-    /// Answers waited, and none was read. Whose fault: the peer's, or the way's.
-    #[error("the peer has read none of its answers for {} s; read them, or ask for fewer at once", .0.as_secs())]
-    Deaf(Duration),
-    /// It has lasted as long as a session may. Connect again.
-    #[error("the session has lasted for {} h, as long as one may; connect again", AGE_MAX.as_secs() / 3600)]
-    Aged,
-    /// The peer's certificate has come to its end. Whose fault: whoever did not renew it in time.
-    #[error("the peer's certificate has expired at {0}, and the session with it; renew it with `quorate cert renew`")]
-    Expired(Moment),
-    /// A frame was begun and never finished. Whose fault: the peer's, or the way's.
-    #[error(
-        "a frame of {bytes} bytes has begun and was not whole after {} s; send smaller ones, or faster",
-        .after.as_secs()
-    )]
-    Unfinished { bytes: usize, after: Duration },
-    /// This end has no more use for it.
-    #[error("there is no more use for the session")]
-    Done,
-}
-
-fn shown(node: Option<NodeId>) -> String {
-    node.map_or_else(|| "no node".to_owned(), |node| format!("node {node}"))
-}
-
-impl SessionError {
-    /// The code that the connection is closed with; none when it is closed already.
-    pub(super) const fn code(&self) -> Option<CloseCode> {
-        match self {
-            Self::Lost(_) | Self::Connect(_) | Self::MadeWay => None,
-            Self::Unreachable(_) | Self::HelloLate(_) | Self::Deaf(_) | Self::Unfinished { .. } => {
-                Some(CloseCode::Deadline)
-            }
-            Self::Versions { .. } | Self::Cluster { .. } | Self::NotCertified { .. } | Self::OtherNode { .. } => {
-                Some(CloseCode::Hello)
-            }
-            Self::Peer(_) | Self::NotBelieved(_) | Self::Expired(_) => Some(CloseCode::NotBelieved),
-            Self::NotHello(_) | Self::SecondHello | Self::Malformed(_) | Self::Asked(_) => Some(CloseCode::Malformed),
-            Self::Done | Self::Aged => Some(CloseCode::Done),
-        }
-    }
-
-    /// Whether the peer sent something that it must not send.
-    #[must_use]
-    pub const fn is_malformed(&self) -> bool {
-        matches!(self.code(), Some(CloseCode::Malformed))
-    }
-
-    /// Whether somebody who has no certificate could have made an accepting end say this.
-    #[must_use]
-    pub const fn may_be_of_stranger(&self) -> bool {
-        matches!(self, Self::Lost(_) | Self::Connect(_) | Self::Unreachable(_) | Self::MadeWay)
-    }
-
-    /// Closes the connection for this reason, so that the peer can show it.
-    pub(super) fn end(&self, connection: &quinn::Connection) {
-        if let Some(code) = self.code() {
-            close(connection, code, &self.to_string());
         }
     }
 }

@@ -73,6 +73,8 @@ const NARROW_SEND_WINDOW_BYTES: u64 = 128 * 1024;
 const KEEP_ALIVE: Duration = Duration::from_secs(4);
 /// Three keep-alives without an answer. Finding dead nodes quickly is membership's work, not this timer's.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
+/// A session's greatest age.
+pub const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Before the first measurement. The default of 333 ms would have a lost first packet repeated after a second.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
 /// Datagrams waiting to be sent: a stale ping is better dropped than sent late.

@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::session::{Peer, SessionError};
+use super::session::Peer;
+use super::session_error::SessionError;
 use crate::pki::{Moment, Renewals};
 
-/// A session's greatest age.
-pub const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub use super::settings::AGE_MAX;
 
 /// The asking side begins a successor after this many hundredths of what a session may last, and some more ..
 const RENEW_PERCENT: u32 = 80;

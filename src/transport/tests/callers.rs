@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::fixture::*;
 use crate::protocol::types::limits::BULK_FRAME_BYTES;
 use crate::protocol::wire::{Failure, FailureCode, Frame, Kind};
-use crate::transport::service::failure_frame;
+use crate::transport::lane::failure_frame;
 use crate::transport::*;
 
 const BUDGET: Duration = Duration::from_secs(20);
