@@ -11,7 +11,6 @@ use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 
 use super::content::{Fingerprint, read_all};
 use super::error::ClientError;
-use super::handle::Client;
 use super::items::ClientItems;
 use crate::model::objects::{
     BucketName, Chosen, Info, Labels, ListedPart, Listing, Object, ObjectError, ObjectName, ObjectSelection, Objects,
@@ -56,8 +55,8 @@ const MIB: u64 = 1 << 20;
 type Outcome<T> = Result<T, ObjectError<ClientError>>;
 
 impl Bucket {
-    pub(super) fn new(client: &Client, name: String) -> Self {
-        Self { objects: client.objects(), name }
+    pub(super) fn new(objects: Objects<ClientItems>, name: String) -> Self {
+        Self { objects, name }
     }
 
     /// Makes the bucket.

@@ -1,5 +1,6 @@
 //! The client as the items that data models stand on.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,10 +8,10 @@ use tokio::time::{Instant, sleep};
 
 use super::errand::{Errand, Message, back_off};
 use super::error::ClientError;
-use super::handle::Client;
 use super::request::{checked, write};
+use super::shared::Shared;
 use super::wall::wall_now;
-use crate::model::items::{Items, Terms, TimedItems, leave_out_damaged};
+use crate::model::items::{Items, TimedItems, leave_out_damaged};
 use crate::protocol::types::WallTime;
 use crate::protocol::wire::{FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest};
 
@@ -21,7 +22,7 @@ const OBJECTS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The items of the cluster as a client reaches them.
 #[derive(Clone)]
 pub struct ClientItems {
-    client: Client,
+    shared: Arc<Shared>,
     /// As in [`Put::as_model`](super::Put::as_model).
     by_model: bool,
     /// Time for each request with its retries ..
@@ -32,18 +33,18 @@ pub struct ClientItems {
 
 impl ClientItems {
     /// With so much time for each request.
-    pub(super) fn new(client: &Client, each: Duration) -> Self {
-        Self { client: client.clone(), by_model: false, each, until: None }
+    pub(super) fn new(shared: &Arc<Shared>, each: Duration) -> Self {
+        Self { shared: shared.clone(), by_model: false, each, until: None }
     }
 
     /// With so much time for all requests together.
-    pub(super) fn for_all(client: &Client, time: Duration) -> Self {
-        Self { until: Some(Instant::now() + time), ..Self::new(client, time) }
+    pub(super) fn for_all(shared: &Arc<Shared>, time: Duration) -> Self {
+        Self { until: Some(Instant::now() + time), ..Self::new(shared, time) }
     }
 
     /// With the tables that belong to objects.
-    pub(super) fn of_objects(client: &Client) -> Self {
-        Self { by_model: true, ..Self::new(client, OBJECTS_TIMEOUT) }
+    pub(super) fn of_objects(shared: &Arc<Shared>) -> Self {
+        Self { by_model: true, ..Self::new(shared, OBJECTS_TIMEOUT) }
     }
 
     fn left(&self) -> Duration {
@@ -52,19 +53,11 @@ impl ClientItems {
     }
 }
 
-impl Client {
-    /// What is asked for when a request does not say.
-    pub(super) fn terms(&self) -> Terms {
-        let quorums = self.quorums();
-        Terms { r: quorums.read.unwrap_or(0), w: quorums.write.unwrap_or(0), strictness: quorums.strictness }
-    }
-}
-
 impl Items for ClientItems {
     type Error = ClientError;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, ClientError> {
-        let errand = Errand::new(&self.client.0, &request.address, Kind::Get, None, self.left());
+        let errand = Errand::new(&self.shared, &request.address, Kind::Get, None, self.left());
         let message = Message {
             body_bytes: request.body_bytes(),
             lay: |out: &mut Vec<u8>| request.encode(out),
@@ -81,7 +74,7 @@ impl Items for ClientItems {
         let mut rounds = 0;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let error = match write(&self.client.0, &request, self.by_model, left).await {
+            let error = match write(&self.shared, &request, self.by_model, left).await {
                 Ok(written) => return Ok(written),
                 Err(error) => error,
             };
@@ -99,7 +92,7 @@ impl Items for ClientItems {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, ClientError> {
-        let errand = Errand::new(&self.client.0, &request.first, Kind::Range, None, self.left());
+        let errand = Errand::new(&self.shared, &request.first, Kind::Range, None, self.left());
         let message = Message {
             body_bytes: request.body_bytes(),
             lay: |out: &mut Vec<u8>| request.encode(out),
@@ -116,7 +109,7 @@ impl Items for ClientItems {
     }
 
     fn replicas(&self) -> u8 {
-        self.client.0.map().view.parameters.replicas
+        self.shared.map().view.parameters.replicas
     }
 
     fn now(&self) -> WallTime {

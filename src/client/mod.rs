@@ -51,7 +51,7 @@
 //!
 //! | module | noun |
 //! |---|---|
-//! | `handle` | the client itself, the view and its refreshing |
+//! | `handle`, `shared` | the client itself; the view and its refreshing |
 //! | `request` | Get and Put, put together step by step |
 //! | `batch` | many of them side by side |
 //! | `errand`, `attempts` | one request's way through attempts, and those in flight |
@@ -92,6 +92,7 @@ mod record;
 mod request;
 mod row;
 mod scan;
+mod shared;
 mod tables;
 mod values;
 mod versions;

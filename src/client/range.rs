@@ -1,13 +1,14 @@
 //! The items of one key, in the order of their sort keys.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::error::ClientError;
-use super::handle::Client;
 use super::items::ClientItems;
 use super::request::take_unchecked;
+use super::shared::Shared;
 use super::versions::Versions;
 use crate::model::items::{ItemsPage, Terms, read_page};
 use crate::protocol::types::{Address, Strictness};
@@ -16,7 +17,7 @@ use crate::protocol::wire::{Cursor, RangeRequest};
 /// A range that is not read yet: by default the first 100 items, from the sort key that was named on.
 #[must_use = "a request does nothing until it is sent"]
 pub struct Range<'a> {
-    client: &'a Client,
+    shared: &'a Arc<Shared>,
     request: RangeRequest,
     after: Option<Cursor>,
     timeout: Duration,
@@ -41,10 +42,10 @@ pub struct Page {
 }
 
 impl<'a> Range<'a> {
-    pub(super) fn new(client: &'a Client, first: Address) -> Self {
-        let Terms { r, strictness, .. } = client.terms();
+    pub(super) fn new(shared: &'a Arc<Shared>, first: Address) -> Self {
+        let Terms { r, strictness, .. } = shared.terms();
         let request = RangeRequest { r, strictness, ..RangeRequest::from(first) };
-        Self { client, request, after: None, timeout: client.0.timeouts.request }
+        Self { shared, request, after: None, timeout: shared.timeouts.request }
     }
 
     /// Only items whose sort key begins with the one that was named.
@@ -103,12 +104,12 @@ impl<'a> Range<'a> {
 
     /// Reads a page. Items in which replicas differ are read one by one before it is handed out.
     pub async fn send(self) -> Result<Page, ClientError> {
-        let Self { client, request, after, timeout } = self;
+        let Self { shared, request, after, timeout } = self;
         let request = match &after {
             Some(cursor) => request.after(cursor).map_err(ClientError::Cursor)?,
             None => request,
         };
-        let ItemsPage { items, reach } = read_page(&ClientItems::new(client, timeout), request).await?;
+        let ItemsPage { items, reach } = read_page(&ClientItems::new(shared, timeout), request).await?;
         let item = |(sort, got)| RangeItem { sort, versions: take_unchecked(got) };
         Ok(Page { items: items.into_iter().map(item).collect(), next: reach.map(Cursor::behind) })
     }

@@ -1,12 +1,13 @@
 //! A record: an item with named attributes, each of which is changed by itself.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::error::ClientError;
-use super::handle::Client;
 use super::items::ClientItems;
+use super::shared::Shared;
 use super::versions::Written;
 use crate::model::items::{Items as _, Terms};
 use crate::model::records::{Attributes, Changes};
@@ -29,7 +30,7 @@ use crate::protocol::types::{Address, Strictness};
 /// changes of one attribute the later stays.
 #[must_use = "a record does nothing until it is read or sent"]
 pub struct Record<'a> {
-    client: &'a Client,
+    shared: &'a Arc<Shared>,
     address: Address,
     changes: Changes,
     terms: Terms,
@@ -38,9 +39,9 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    pub(super) fn new(client: &'a Client, address: Address) -> Self {
-        let (terms, timeout) = (client.terms(), client.0.timeouts.request);
-        Self { client, address, changes: Changes::default(), terms, ttl: None, timeout }
+    pub(super) fn new(shared: &'a Arc<Shared>, address: Address) -> Self {
+        let (terms, timeout) = (shared.terms(), shared.timeouts.request);
+        Self { shared, address, changes: Changes::default(), terms, ttl: None, timeout }
     }
 
     /// Gives an attribute a value.
@@ -95,16 +96,16 @@ impl<'a> Record<'a> {
     /// Reads the record. None when there is none; one without attributes is one. [`Attributes::expires_at`] says until
     /// when there is one.
     pub async fn get(self) -> Result<Option<Attributes>, ClientError> {
-        let read = ClientItems::new(self.client, self.timeout).get(self.terms.get(self.address)).await?;
+        let read = ClientItems::new(self.shared, self.timeout).get(self.terms.get(self.address)).await?;
         Ok(if read.versions.is_empty() { None } else { Some(Attributes::read(&read.versions)?) })
     }
 
     /// Reads the record, changes it and writes it over what was read; and writes it again, until its time is over, as
     /// long as that may help. A change that was not acknowledged may still surface; to send it anew does no harm.
     pub async fn send(self) -> Result<Written, ClientError> {
-        let Self { client, address, changes, terms, ttl, timeout } = self;
-        let items = ClientItems::for_all(client, timeout);
-        let at = (address, client.next_write_id());
+        let Self { shared, address, changes, terms, ttl, timeout } = self;
+        let items = ClientItems::for_all(shared, timeout);
+        let at = (address, shared.next_write_id());
         changes.write(&items, at, terms, ttl, timeout).await.map(Written::of)
     }
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::errand::{Errand, Message, Useless};
 use super::error::ClientError;
-use super::handle::Shared;
 use super::line::Asked;
+use super::shared::Shared;
 use super::versions::{Context, Value, Versions, Written};
 use super::wall::wall_now;
 use crate::protocol::types::limits::CLIENT_FRAME_BYTES_MAX;

@@ -44,15 +44,21 @@ pub struct Row {
     first: Address,
 }
 
-impl Row {
-    pub(super) fn new(client: &Client, table: Bytes, key: Bytes) -> Result<Self, AddressError> {
-        Ok(Self { client: client.clone(), first: Address::new(table, key, Bytes::new())? })
+impl Client {
+    /// A key as a row: columns in families, each with its newest versions.
+    ///
+    /// # Errors
+    /// No table has this name, or no item this key.
+    pub fn row(&self, table: Bytes, key: Bytes) -> Result<Row, AddressError> {
+        Ok(Row { client: self.clone(), first: Address::new(table, key, Bytes::new())? })
     }
+}
 
+impl Row {
     /// Writes a cell. The family says how many versions of the column are kept, and for how long.
     pub fn put(&self, family: &Family, column: impl Into<Bytes>, value: impl Into<Bytes>) -> CellPut<'_> {
         let (family, column, value) = (family.clone(), column.into(), value.into());
-        let (terms, timeout) = (self.client.terms(), self.client.0.timeouts.request);
+        let (terms, timeout) = (self.client.0.terms(), self.client.0.timeouts.request);
         CellPut { row: self, family, column, value, time: None, terms, timeout }
     }
 
@@ -63,17 +69,17 @@ impl Row {
 
     /// Reads cells, by default the newest of each column.
     pub fn cells(&self, selection: Selection) -> Cells<'_> {
-        let (terms, timeout) = (self.client.terms(), self.client.0.timeouts.request);
+        let (terms, timeout) = (self.client.0.terms(), self.client.0.timeouts.request);
         Cells { row: self, selection, versions: 1, columns: COLUMNS, after: None, terms, timeout }
     }
 
     /// Deletes cells, with all their versions, and says how many there were. Those that are written meanwhile stay.
     pub async fn delete(&self, selection: &Selection) -> Result<usize, ClientError> {
-        self.all(self.client.terms(), self.client.0.timeouts.request).delete(selection).await
+        self.all(self.client.0.terms(), self.client.0.timeouts.request).delete(selection).await
     }
 
     fn all(&self, terms: Terms, timeout: Duration) -> CellsOf<ClientItems> {
-        CellsOf { items: ClientItems::new(&self.client, timeout), row: self.first.clone(), terms }
+        CellsOf { items: ClientItems::new(&self.client.0, timeout), row: self.first.clone(), terms }
     }
 }
 

@@ -10,6 +10,7 @@
 //! replicas have caught up.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,9 +18,9 @@ use tokio::time::Instant;
 
 use super::errand::back_off;
 use super::error::ClientError;
-use super::handle::Client;
 use super::line::Line;
 use super::map::{Map, Slots};
+use super::shared::Shared;
 use crate::protocol::replica::{ItemKey, Listing, Wanted};
 use crate::protocol::types::{Address, PartitionId, TableName};
 use crate::protocol::wire::{FailureCode, Kind, ScanReply, ScanRequest, WireError};
@@ -30,7 +31,7 @@ const PAGE_KEYS: u16 = 1024;
 
 /// A scan in progress. Ask for [`next`](Scan::next) until it is `None`.
 pub struct Scan {
-    client: Client,
+    shared: Arc<Shared>,
     table: Bytes,
     /// The partition that is being listed; none before the first and after the last.
     current: Option<PartitionId>,
@@ -40,10 +41,10 @@ pub struct Scan {
 }
 
 impl Scan {
-    pub(super) fn new(client: Client, table: Option<TableName>) -> Self {
-        let waiting = client.0.map().partitions().collect();
+    pub(super) fn new(shared: Arc<Shared>, table: Option<TableName>) -> Self {
+        let waiting = shared.map().partitions().collect();
         let table = table.map_or_else(Bytes::new, |table| table.as_bytes().clone());
-        Self { client, table, current: None, waiting, listing: Listing::default() }
+        Self { shared, table, current: None, waiting, listing: Listing::default() }
     }
 
     /// Partitions that are not listed to their end, for a progress display.
@@ -63,7 +64,7 @@ impl Scan {
     /// Goes on behind all items of a key.
     #[must_use]
     pub(super) fn behind_key(mut self, last: &Address) -> Self {
-        let partition = self.client.0.map().partition_of(last);
+        let partition = self.shared.map().partition_of(last);
         self.waiting.retain(|waiting| *waiting > partition);
         self.current = Some(partition);
         self.skip_key(last);
@@ -72,7 +73,7 @@ impl Scan {
 
     /// Leaves out the other items of the key that was handed out last.
     pub(super) fn skip_key(&mut self, last: &Address) {
-        self.listing.skip_key(last, self.client.0.map().view.parameters.hash_seed);
+        self.listing.skip_key(last, self.shared.map().view.parameters.hash_seed);
     }
 
     /// The next address, or `None` when all were listed. After an error the same call may be tried again.
@@ -101,14 +102,14 @@ impl Scan {
 
     /// n - w + 1.
     fn needed(&self) -> usize {
-        let map = self.client.0.map();
-        let w = self.client.0.quorums.write.unwrap_or(map.view.write_quorum);
+        let map = self.shared.map();
+        let w = self.shared.quorums.write.unwrap_or(map.view.write_quorum);
         (map.replicas() + 1).saturating_sub(usize::from(w)).clamp(1, map.replicas())
     }
 
     /// Until enough owners have a next key, or have told that there is none.
     async fn fill(&mut self, partition: PartitionId) -> Result<(), ClientError> {
-        let shared = self.client.0.clone();
+        let shared = self.shared.clone();
         let needed = self.needed();
         let deadline = Instant::now() + shared.timeouts.request;
         let mut failed = Slots::default();

@@ -1,15 +1,17 @@
 //! A key with many values, and a cursor that goes through them.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::error::ClientError;
-use super::handle::Client;
+use super::range::Range;
 use super::request::Put;
+use super::shared::Shared;
 use crate::model::values::{END, FIRST, item_of, value_of};
 use crate::protocol::types::{Address, AddressError};
-use crate::protocol::wire::Cursor;
+use crate::protocol::wire::{Cursor, Want};
 
 /// Values that are read at once.
 const PAGE_ITEMS: u16 = 256;
@@ -30,7 +32,7 @@ const PAGE_ITEMS: u16 = 256;
 /// ```
 #[derive(Clone)]
 pub struct Values {
-    client: Client,
+    shared: Arc<Shared>,
     /// The key, with the sort key at which its values begin.
     first: Address,
 }
@@ -62,20 +64,20 @@ impl Match {
 }
 
 impl Values {
-    pub(super) fn new(client: &Client, table: Bytes, key: Bytes) -> Result<Self, AddressError> {
+    pub(super) fn new(shared: &Arc<Shared>, table: Bytes, key: Bytes) -> Result<Self, AddressError> {
         let first = Address::new(table, key, Bytes::from_static(FIRST))?;
-        Ok(Self { client: client.clone(), first })
+        Ok(Self { shared: shared.clone(), first })
     }
 
     /// Adds a value, which changes nothing when it is there.
     pub fn add(&self, value: impl Into<Bytes>) -> Put<'_> {
         let (address, content) = self.item(value.into());
-        self.client.put(address, content)
+        Put::new(&self.shared, address, Want::Replace, content)
     }
 
     /// Removes a value, if it is there. One that somebody adds at the same moment stays.
     pub fn remove(&self, value: impl Into<Bytes>) -> Put<'_> {
-        self.client.delete(self.item(value.into()).0)
+        Put::new(&self.shared, self.item(value.into()).0, Want::DeleteSeen, Bytes::new())
     }
 
     /// The first value.
@@ -100,7 +102,7 @@ impl Values {
 
     async fn read(&self, mut after: Option<Cursor>) -> Result<Option<Match>, ClientError> {
         loop {
-            let range = self.client.range(self.first.clone()).until(END).limit(PAGE_ITEMS);
+            let range = Range::new(&self.shared, self.first.clone()).until(END).limit(PAGE_ITEMS);
             let range = if let Some(cursor) = &after { range.after(cursor) } else { range };
             let page = range.send().await?;
             let found = page.items.into_iter().filter_map(|item| {
