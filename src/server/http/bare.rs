@@ -19,10 +19,10 @@ use axum::http::header::{CONNECTION, CONTENT_TYPE};
 use axum::http::{HeaderValue, StatusCode};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::limits::{HEADER_BYTES_MAX, HEADERS_MAX};
 use super::refusal::{Code, Refusal};
-use super::router::HEADER_BYTES_MAX;
+use super::response;
 use super::seat::Seat;
-use super::{connection, reply};
 use crate::protocol::wire::FailureCode;
 
 /// In what an error is told.
@@ -89,9 +89,8 @@ fn in_words(status: StatusCode, language: Language) -> Option<Vec<u8>> {
         StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE | StatusCode::URI_TOO_LONG => Refusal::new(
             Code::HeadersTooLarge,
             format!(
-                "the request has more than {} headers, or its target and headers more than {HEADER_BYTES_MAX} bytes; \
-                 nothing was done; send fewer",
-                connection::HEADERS_MAX
+                "the request has more than {HEADERS_MAX} headers, or its target and headers more than \
+                 {HEADER_BYTES_MAX} bytes; nothing was done; send fewer"
             ),
         ),
         _ => return None,
@@ -112,7 +111,7 @@ pub(super) fn answer_of(refusal: Refusal, language: Language) -> Vec<u8> {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     }
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
-    reply::finish(headers);
+    response::finish(headers);
     let mut answer = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n", body.len()).into_bytes();
     for (name, value) in &*headers {
         answer.extend_from_slice(&[name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());

@@ -37,13 +37,13 @@ use schemars::JsonSchema;
 use serde::de::{Deserializer, Error as _, SeqAccess};
 use serde::{Deserialize, Serialize};
 
+use super::desk::Desk;
 use super::item::{expiry_of, get, mint, put, visitor, want_of};
 use super::memory::Charge;
 use super::names::{self, decode};
 use super::parameters::{Verb, quorum_of, strictness_of, timeout_of, token_of};
 use super::refusal::{Code, ErrorJson, Refusal};
 use super::reply::{VersionsJson, WrittenJson, page, shown_bytes};
-use super::router::Desk;
 use super::routes::Route;
 use super::{Door, Visitor, body, path};
 use crate::protocol::types::{Address, Strictness, WriteId};

@@ -37,14 +37,16 @@ use tokio_rustls::server::TlsStream;
 use tower::ServiceExt;
 
 use super::bare::{Language, Worded, answer_of};
+use super::desk::Desk;
 use super::heads::{Charged, HEAD_BYTES_TOTAL_MAX};
+use super::limits::{BUFFER_BYTES_MAX, CONNECTIONS_MAX, HEADERS_MAX};
 use super::listener::{GuardedListener, Listeners, Socket};
 use super::memory::{Memory, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
 use super::patient::Patient;
 use super::places::Places;
 use super::refusal::Refusal;
 use super::remark::Remark;
-use super::router::{Desk, HEADER_BYTES_MAX, router};
+use super::router::router;
 use super::seat::{Heard, Seat};
 use super::socket_file::SocketFile;
 use super::uploads::Uploads;
@@ -53,17 +55,6 @@ use crate::pki::{Moment, Validity, chain_identity};
 use crate::protocol::wire::FailureCode;
 use crate::transport::tenure::AGE_MAX;
 
-/// Connections of one listener at once, where the process may open enough files ([`DoorConfig::connections_max`]).
-/// Health and metrics have a listener of their own wherever data is served to more than one machine's users.
-///
-/// [`DoorConfig::connections_max`]: super::DoorConfig::connections_max
-pub const CONNECTIONS_MAX: usize = 1024;
-/// Bytes of a connection's buffer, and of headers that hyper parses at all. Past [`HEADER_BYTES_MAX`] the door answers
-/// with a text about what it found, past this with one that is the same for all ([`super::bare`]).
-pub(super) const BUFFER_BYTES_MAX: usize = 192 * 1024;
-const _: () = assert!(HEADER_BYTES_MAX < BUFFER_BYTES_MAX);
-/// Headers of a request: a browser sends twenty.
-pub(super) const HEADERS_MAX: usize = 100;
 /// Pause after a failed accept: the process has no file descriptors left, and asking again at once would spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long a closing connection's client may go on sending.

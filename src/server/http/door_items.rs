@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::desk::Desk;
 use super::item::{ask, get, put, senseless};
 use super::memory::Charge;
 use super::refusal::{Code, Refusal};
 use super::reply::shown_bytes;
-use super::router::Desk;
 use super::{Door, Visitor, body};
 use crate::model::items::{Items, TimedItems, leave_out_damaged};
 use crate::protocol::types::WallTime;

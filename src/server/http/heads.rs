@@ -19,7 +19,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::connection::BUFFER_BYTES_MAX;
+use super::limits::BUFFER_BYTES_MAX;
 use super::memory::{Charge, Memory};
 use super::refusal::Refusal;
 use super::seat::Seat;

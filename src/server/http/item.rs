@@ -22,9 +22,9 @@ use axum::http::{HeaderMap, Method, Request};
 use axum::response::Response;
 use bytes::Bytes;
 
+use super::desk::Desk;
 use super::parameters::{Parameters, Verb, context_of, wants_json, write_id_of};
 use super::refusal::{Code, Refusal};
-use super::router::Desk;
 use super::routes::Route;
 use super::{Door, Visitor, body, path, reply};
 use crate::protocol::types::{Expiry, WriteId};

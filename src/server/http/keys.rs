@@ -26,13 +26,13 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::desk::Desk;
 use super::door_items::DoorItems;
 use super::item::{ask, senseless, visitor};
 use super::names::{self, decode};
 use super::parameters::{limit_of, timeout_of};
 use super::refusal::Refusal;
-use super::reply::json;
-use super::router::Desk;
+use super::response::json;
 use super::routes::Route;
 use super::{Door, Visitor, path};
 use crate::model::items::{ItemsPage, read_page};

@@ -19,6 +19,7 @@ use percent_encoding::percent_decode_str;
 
 use super::path::bad_escape;
 use super::refusal::Refusal;
+use super::response::{CONTEXT, WRITE_ID};
 use crate::protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, TTL_MAX};
 use crate::protocol::wire::{FailureCode, RANGE_ITEMS_MAX};
 
@@ -187,11 +188,6 @@ pub(super) const CELL_WRITE: Query = Query {
         TIMEOUT,
     ],
 };
-
-/// The header that carries a context, in both directions.
-pub(super) const CONTEXT: &str = "quorate-context";
-/// The header that carries a write id, in both directions.
-pub(super) const WRITE_ID: &str = "quorate-write-id";
 
 const WRITE_ID_NAME: Name = Name {
     word: WRITE_ID,

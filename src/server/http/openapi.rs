@@ -16,11 +16,12 @@ use serde_json::{Value as Json, json};
 
 use super::batch::{DoneJson, Operation as BatchOperation};
 use super::keys::KeysJson;
-use super::names::{self, CONTEXT, Name, Query, Values, WRITE_ID};
+use super::names::{self, Name, Query, Values};
 use super::range::PageJson;
 use super::record::RecordJson;
 use super::refusal::{Code, Wrapped};
-use super::reply::{EXPIRES, JSON, OCTETS, VERSIONS, VersionsJson, WrittenJson};
+use super::reply::{EXPIRES, OCTETS, VERSIONS, VersionsJson, WrittenJson};
+use super::response::{CONTEXT, JSON, WRITE_ID};
 use super::routes::Route;
 use super::row::{CellsJson, DeletedJson};
 use super::status::StatusJson;

@@ -7,8 +7,9 @@ use axum::http::HeaderMap;
 use axum::http::header::ACCEPT;
 use bytes::Bytes;
 
-use super::names::{self, CONTEXT, Query, WRITE_ID, decode, shorten};
+use super::names::{self, Query, decode, shorten};
 use super::refusal::Refusal;
+use super::response::{CONTEXT, WRITE_ID};
 use crate::protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX};
 use crate::protocol::types::{Strictness, WriteId};
 use crate::protocol::version::Context;

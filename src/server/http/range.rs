@@ -23,13 +23,13 @@ use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::desk::Desk;
 use super::door_items::DoorItems;
 use super::item::visitor;
 use super::names::{self, decode};
 use super::parameters::{quorum_of, strictness_of, timeout_of};
 use super::refusal::Refusal;
 use super::reply::{VersionsJson, page, shown_bytes};
-use super::router::Desk;
 use super::routes::Route;
 use super::{Door, parameters, path};
 use crate::model::items::{ItemsPage, read_page};

@@ -21,12 +21,13 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use super::desk::Desk;
 use super::door_items::DoorItems;
 use super::item::{get, name_of_write, visitor};
-use super::names::{CONTEXT, shorten};
+use super::names::shorten;
 use super::parameters::{Parameters, Verb};
 use super::refusal::Refusal;
-use super::router::Desk;
+use super::response::CONTEXT;
 use super::routes::Route;
 use super::{Door, body, path, reply};
 use crate::model::items::Terms;

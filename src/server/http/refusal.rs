@@ -16,7 +16,7 @@ use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::reply::{StoredJson, header_of, json, text_of, token_header};
+use super::response::{StoredJson, WRITE_ID, header_of, json, text_of, token_header};
 use super::routes::Route;
 use crate::protocol::shard::View;
 use crate::protocol::types::{ExpiryError, WriteId};
@@ -208,7 +208,7 @@ impl Refusal {
         let About { token, retry_after_ms, .. } = *self.about;
         let headers = response.headers_mut();
         if let Some(write_id) = write_id {
-            headers.insert(super::names::WRITE_ID, header_of(write_id));
+            headers.insert(WRITE_ID, header_of(write_id));
         }
         token_header(headers, &token);
         match self.code {

@@ -4,9 +4,7 @@
 //! because a client that took the first one for the value would throw the others away with its next write. Whoever
 //! asks for `application/json` gets one form for both, with 200.
 
-use axum::body::Body;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -15,13 +13,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::memory::Charge;
-use super::names::{CONTEXT, WRITE_ID};
+use super::response::{JSON, StoredJson, WRITE_ID, header_of, json, text_of, token_header, typed};
 use crate::model::notation;
 use crate::protocol::shard::View;
 use crate::protocol::version::{Context, Version};
-use crate::protocol::wire::{GetReply, PutReply, StoredCopy};
+use crate::protocol::wire::{GetReply, PutReply};
 
-pub(super) const JSON: &str = "application/json";
 pub(super) const OCTETS: &str = "application/octet-stream";
 
 /// The header that says how many versions there are.
@@ -29,30 +26,6 @@ pub(super) const VERSIONS: &str = "quorate-versions";
 
 /// The header that says when a value that is shown as it is will be over; there is none when it never is.
 pub(super) const EXPIRES: &str = "quorate-expires";
-
-/// Where a write is.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "Stored")]
-pub(super) struct StoredJson {
-    nodes: Vec<String>,
-    primaries: usize,
-    fallbacks: usize,
-    fsynced: usize,
-}
-
-impl StoredJson {
-    /// The copies, with the roster's names of their nodes. A node that left meanwhile is shown by its id.
-    pub(super) fn of(copies: &[StoredCopy], view: Option<&View>) -> Self {
-        let name = |copy: &StoredCopy| view.map_or_else(|| copy.node.to_string(), |v| v.roster.name_of(copy.node));
-        let primaries = copies.iter().filter(|copy| copy.primary).count();
-        Self {
-            nodes: copies.iter().map(name).collect(),
-            primaries,
-            fallbacks: copies.len() - primaries,
-            fsynced: copies.iter().filter(|copy| copy.fsynced).count(),
-        }
-    }
-}
 
 /// What became of a write.
 #[derive(Serialize, JsonSchema)]
@@ -157,49 +130,7 @@ fn versions_text(token: &[u8], versions: &[Version]) -> Bytes {
     text_of(&VersionsJson::of(token, versions))
 }
 
-/// An answer in JSON.
-pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {
-    typed(status, JSON, text_of(body))
-}
-
 /// A page of items, for whose values there is memory until the socket has taken them.
 pub(super) fn page(body: &impl Serialize, charge: Charge) -> Response {
     typed(StatusCode::OK, JSON, charge.hold(text_of(body)))
-}
-
-/// An answer in words, for `curl`.
-pub(super) fn text(kind: &'static str, body: impl Into<Body>) -> Response {
-    typed(StatusCode::OK, kind, body)
-}
-
-fn typed(status: StatusCode, kind: &'static str, body: impl Into<Body>) -> Response {
-    let mut response = Response::new(body.into());
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    response
-}
-
-/// JSON with the line end that a terminal likes.
-pub(super) fn text_of(body: &impl Serialize) -> Bytes {
-    let mut text = serde_json::to_vec(body).expect("our answers have text keys and no floats, which is all it refuses");
-    text.push(b'\n');
-    text.into()
-}
-
-/// What every answer says: do not keep it (its context ages at once), do not guess its type.
-pub(super) fn finish(headers: &mut HeaderMap) {
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
-}
-
-/// Says the context, unless there is none.
-pub(super) fn token_header(headers: &mut HeaderMap, token: &[u8]) {
-    if !token.is_empty() {
-        headers.insert(CONTEXT, header_of(Context::token_to_text(token)));
-    }
-}
-
-/// A header out of a text that is hexadecimal or base64url.
-pub(super) fn header_of(text: String) -> HeaderValue {
-    HeaderValue::try_from(text).expect("hexadecimal digits and base64url are visible ASCII")
 }

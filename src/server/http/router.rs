@@ -1,7 +1,7 @@
 //! From a path to what serves it, behind the guard.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::Router;
 use axum::body::Body;
@@ -13,34 +13,12 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::any;
 
-use super::guard::Guard;
-use super::memory::Memory;
+use super::desk::Desk;
+use super::limits::HEADER_BYTES_MAX;
 use super::refusal::{Code, Refusal};
 use super::routes::Route;
 use super::status::StatusJson;
-use super::uploads::Uploads;
-use super::{Door, batch, item, keys, openapi, range, record, reply, row};
-use crate::protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX, VECTOR_ENTRIES_MAX};
-
-/// Bytes of a request's target and headers together. A context has 60 bytes and 16 for each of up to 4,096 entries of
-/// its vector, in base64 about 86 KiB: a client must always be able to hand back what it was given. Ordinary contexts
-/// have a few hundred bytes.
-pub const HEADER_BYTES_MAX: usize = 112 * 1024;
-
-const CONTEXT_CHARACTERS_MAX: usize = (64 + VECTOR_ENTRIES_MAX * 16).div_ceil(3) * 4;
-const PATH_CHARACTERS_MAX: usize = 3 * (TABLE_BYTES_MAX + KEY_BYTES_MAX + SORT_KEY_BYTES_MAX) + 16;
-const OTHER_CHARACTERS_MIN: usize = 8 * 1024;
-const _: () = assert!(CONTEXT_CHARACTERS_MAX + PATH_CHARACTERS_MAX + OTHER_CHARACTERS_MIN <= HEADER_BYTES_MAX);
-
-/// What stands behind every route of one listener.
-#[derive(Debug)]
-pub(super) struct Desk<D> {
-    pub(super) door: D,
-    pub(super) guard: Guard,
-    pub(super) request_timeout: Duration,
-    pub(super) uploads: Uploads,
-    pub(super) reply_memory: Memory,
-}
+use super::{Door, batch, item, keys, openapi, range, record, response, row};
 
 /// The routes of a listener.
 pub(super) fn router<D: Door>(desk: Arc<Desk<D>>) -> Router {
@@ -80,7 +58,7 @@ async fn admit<D: Door>(State(desk): State<Arc<Desk<D>>>, request: Request<Body>
             response
         }
     };
-    reply::finish(response.headers_mut());
+    response::finish(response.headers_mut());
     desk.door.tally().count(&path, response.status(), began.elapsed());
     response
 }
@@ -115,29 +93,29 @@ const PLAIN: &str = "text/plain; charset=utf-8";
 const NUMBERS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 async fn health(method: Method) -> Response {
-    answer(looks(Route::Health, &method).map(|()| reply::text(PLAIN, "ok\n")))
+    answer(looks(Route::Health, &method).map(|()| response::text(PLAIN, "ok\n")))
 }
 
 async fn readiness<D: Door>(State(desk): State<Arc<Desk<D>>>, method: Method) -> Response {
     let ready = looks(Route::Readiness, &method).and_then(|()| {
         desk.door.readiness().map_err(|why| Refusal::new(Code::NotReady, format!("this node is not ready: {why}")))
     });
-    answer(ready.map(|()| reply::text(PLAIN, "ready\n")))
+    answer(ready.map(|()| response::text(PLAIN, "ready\n")))
 }
 
 async fn metrics<D: Door>(State(desk): State<Arc<Desk<D>>>, method: Method) -> Response {
-    answer(looks(Route::Metrics, &method).map(|()| reply::text(NUMBERS, desk.door.metrics())))
+    answer(looks(Route::Metrics, &method).map(|()| response::text(NUMBERS, desk.door.metrics())))
 }
 
 async fn status<D: Door>(State(desk): State<Arc<Desk<D>>>, method: Method) -> Response {
     answer(looks(Route::Status, &method).map(|()| {
         let view = desk.door.view();
-        reply::json(axum::http::StatusCode::OK, &StatusJson::of(desk.door.status(), view.as_deref()))
+        response::json(axum::http::StatusCode::OK, &StatusJson::of(desk.door.status(), view.as_deref()))
     }))
 }
 
 async fn description(method: Method) -> Response {
-    answer(looks(Route::Description, &method).map(|()| reply::text(reply::JSON, openapi::page())))
+    answer(looks(Route::Description, &method).map(|()| response::text(response::JSON, openapi::page())))
 }
 
 async fn nowhere() -> Response {

@@ -23,14 +23,14 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::desk::Desk;
 use super::door_items::DoorItems;
 use super::item::{name_of_write, visitor};
 use super::names::{self, decode, shorten};
 use super::parameters::{Verb, quorum_of, strictness_of, timeout_of, ttl_of};
 use super::refusal::Refusal;
-use super::router::Desk;
 use super::routes::Route;
-use super::{Door, body, path, reply};
+use super::{Door, body, path, reply, response};
 use crate::model::cells::{Cell, CellError, Cells, Column, Family, Row, Selection, Timestamp};
 use crate::model::items::Terms;
 use crate::protocol::types::{Address, Strictness, WriteId};
@@ -140,7 +140,7 @@ async fn delete<D: Door>(desk: &Arc<Desk<D>>, parts: &Parts) -> Result<Response,
     let asked = Asked::of(parts, &names::DELETE, desk.request_timeout)?;
     let cells = asked.cells(DoorItems::new(desk, visitor(parts)?, asked.budget));
     let deleted = cells.delete(&asked.selection).await?;
-    Ok(reply::json(StatusCode::OK, &DeletedJson { deleted }))
+    Ok(response::json(StatusCode::OK, &DeletedJson { deleted }))
 }
 
 impl Asked {

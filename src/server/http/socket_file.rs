@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
-use super::listener::BindError;
+use super::bind_error::BindError;
 
 /// Mode of the socket: its owner and its group may connect.
 pub const SOCKET_MODE: u32 = 0o660;
