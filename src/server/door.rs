@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::gossip::Gossip;
 use super::http::{Door, HttpTally, Visitor};
+use super::standings::Gossip;
 use super::state::{NodeShared, name_of_part};
 use super::sweeper::sweep;
 use crate::metrics::{NodeNumbers, QuicNumbers, render};

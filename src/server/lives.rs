@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::node::NodeError;
+use super::node_error::NodeError;
 use super::state::NodeShared;
 use crate::protocol::lives::{Doubt, Found, Lives, Output, Record, Records, Verification};
 use crate::protocol::types::{Instant, NodeId};

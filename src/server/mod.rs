@@ -9,9 +9,9 @@
 //! | `admission`, `allowance`, `pace`, `space`, `descriptors` | what there may be too much of |
 //! | `report`, `process` | what a shard and the process tell operators |
 //! | `slow`, `strays` | slow requests, and hints that did not go home, in the log |
-//! | `gossip` | the membership machine and its datagrams |
+//! | `standings`, `gossip` | the membership machine and its datagrams |
 //! | `items`, `sweeper`, `object_tally` | what data models stand on here; chunks of objects that nobody needs |
-//! | `walls` | whether this node's wall clock is that of most members |
+//! | `member_walls`, `walls` | whether this node's wall clock is that of most members |
 //! | `lives` | what tells a node's disk from a new one, an older copy and a clone |
 //! | [`http`], `door`, `door_thread` | the HTTP door, the node behind it, and their thread |
 //! | `s3`, [`access`] | the S3 door, and who may use it |
@@ -43,6 +43,7 @@ mod inbox;
 mod items;
 mod links;
 mod lives;
+mod member_walls;
 mod members;
 pub mod node;
 mod node_error;
@@ -64,6 +65,7 @@ mod s3;
 mod shard_thread;
 mod slow;
 mod space;
+mod standings;
 mod state;
 mod strays;
 mod supervision;

@@ -5,11 +5,10 @@
 //! flush or a compaction writes before it may remove others, and for a restart, which has to write its log out.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use super::node::NodeError;
-use super::state::NodeShared;
+use super::node_error::NodeError;
 use crate::config::ByteSize;
 use crate::protocol::shard::{Room, Space};
 
@@ -89,13 +88,12 @@ fn tell(before: Room, room: Room, Space { free, reserve }: Space) {
 }
 
 /// Measures the disk for as long as the node runs, off the control thread: a disk that hangs must not hold that.
-pub(super) async fn watch_disk(shared: Arc<NodeShared>) {
+pub(super) async fn watch_disk(look: impl Fn() + Clone + Send + 'static) {
     let mut pulse = tokio::time::interval(LOOK_EVERY);
     pulse.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         pulse.tick().await;
-        let shared = shared.clone();
-        if tokio::task::spawn_blocking(move || shared.look_at_disk()).await.is_err() {
+        if tokio::task::spawn_blocking(look.clone()).await.is_err() {
             return;
         }
     }

@@ -11,16 +11,16 @@ use tokio::sync::oneshot;
 
 use super::admission::{ANSWER_BYTES_MAX, Admission, BEGUN_BYTES_MAX, Ticket};
 use super::clock::Clock;
-use super::gossip::{Gossip, name_of};
 use super::http::{HttpTally, Visitor};
 use super::inbox::{Inbox, Input, ReplyTo};
+use super::member_walls::MemberWalls;
 use super::object_tally::ObjectTally;
 use super::process::ProcessSample;
 use super::reach::Reach;
 use super::renewal::Renewal;
 use super::report::ShardReport;
 use super::space::DiskSpace;
-use super::walls::MemberWalls;
+use super::standings::{Gossip, name_of};
 use crate::config::ServerConfig;
 use crate::protocol::lives::Verification;
 use crate::protocol::ring::{Charter, KeyHash, LayoutId, Part, partition_of};

@@ -1,17 +1,14 @@
 //! The members' wall clocks, asked for over the control links, and what follows for this node's own.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::inbox::Input;
 use super::state::NodeShared;
-use crate::protocol::membership::{WallBounds, Walls};
-use crate::protocol::shard::Now;
 use crate::protocol::types::limits::HLC_AHEAD_MAX;
-use crate::protocol::types::{Instant, NodeId, WallTime};
+use crate::protocol::types::{NodeId, WallTime};
 use crate::protocol::wire::{Frame, Header, Kind};
 use crate::transport::{Class, Link};
 
@@ -20,40 +17,9 @@ const ASK_EVERY: Duration = Duration::from_secs(10);
 /// The correlation of the question on a control link. 1 and 2 are of vouches and of members' tables.
 const CORRELATION: u64 = 3;
 
-/// What the members have said.
-#[derive(Debug, Default)]
-pub(crate) struct MemberWalls(Mutex<Heard>);
-
-#[derive(Debug, Default)]
-struct Heard {
-    walls: Walls,
-    /// Members that owe an answer, and since when.
-    asked: BTreeMap<NodeId, Instant>,
-}
-
-impl MemberWalls {
-    /// What a member that pings is told.
-    pub(crate) fn answer(now: Now) -> Bytes {
-        Bytes::copy_from_slice(&now.wall.as_millis().to_be_bytes())
-    }
-
-    /// Milliseconds that this node's clock is ahead of most members', or behind them when negative.
-    pub(crate) fn error(&self, now: Now) -> i64 {
-        self.bounds().error(now.instant, now.wall)
-    }
-
-    fn bounds(&self) -> WallBounds {
-        self.lock().walls.bounds()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Heard> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// Asks a member for the time.
 pub(crate) fn ask(shared: &NodeShared, node: NodeId, link: &Link) {
-    shared.walls.lock().asked.insert(node, shared.clock.instant());
+    shared.walls.note_asked(node, shared.clock.instant());
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
     let frame = Frame::new(Header::new(Kind::Ping, CORRELATION, 5_000, layout), Bytes::new()).to_bytes();
     if let Err(error) = link.send(Class::Normal, frame) {
@@ -65,13 +31,7 @@ pub(crate) fn ask(shared: &NodeShared, node: NodeId, link: &Link) {
 pub(crate) fn answered(shared: &NodeShared, node: NodeId, frame: &Frame) {
     let Ok(wall) = <[u8; 8]>::try_from(frame.body.as_ref()) else { return };
     let wall = WallTime::from_millis(u64::from_be_bytes(wall));
-    let now = shared.clock.instant();
-    let bounds = {
-        let mut heard = shared.walls.lock();
-        let Some(asked) = heard.asked.remove(&node) else { return };
-        heard.walls.hear(node, wall, asked, now);
-        heard.walls.bounds()
-    };
+    let Some(bounds) = shared.walls.hear(node, wall, shared.clock.instant()) else { return };
     for inbox in &shared.inboxes {
         inbox.push(Input::Walls(bounds));
     }

@@ -15,8 +15,9 @@ use tokio::sync::oneshot;
 
 use super::super::control::link_members;
 use super::super::gossip::tell_charter;
+use super::super::node_error::NodeError;
 use super::super::{founding, lives};
-use super::{Control, NodeError};
+use super::control::Control;
 use crate::protocol::ring::{Charter, Gone, LayoutId, Word};
 use crate::protocol::types::TableName;
 use crate::protocol::types::limits::HLC_AHEAD_MAX;

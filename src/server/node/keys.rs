@@ -2,8 +2,8 @@
 
 use tokio::sync::oneshot;
 
-use super::super::control::Order;
-use super::{Control, Node, NodeError};
+use super::super::node_error::NodeError;
+use super::super::state::NodeShared;
 use crate::protocol::wire::{ACCESS_KEYS_MAX, AccessKeys, Failure, FailureCode, decode_control, encode_control};
 use crate::storage::Store;
 
@@ -18,48 +18,36 @@ pub(super) fn kept(store: &Store) -> Result<AccessKeys, NodeError> {
     }
 }
 
-impl Node {
-    /// Gives it more access keys of the S3 door, as an administrator does. All that there are then.
-    pub fn access_keys(&self, news: AccessKeys) -> Result<AccessKeys, Failure> {
-        let (tell, told) = oneshot::channel();
-        let stopping = || Failure::new(FailureCode::Stopping, "this node is stopping");
-        self.orders.blocking_send(Order::AccessKeys(news, Some(tell))).map_err(|_| stopping())?;
-        told.blocking_recv().unwrap_or_else(|_| Err(stopping()))
+/// Somebody knows keys that this node may not know.
+pub(super) fn hear(
+    shared: &NodeShared,
+    store: Option<&Store>,
+    news: AccessKeys,
+    tell: Option<oneshot::Sender<Result<AccessKeys, Failure>>>,
+) {
+    let kept = keep(shared, store, news);
+    if let Some(tell) = tell {
+        // Whoever asked may be gone by now.
+        drop(tell.send(kept));
+    } else if let Err(error) = kept {
+        tracing::warn!(%error, "access keys of another member are not kept");
     }
 }
 
-impl Control {
-    /// Somebody knows keys that this node may not know.
-    pub(super) fn hear_access_keys(
-        &self,
-        news: AccessKeys,
-        tell: Option<oneshot::Sender<Result<AccessKeys, Failure>>>,
-    ) {
-        let kept = self.keep_access_keys(news);
-        if let Some(tell) = tell {
-            // Whoever asked may be gone by now.
-            drop(tell.send(kept));
-        } else if let Err(error) = kept {
-            tracing::warn!(%error, "access keys of another member are not kept");
-        }
+/// Takes more access keys: on the disk first, for one that was revoked must stay so.
+fn keep(shared: &NodeShared, store: Option<&Store>, news: AccessKeys) -> Result<AccessKeys, Failure> {
+    let keys = shared.access_keys();
+    let joined = keys.as_ref().clone().join(news);
+    if joined == *keys {
+        return Ok(joined);
     }
-
-    /// Takes more access keys: on the disk first, for one that was revoked must stay so.
-    fn keep_access_keys(&self, news: AccessKeys) -> Result<AccessKeys, Failure> {
-        let keys = self.shared.access_keys();
-        let joined = keys.as_ref().clone().join(news);
-        if joined == *keys {
-            return Ok(joined);
-        }
-        if joined.len() > ACCESS_KEYS_MAX {
-            let text = format!("there would be {} access keys; the limit is {ACCESS_KEYS_MAX}", joined.len());
-            return Err(Failure::new(FailureCode::TooLarge, text));
-        }
-        let store = self.store.as_ref();
-        let store = store.ok_or_else(|| Failure::new(FailureCode::Stopping, "the node is stopping"))?;
-        let kept = store.meta().put_record(ACCESS_KEYS, &encode_control(&joined));
-        kept.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
-        self.shared.set_access_keys(joined.clone());
-        Ok(joined)
+    if joined.len() > ACCESS_KEYS_MAX {
+        let text = format!("there would be {} access keys; the limit is {ACCESS_KEYS_MAX}", joined.len());
+        return Err(Failure::new(FailureCode::TooLarge, text));
     }
+    let store = store.ok_or_else(|| Failure::new(FailureCode::Stopping, "the node is stopping"))?;
+    let kept = store.meta().put_record(ACCESS_KEYS, &encode_control(&joined));
+    kept.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
+    shared.set_access_keys(joined.clone());
+    Ok(joined)
 }
