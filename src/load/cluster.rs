@@ -15,7 +15,6 @@
 //! do neither: its servers go on, each with `quorate-bench-` in its command line.
 
 use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -23,15 +22,18 @@ use std::time::{Duration, Instant};
 
 use super::watch::Watched;
 use crate::client::{Client, ClientError, ClientOptions, Control};
-use crate::config::{ConfigError, Profile};
+use crate::config::Profile;
 use crate::pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
-use crate::pki::{Authority, AuthorityError, CredentialFiles, Credentials, CredentialsError, Moment, Role};
-use crate::protocol::ring::{LayoutError, Member, Parameters, Roster, RosterError};
-use crate::protocol::types::{Address, AddressError, WallTime};
+use crate::pki::{Authority, CredentialFiles, Credentials, Moment, Role};
+use crate::protocol::ring::{Member, Parameters, Roster};
+use crate::protocol::types::{Address, WallTime};
 use crate::protocol::wire::{AccessKey, AccessKeys, AccessSecret, Creation};
+pub use error::LocalError;
 pub use ports::Ports;
+pub use server::Act;
 pub(super) use server::Server;
 
+mod error;
 mod ports;
 mod server;
 
@@ -75,95 +77,6 @@ impl Default for LocalOptions {
             s3: false,
         }
     }
-}
-
-/// What can be done to a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
-    /// `kill -9`.
-    Kill,
-    /// Started again, with the data it had.
-    Restart,
-    /// SIGSTOP: it does nothing, and its connections stay.
-    Stop,
-    /// SIGCONT: it goes on.
-    Continue,
-}
-
-impl Act {
-    /// As on the command line.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Kill => "kill",
-            Self::Restart => "restart",
-            Self::Stop => "stop",
-            Self::Continue => "cont",
-        }
-    }
-
-    const fn verb(self) -> &'static str {
-        match self {
-            Self::Kill => "killed",
-            Self::Restart => "restarted",
-            Self::Stop => "stopped",
-            Self::Continue => "continued",
-        }
-    }
-}
-
-/// Why there is no local cluster, or why something could not be done to it. What was started is ended.
-#[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the text of an error says what its fields are")]
-pub enum LocalError {
-    /// Options out of their bounds. Whose fault: the caller's.
-    #[error("{0}")]
-    Options(String),
-    /// All blocks of ports are taken.
-    #[error("no hundred ports in a row are free among 20000 to 32000 of 127.0.0.1; end what uses them (`ss -lun`)")]
-    Ports,
-    /// A file or directory.
-    #[error("{}: {source}", path.display())]
-    File { path: PathBuf, source: io::Error },
-    /// The system gives no random bytes.
-    #[error("no entropy for names and keys: {0}")]
-    Entropy(String),
-    /// Certificates cannot be made.
-    #[error(transparent)]
-    Authority(#[from] AuthorityError),
-    /// The certificates, once made.
-    #[error(transparent)]
-    Credentials(#[from] CredentialsError),
-    /// The profile cannot be written.
-    #[error(transparent)]
-    Profile(#[from] ConfigError),
-    /// The nodes make no roster.
-    #[error(transparent)]
-    Roster(#[from] RosterError),
-    /// The roster makes no layout.
-    #[error(transparent)]
-    Layout(#[from] LayoutError),
-    /// The first item's address: a mistake of ours.
-    #[error(transparent)]
-    Address(#[from] AddressError),
-    /// The program cannot be run.
-    #[error("{} cannot be started: {source}", program.display())]
-    Start { program: PathBuf, source: io::Error },
-    /// A node has ended by itself.
-    #[error("{node} has ended by itself ({how}); it said: {log}")]
-    Ended { node: String, how: String, log: String },
-    /// The nodes did not become a cluster in time.
-    #[error("the local cluster did not serve within {} s: {last}; {log}", within.as_secs())]
-    NotServing { within: Duration, last: String, log: String },
-    /// A node that there is not.
-    #[error("there is no node {node:?} in the local cluster; its nodes are {known}")]
-    NoNode { node: String, known: String },
-    /// Something that its state does not allow. Whose fault: the caller's.
-    #[error("{node} cannot be {what}: {state}")]
-    Order { node: String, what: &'static str, state: &'static str },
-    /// A signal that did not go out.
-    #[error("{node} cannot be signalled: {source}")]
-    Signal { node: String, source: io::Error },
 }
 
 /// How long the nodes may take to start and to find each other: ten times what two busy cores take.
@@ -355,12 +268,6 @@ impl LocalCluster {
         let said = self.servers.iter().map(|server| format!("{} said {:?}", server.name, server.last_words()));
         let log = said.collect::<Vec<_>>().join(", ");
         LocalError::NotServing { within: SERVING_WITHIN, last: last.to_string(), log }
-    }
-}
-
-impl LocalError {
-    fn file(path: impl AsRef<Path>, source: io::Error) -> Self {
-        Self::File { path: path.as_ref().to_owned(), source }
     }
 }
 

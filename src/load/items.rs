@@ -26,6 +26,7 @@ use super::error::SettingsError;
 use super::keys::KeyChoice;
 use super::ledger::{Acked, Change, Ledger, Shown};
 use super::settings::Settings;
+use super::share::Share;
 use super::values::{Arena, Values};
 use crate::client::{Context, Page, Versions};
 use crate::protocol::types::{Address, TableName};
@@ -33,49 +34,6 @@ use crate::protocol::types::{Address, TableName};
 /// A draw is repeated so often, until its key is free and ours; then the next such key in the order of numbers is
 /// taken. With Zipf's law and one process of four it happens once in a hundred million draws.
 const DRAWS_MAX: u32 = 64;
-
-/// A process's part of a run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(super) struct Share {
-    /// Which process, from 0.
-    pub(super) index: u16,
-    /// Of so many.
-    pub(super) count: u16,
-}
-
-impl Share {
-    /// All of it.
-    pub(super) const WHOLE: Self = Self { index: 0, count: 1 };
-
-    /// Its part of a number of requests in flight.
-    pub(super) fn of(self, whole: usize) -> usize {
-        let (index, count) = (usize::from(self.index), usize::from(self.count.max(1)));
-        whole / count + usize::from(index < whole % count)
-    }
-
-    fn count(self) -> u64 {
-        u64::from(self.count.max(1))
-    }
-
-    fn owns(self, key: u64) -> bool {
-        key % self.count() == u64::from(self.index)
-    }
-
-    /// The owned key with this place among all owned ones.
-    fn key(self, place: u64) -> u64 {
-        place * self.count() + u64::from(self.index)
-    }
-
-    /// An owned key's place among all owned ones.
-    pub(super) fn place(self, key: u64) -> u64 {
-        key / self.count()
-    }
-
-    /// The owned keys below a bound.
-    pub(super) fn keys(self, bound: u64) -> impl Iterator<Item = u64> + Clone {
-        (0..).map(move |place| self.key(place)).take_while(move |key| *key < bound)
-    }
-}
 
 /// The items of a run. Made by [`prepare`](super::run::prepare), used by runs one after the other.
 #[derive(Debug)]

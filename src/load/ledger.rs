@@ -28,11 +28,11 @@
 
 use std::collections::BTreeMap;
 
-use super::items::Share;
 use super::report::Verification;
+use super::share::Share;
 
-/// Most keys that are checked: twelve bytes each.
-pub const CHECKED_KEYS_MAX: u64 = 50_000_000;
+pub use super::settings::CHECKED_KEYS_MAX;
+
 /// So many findings are told in words; the rest are counted.
 const FINDINGS_MAX: usize = 5;
 
@@ -204,22 +204,6 @@ impl Ledger {
             self.entries.resize(at + 1, Entry::default());
         }
         self.entries.get_mut(at).expect("there is a place for it now")
-    }
-}
-
-impl Verification {
-    /// Whether everything was as it was written.
-    #[must_use]
-    pub const fn is_clean(&self) -> bool {
-        self.wrong == 0 && self.stale == 0 && self.lost == 0
-    }
-
-    /// Adds another process's.
-    pub(super) const fn add(&mut self, other: &Self) {
-        self.checked += other.checked;
-        self.wrong += other.wrong;
-        self.stale += other.stale;
-        self.lost += other.lost;
     }
 }
 

@@ -11,11 +11,11 @@
 //! | module | noun |
 //! |---|---|
 //! | `settings`, `report` | what is asked, and what was found |
-//! | `run`, `processes` | one run: with this process alone, with several |
+//! | `run`, `processes`, `share` | one run: with this process alone, with several; the part of each |
 //! | `sweep` | going over all keys, before and after |
 //! | `worker` | whoever takes a turn, asks and counts |
 //! | `schedule`, `alarm` | when requests are sent |
-//! | `mix`, `keys`, `values`, `chance` | what is drawn |
+//! | `operations`, `mix`, `keys`, `values`, `chance` | what is drawn |
 //! | `items`, `contexts`, `ledger` | what is remembered of the keys, and what reads are checked against |
 //! | `recorder`, `tally` | counts while it runs, and the run that they become |
 //! | `usage`, `place` | CPU and memory of processes; which processes, and on what machine |
@@ -36,8 +36,10 @@
 mod alarm;
 mod bystanders;
 mod chance;
+mod operations;
 mod recorder;
 mod schedule;
+mod share;
 mod statistics;
 mod sweep;
 mod tally;

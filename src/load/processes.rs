@@ -29,11 +29,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::error::LoadError;
-use super::items::Share;
 use super::recorder::Detail;
 use super::report::{Machine, Run};
 use super::run::{Preparation, measure, prepare, prepare_share, run};
 use super::settings::Settings;
+use super::share::Share;
 use super::tally::Tally;
 use super::watch::{Progress, Watch, Watched};
 use crate::client::Client;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use hdrhistogram::Histogram;
 
-use super::mix::Kind;
+use super::operations::Kind;
 use super::report::{Distribution, LATENCY_MAX_US, Operations, Second, Versions};
 use super::schedule::Turn;
 

@@ -304,3 +304,19 @@ impl Run {
         used as f64 / (count as f64).max(1.0)
     }
 }
+
+impl Verification {
+    /// Whether everything was as it was written.
+    #[must_use]
+    pub const fn is_clean(&self) -> bool {
+        self.wrong == 0 && self.stale == 0 && self.lost == 0
+    }
+
+    /// Adds another process's.
+    pub(super) const fn add(&mut self, other: &Self) {
+        self.checked += other.checked;
+        self.wrong += other.wrong;
+        self.stale += other.stale;
+        self.lost += other.lost;
+    }
+}

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::contexts::Marks;
 use super::error::SettingsError;
-use super::ledger::CHECKED_KEYS_MAX;
-use super::values::MARK_BYTES;
 use crate::protocol::types::TableName;
 use crate::protocol::types::limits::{BUDGET_MS_MAX, VALUE_BYTES_MAX};
 use crate::protocol::wire::RANGE_ITEMS_MAX;
+
+pub use super::operations::Mix;
 
 /// Most requests in flight: what a client's line to one shard holds.
 pub const IN_FLIGHT_MAX: usize = 16_384;
@@ -23,6 +23,12 @@ pub const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 pub const ITEMS_PER_KEY_MAX: u16 = RANGE_ITEMS_MAX;
 /// Most client processes.
 pub const PROCESSES_MAX: u16 = 64;
+
+/// Most keys that are checked: twelve bytes each.
+pub const CHECKED_KEYS_MAX: u64 = 50_000_000;
+
+/// Bytes of a mark: the shortest value that can be checked.
+pub const MARK_BYTES: usize = 32;
 
 /// What one run does. Written into its report, so that the run can be made again.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -62,26 +68,6 @@ pub struct Settings {
     pub processes: u16,
     /// The table that is used.
     pub table: String,
-}
-
-/// Shares of the operations, in any unit: 95 and 5 are the same as 19 and 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Mix {
-    /// Reads of one item.
-    pub get: u32,
-    /// Writes of one item, with the context of its last read or write unless blind or replacing.
-    pub put: u32,
-    /// Deletes of one item.
-    pub delete: u32,
-    /// Short scans.
-    pub scan: u32,
-    /// Short ranges of the items of one key (YCSB E).
-    #[serde(default)]
-    pub range: u32,
-    /// A get, and a put with its context.
-    pub read_modify_write: u32,
-    /// Puts of keys that were never there (YCSB D and E).
-    pub insert: u32,
 }
 
 /// Which key an operation takes.
@@ -136,6 +122,36 @@ const fn one() -> u16 {
 }
 
 impl Settings {
+    /// What a comparison matches runs by, such as `put 1024 B, 256 in flight`.
+    #[must_use]
+    pub fn name(&self) -> String {
+        let size = match self.value {
+            ValueSize::Fixed(bytes) => format!("{bytes} B"),
+            ValueSize::Uniform { min, max } => format!("{min}-{max} B"),
+        };
+        let keys = match self.keys {
+            Keys::Uniform => String::new(),
+            Keys::Zipfian(exponent) => format!(" zipfian {exponent}"),
+            Keys::Latest => " latest".to_owned(),
+            Keys::Hotspot { keys, operations } => format!(" hotspot {keys} {operations}"),
+        };
+        let group = match self.items_per_key {
+            1 => String::new(),
+            items => format!(" {items} a key"),
+        };
+        let pace = match self.pace {
+            Pace::Closed => format!("{} in flight", self.in_flight),
+            Pace::Constant(rate) => format!("{rate}/s"),
+            Pace::Poisson(rate) => format!("{rate}/s poisson"),
+        };
+        let over = match (self.blind, self.replace) {
+            (true, _) => " blind",
+            (_, true) => " replace",
+            (false, false) => "",
+        };
+        format!("{} {size}{group}{keys}{over}, {pace}", self.mix)
+    }
+
     /// Whether a run can be made of them.
     ///
     /// # Errors
@@ -281,6 +297,26 @@ impl Pace {
                 Err(SettingsError::of("rate", format!("{rate} requests a second; use 0.001 to {RATE_MAX}")))
             }
             Some(_) | None => Ok(()),
+        }
+    }
+}
+
+impl ValueSize {
+    /// The smallest size that is drawn.
+    #[must_use]
+    pub const fn min(self) -> usize {
+        match self {
+            Self::Fixed(bytes) => bytes,
+            Self::Uniform { min, .. } => min,
+        }
+    }
+
+    /// The largest size that is drawn.
+    #[must_use]
+    pub const fn max(self) -> usize {
+        match self {
+            Self::Fixed(bytes) => bytes,
+            Self::Uniform { max, .. } => max,
         }
     }
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::operations::Mix;
 use super::report::{
     ALL, Cluster, Distribution, Event, Machine, Operations, Process, REPORT_FORMAT, Report, Run, Schedule, Second,
     Versions,
 };
-use super::settings::{Keys, Mix, Pace, Settings, ValueSize};
+use super::settings::{Keys, Pace, Settings, ValueSize};
 
 /// Settings of a plain run of puts.
 pub(crate) fn settings() -> Settings {

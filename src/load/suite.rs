@@ -11,8 +11,9 @@
 
 use std::time::Duration;
 
+use super::operations::Mix;
 use super::report::Run;
-use super::settings::{Keys, Mix, Pace, Settings, ValueSize};
+use super::settings::{Keys, Pace, Settings, ValueSize};
 use crate::client::REQUEST_TIMEOUT;
 
 /// How long a suite is, and how fine.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bystanders;
 use super::report::{ALL, Distribution, Operations, Process, Run, Schedule, Second, Verification, Versions};
-use super::settings::{Keys, Pace, Settings, ValueSize};
+use super::settings::{Keys, Settings};
 use super::worker::Notes;
 
 /// A mean number of versions per item beyond which a run with contexts measured the merging of siblings.
@@ -214,38 +214,6 @@ impl Versions {
     #[must_use]
     pub fn mean(&self) -> f64 {
         self.sum as f64 / (self.answers as f64).max(1.0)
-    }
-}
-
-impl Settings {
-    /// What a comparison matches runs by, such as `put 1024 B, 256 in flight`.
-    #[must_use]
-    pub fn name(&self) -> String {
-        let size = match self.value {
-            ValueSize::Fixed(bytes) => format!("{bytes} B"),
-            ValueSize::Uniform { min, max } => format!("{min}-{max} B"),
-        };
-        let keys = match self.keys {
-            Keys::Uniform => String::new(),
-            Keys::Zipfian(exponent) => format!(" zipfian {exponent}"),
-            Keys::Latest => " latest".to_owned(),
-            Keys::Hotspot { keys, operations } => format!(" hotspot {keys} {operations}"),
-        };
-        let group = match self.items_per_key {
-            1 => String::new(),
-            items => format!(" {items} a key"),
-        };
-        let pace = match self.pace {
-            Pace::Closed => format!("{} in flight", self.in_flight),
-            Pace::Constant(rate) => format!("{rate}/s"),
-            Pace::Poisson(rate) => format!("{rate}/s poisson"),
-        };
-        let over = match (self.blind, self.replace) {
-            (true, _) => " blind",
-            (_, true) => " replace",
-            (false, false) => "",
-        };
-        format!("{} {size}{group}{keys}{over}, {pace}", self.mix)
     }
 }
 

@@ -5,8 +5,10 @@
 //! was done by threads that have ended.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use procfs::ProcResult;
+use rustix::time::{ClockId, clock_gettime};
 
 use super::report::Process;
 use super::watch::Watched;
@@ -144,6 +146,12 @@ impl Sample {
 
 fn process(pid: u32) -> ProcResult<procfs::process::Process> {
     procfs::process::Process::new(i32::try_from(pid).unwrap_or(-1))
+}
+
+/// CPU that this process has used, all threads together.
+pub(super) fn cpu() -> Duration {
+    let used = clock_gettime(ClockId::ProcessCPUTime);
+    Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
 }
 
 #[cfg(test)]

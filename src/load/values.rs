@@ -17,8 +17,8 @@ use super::chance::Chance;
 use super::settings::ValueSize;
 use crate::protocol::types::limits::VALUE_BYTES_MAX;
 
-/// Bytes of a mark: the shortest value that can be checked.
-pub const MARK_BYTES: usize = 32;
+pub use super::settings::MARK_BYTES;
+
 /// "QBV1".
 const MAGIC: u32 = 0x5142_5631;
 /// The seed of the pool.
@@ -116,26 +116,6 @@ impl Arena {
         }
         lay(&mut self.0);
         self.0.split().freeze()
-    }
-}
-
-impl ValueSize {
-    /// The smallest size that is drawn.
-    #[must_use]
-    pub const fn min(self) -> usize {
-        match self {
-            Self::Fixed(bytes) => bytes,
-            Self::Uniform { min, .. } => min,
-        }
-    }
-
-    /// The largest size that is drawn.
-    #[must_use]
-    pub const fn max(self) -> usize {
-        match self {
-            Self::Fixed(bytes) => bytes,
-            Self::Uniform { max, .. } => max,
-        }
     }
 }
 

@@ -23,10 +23,11 @@ use tokio::task::{JoinSet, LocalSet};
 
 use super::chance::Chance;
 use super::error::{LoadError, SettingsError};
+use super::operations::Mix;
 use super::redis::{Connection, Redis, RedisError};
 use super::report::{Distribution, LATENCY_MAX_US, Run};
 use super::run::{Preparation, prepare, run};
-use super::settings::{Keys, Mix, Pace, Settings, ValueSize};
+use super::settings::{Keys, Pace, Settings, ValueSize};
 use super::usage::Usage;
 use super::values::Values;
 use super::watch::{Nobody, Watched};

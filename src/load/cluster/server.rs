@@ -8,7 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Act, LocalError};
+use super::error::LocalError;
 
 /// A node's process, over as many as it is started.
 #[derive(Debug)]
@@ -19,6 +19,41 @@ pub(in crate::load) struct Server {
     log: PathBuf,
     child: Option<Child>,
     is_stopped: bool,
+}
+
+/// What can be done to a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Act {
+    /// `kill -9`.
+    Kill,
+    /// Started again, with the data it had.
+    Restart,
+    /// SIGSTOP: it does nothing, and its connections stay.
+    Stop,
+    /// SIGCONT: it goes on.
+    Continue,
+}
+
+impl Act {
+    /// As on the command line.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Kill => "kill",
+            Self::Restart => "restart",
+            Self::Stop => "stop",
+            Self::Continue => "cont",
+        }
+    }
+
+    const fn verb(self) -> &'static str {
+        match self {
+            Self::Kill => "killed",
+            Self::Restart => "restarted",
+            Self::Stop => "stopped",
+            Self::Continue => "continued",
+        }
+    }
 }
 
 /// The end of a log that an error shows: the last lines say why.

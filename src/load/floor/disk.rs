@@ -11,8 +11,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::error::{FloorError, go_on};
 use super::frames::{Messages, address};
-use super::{FloorError, FloorPlan, Operation, cpu, go_on};
+use super::plan::{FloorPlan, Operation};
+use crate::load::usage::cpu;
 use crate::protocol::replica::{Batch, Change, ChangeLog, ChangeSet, ItemKey, Lookup, Mutation, ReadId, Storage as _};
 use crate::protocol::ring::KeyHash;
 use crate::protocol::types::{ActorId, Durability, PartitionId, WallTime, WriteId};

@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::error::FloorError;
 use super::frames::Leg;
-use super::{FloorError, cpu};
+use crate::load::usage::cpu;
 use crate::pki::authority::{AUTHORITY_LIFETIME, LEAF_LIFETIME, random_cluster, random_node};
 use crate::pki::tls::{quic_client_config, quic_server_config};
 use crate::pki::{Authority, Credentials, Expected, Identity, Moment, Role};

@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 
-use super::{FloorError, Operation};
+use super::error::FloorError;
+use super::plan::Operation;
 use crate::protocol::replica::ReadError;
 use crate::protocol::types::{ActorId, Address, Expiry, Hlc, NodeId, Strictness, WallTime, WriteId};
 use crate::protocol::version::{ConflictPolicy, Context, Dot, Head, Siblings, TokenKey, TokenKeys, Version, checksum};

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::*;
 use crate::client::{Cursor, RangeItem, Value};
-use crate::load::settings::{Keys, Mix, Pace, Settings, ValueSize};
+use crate::load::operations::Mix;
+use crate::load::settings::{Keys, Pace, Settings, ValueSize};
 use crate::load::values::Mark;
 use crate::protocol::types::{ActorId, Hlc, WallTime, WriteId};
 use crate::protocol::version::Dot;

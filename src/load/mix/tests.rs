@@ -1,6 +1,7 @@
 //! Shares: what is typed, what is drawn.
 
 use super::*;
+use crate::load::chance::Chance;
 
 #[test]
 fn what_is_typed_comes_back_as_text() {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::*;
-use crate::load::settings::{Keys, Mix, Pace, ValueSize};
+use crate::load::operations::Mix;
+use crate::load::settings::{Keys, Pace, ValueSize};
 use crate::load::watch::Phase;
 
 fn settings(processes: u16) -> Settings {

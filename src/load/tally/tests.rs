@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::*;
-use crate::load::settings::{Keys, Mix};
+use crate::load::operations::Mix;
+use crate::load::settings::{Keys, Pace, ValueSize};
 
 fn settings() -> Settings {
     Settings {
