@@ -1,5 +1,7 @@
 //! `quorate cert`: makes, renews, shows and revokes the certificates of a cluster.
 
+mod files;
+mod lifetime;
 mod renew;
 mod show;
 
@@ -13,13 +15,10 @@ use clap::{Args, Subcommand};
 use crate::pki::authority::{
     AUTHORITY_LIFETIME, Authority, CERTIFICATE_FILE, KEY_FILE, LEAF_LIFETIME, random_cluster, random_node,
 };
-use crate::pki::{Leaf, Moment, Role};
+use crate::pki::{Moment, Role};
 use crate::protocol::types::{ClusterId, NodeId};
-
-/// Most days of validity, 100 years: beyond it the number is a slip.
-const DAYS_MAX: u64 = 36_500;
-
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+use files::{authority, write};
+use lifetime::Lifetime;
 
 /// Make the cluster's authority, and certificates for nodes, clients and administrators.
 #[derive(Debug, Args)]
@@ -104,35 +103,6 @@ struct Making {
     force: bool,
 }
 
-#[derive(Debug, Args)]
-struct Lifetime {
-    /// Days of validity; 3650 for an authority and 365 for a certificate when not given.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=DAYS_MAX))]
-    days: Option<u64>,
-    /// Validity in other units, as in 12h.
-    #[arg(long, value_name = "DURATION", conflicts_with = "days", value_parser = lifetime)]
-    lifetime: Option<Duration>,
-}
-
-impl Lifetime {
-    fn or(&self, default: Duration) -> Duration {
-        match self.days.and_then(|days| u32::try_from(days).ok()) {
-            Some(days) => DAY.saturating_mul(days),
-            None => self.lifetime.unwrap_or(default),
-        }
-    }
-}
-
-/// A lifetime from a second to [`DAYS_MAX`].
-fn lifetime(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| format!("{error}; write it as in 12h or 90d"))?;
-    let days_max = u32::try_from(DAYS_MAX).map_or(Duration::MAX, |days| DAY.saturating_mul(days));
-    match duration >= Duration::from_secs(1) && duration <= days_max {
-        true => Ok(duration),
-        false => Err(format!("use 1s to {DAYS_MAX}d")),
-    }
-}
-
 /// Runs the subcommand and prints what it made.
 ///
 /// # Errors
@@ -198,31 +168,6 @@ fn make_authority(dir: &Path, cluster: Option<ClusterId>, making: &Making, now: 
         dir.join(KEY_FILE).display(),
         authority.validity().not_after,
         dir_option(dir),
-    ))
-}
-
-fn authority(dir: &Path) -> anyhow::Result<Authority> {
-    Authority::load(dir)
-        .with_context(|| format!("there is no usable authority in {}; `quorate cert ca` makes one", dir.display()))
-}
-
-fn write(leaf: &Leaf, dir: &Path, name: &str, force: bool, next: &str) -> anyhow::Result<String> {
-    let files = match force {
-        true => leaf.replace(dir, name)?,
-        false => leaf.write(dir, name)?,
-    };
-    Ok(format!(
-        "made the certificate of {}\n\
-         \x20 identity     {}\n\
-         \x20 certificate  {}\n\
-         \x20 key          {}  (mode 0600)\n\
-         \x20 valid until  {}\n\
-         next: {next}\n",
-        leaf.identity().role,
-        leaf.identity(),
-        files.certificate.display(),
-        files.key.display(),
-        leaf.validity().not_after,
     ))
 }
 

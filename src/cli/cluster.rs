@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -20,23 +19,28 @@ use super::outcome::{Outcome, UsageError};
 use super::request::{replicas, timeout};
 use super::screen;
 use crate::client::{ClientError, Control};
-use crate::pki::{Credentials, Role};
+use crate::pki::Credentials;
 use crate::protocol::ring::{Charter, Layout, LayoutId, Member, Parameters, Roster};
 use crate::protocol::types::limits::PARTITIONS_MAX;
 use crate::protocol::types::{ClusterId, TableName};
 use crate::protocol::version::ConflictPolicy;
 use crate::protocol::wire::{Creation, NodeState, TableRecord};
+use admin::AdminArgs;
+pub(super) use admin::MemberArgs;
 use change::{ChangeArgs, PauseArgs, ResumeArgs, UndoArgs};
 pub(super) use change::{change_now, check_that_it_runs};
+use named::{Named, last};
 use progress::ProgressArgs;
 use tokens::RotateArgs;
 pub(super) use wish::Wish;
 
+mod admin;
 mod change;
 mod difference;
 mod label;
 mod loss;
 mod members;
+mod named;
 mod plan;
 mod progress;
 mod tokens;
@@ -88,108 +92,6 @@ struct CreateArgs {
     /// Time for each node, such as 5s.
     #[arg(long, default_value = "5s", value_name = "TIME", value_parser = timeout)]
     timeout: Duration,
-}
-
-/// Who changes the cluster: three files, or a directory and a name as `quorate cert admin` leaves them.
-#[derive(Debug, Args)]
-struct AdminArgs {
-    /// Certificate of the administrator.
-    #[arg(long, value_name = "FILE", requires_all = ["key", "ca"])]
-    certificate: Option<PathBuf>,
-    /// Its key.
-    #[arg(long, value_name = "FILE", requires = "certificate")]
-    key: Option<PathBuf>,
-    /// The cluster's authority.
-    #[arg(long, value_name = "FILE", requires = "certificate")]
-    ca: Option<PathBuf>,
-    /// Directory with NAME.crt, NAME.key and ca.crt.
-    #[arg(long, default_value = "./certs", value_name = "DIR", conflicts_with = "certificate")]
-    admin_dir: PathBuf,
-    /// Name of the administrator's certificate in that directory.
-    #[arg(long, default_value = "admin", value_name = "NAME", conflicts_with = "certificate")]
-    admin: String,
-}
-
-impl AdminArgs {
-    fn credentials(self) -> anyhow::Result<Credentials> {
-        let file = |name: &str, end: &str| self.admin_dir.join(format!("{name}.{end}"));
-        let certificate = self.certificate.unwrap_or_else(|| file(&self.admin, "crt"));
-        let key = self.key.unwrap_or_else(|| file(&self.admin, "key"));
-        let ca = self.ca.unwrap_or_else(|| file("ca", "crt"));
-        Credentials::load(&certificate, &key, &ca).context(
-            "an administrator's certificate is needed: --admin-dir DIR --admin NAME, or --certificate, --key and --ca; \
-             `quorate cert admin NAME` makes one",
-        )
-    }
-}
-
-/// Any member of a cluster, and who asks it.
-#[derive(Debug, Args)]
-pub(super) struct MemberArgs {
-    /// The control address of any member. Default: those of the profile.
-    #[arg(long, value_name = "ADDR")]
-    member: Option<SocketAddr>,
-    #[command(flatten)]
-    admin: AdminArgs,
-    /// Time for each answer, such as 5s.
-    #[arg(long, default_value = "5s", value_name = "TIME", value_parser = timeout)]
-    timeout: Duration,
-}
-
-impl MemberArgs {
-    /// Where to ask, and as whom: the profile's certificate, where that is an administrator's.
-    pub(super) fn resolve(self, contact: &Contact) -> anyhow::Result<(Vec<SocketAddr>, Credentials, Duration)> {
-        let profile = contact.options(None);
-        if let Ok(options) = &profile
-            && matches!(options.credentials.identity().role, Role::Admin(_))
-        {
-            let nodes = self.member.map_or_else(|| options.nodes.clone(), |member| vec![member]);
-            return Ok((nodes, options.credentials.clone(), self.timeout));
-        }
-        let nodes = match self.member {
-            Some(member) => vec![member],
-            None => profile.context("name a member: --member ADDR, or a --profile that has some")?.nodes,
-        };
-        Ok((nodes, self.admin.credentials()?, self.timeout))
-    }
-}
-
-/// A session with the first of these nodes that answers.
-async fn dial_any(nodes: &[SocketAddr], credentials: &Credentials, timeout: Duration) -> anyhow::Result<Control> {
-    let mut tried = Vec::new();
-    for address in nodes {
-        match Control::dial(credentials, *address, timeout).await {
-            Ok(control) => return Ok(control),
-            Err(error) => tried.push(error.to_string()),
-        }
-    }
-    bail!("no member answers: {}", tried.join("; "))
-}
-
-/// What a member knows of the cluster. One of a version that knows the first layout only cannot tell.
-async fn charter_of(control: &Control) -> anyhow::Result<Charter> {
-    ensure!(
-        control.hello().can_move(),
-        "the member that answers runs a program that cannot move partitions; upgrade every member first"
-    );
-    Ok(control.charter().await?)
-}
-
-/// `NAME=VALUE`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Named<T> {
-    name: String,
-    value: T,
-}
-
-impl<T: FromStr<Err: ToString>> FromStr for Named<T> {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
-        let value = value.parse().map_err(|error: T::Err| format!("{value:?}: {}", error.to_string()))?;
-        Ok(Self { name: name.to_owned(), value })
-    }
 }
 
 /// A conflict policy by its short name.
@@ -263,10 +165,6 @@ impl CreateArgs {
             tables: tables.into_iter().map(|(name, policy)| TableRecord { name, policy }).collect(),
         })
     }
-}
-
-fn last<'a, T>(named: &'a [Named<T>], name: &str) -> Option<&'a T> {
-    named.iter().rev().find(|named| named.name == name).map(|named| &named.value)
 }
 
 impl Plan {

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use clap::{Args, ValueEnum};
+use clap::Args;
 use tokio::task::JoinSet;
 
 use super::address::table_name;
@@ -39,7 +39,7 @@ use crate::protocol::types::{Address, TableName};
 
 use progress::{Progress, Tracker};
 use source::{Digest, Entry, Source, Unit};
-use store::{Stored, store};
+use store::{Existing, Stored, store};
 
 /// Bytes of values in flight: with 64 tasks, 1 MiB each.
 const BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
@@ -73,17 +73,6 @@ pub struct ImportArgs {
     /// Time for each request with its retries.
     #[arg(long, default_value = "10s", value_name = "TIME", value_parser = timeout)]
     timeout: Duration,
-}
-
-/// What to do with an item that is there already.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Existing {
-    /// Put the line beside it.
-    Add,
-    /// Put the line in its place.
-    Replace,
-    /// Leave it as it is.
-    Skip,
 }
 
 /// Lines by what became of them.

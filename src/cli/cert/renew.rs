@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use super::{LEAF_LIFETIME, Lifetime, authority, write};
-use crate::pki::authority::{LeafFiles, hosts_of};
+use super::files::{authority, write};
+use super::lifetime::Lifetime;
+use crate::pki::authority::{LEAF_LIFETIME, LeafFiles, hosts_of};
 use crate::pki::revocation;
 use crate::pki::{Identity, Moment, Role, pem};
 use crate::protocol::types::NodeId;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::DAY;
+use super::lifetime::DAY;
 use crate::pki::description::{Described, describe, describe_list};
 use crate::pki::{Moment, pem};
 

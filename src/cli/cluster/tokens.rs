@@ -14,7 +14,7 @@ use super::super::connection::block_on;
 use super::super::outcome::Outcome;
 use super::super::request::timeout;
 use super::super::screen;
-use super::AdminArgs;
+use super::admin::AdminArgs;
 use crate::client::Control;
 use crate::pki::Credentials;
 use crate::protocol::version::{Rotation, TokenKeys};

@@ -8,7 +8,8 @@ use clap::Args;
 
 use super::super::outcome::UsageError;
 use super::label::{is_called, label_of};
-use super::{Named, loss};
+use super::loss;
+use super::named::Named;
 use crate::protocol::ring::{Charter, Gone, Layout, LayoutError, Member, Register, Roster, Seat, Word};
 use crate::protocol::types::NodeId;
 use crate::protocol::wire::NodeState;

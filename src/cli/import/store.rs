@@ -1,10 +1,22 @@
 //! One unit of an import, carried to the cluster.
 
-use super::Existing;
+use clap::ValueEnum;
+
 use super::source::{Unit, Version};
 use crate::cli::line::End;
 use crate::client::{Client, ClientError, Context, wall_now};
 use crate::protocol::wire::FailureCode;
+
+/// What to do with an item that is there already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Existing {
+    /// Put the line beside it.
+    Add,
+    /// Put the line in its place.
+    Replace,
+    /// Leave it as it is.
+    Skip,
+}
 
 /// Versions by what became of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

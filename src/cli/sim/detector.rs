@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-use super::screen;
+use crate::cli::screen;
 use crate::sim::detector::{Ours, Scenario};
 
 /// How long the simulation of thousands may take.

@@ -16,9 +16,8 @@ use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::run_seed;
 use crate::cli::screen;
-use crate::sim::{COMMIT, Overrides, Report, Tally};
+use crate::sim::{COMMIT, Overrides, Report, Tally, run as run_seed};
 
 /// Between two lines of progress that no terminal shows.
 const PAUSE: Duration = Duration::from_secs(10);

@@ -1,9 +1,10 @@
 //! Tests of what is said of a change under way.
 
 use super::*;
-use crate::protocol::ring::{Gone, Layout, Member, Parameters, Register, Roster, Seat};
+use crate::cli::cluster::members::Told;
+use crate::protocol::ring::{Gone, Layout, Member, Parameters, Register, Roster, Seat, Word};
 use crate::protocol::types::BootGeneration;
-use crate::protocol::wire::{NodeMoves, NodeStatus};
+use crate::protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
 
 fn member(id: u16) -> Member {
     Member {
@@ -51,11 +52,11 @@ fn told_by(layout: &Layout, nodes: impl Iterator<Item = u128>) -> BTreeMap<NodeI
 #[test]
 fn change_begins_with_nothing_moved_and_ends_with_every_copy_in_its_place() {
     let charter = grown();
-    let begun = Progress::of(&charter, &told_by(charter.before().unwrap(), 1..5));
+    let begun = ChangeProgress::of(&charter, &told_by(charter.before().unwrap(), 1..5));
     assert_eq!((begun.copies, begun.moved(), begun.bytes, begun.bytes_there), (3, 0, 300, 0));
     assert!(!begun.is_done() && begun.given_back == 3);
-    assert!(begun.to_text(&charter, &Watched::default()).contains("by ann: 0 of 3 copies moved, 0 under way, 3 wait"));
-    let done = Progress::of(&charter, &told_by(charter.layout(), 1..5));
+    assert!(begun.to_text(&charter, &Trend::default()).contains("by ann: 0 of 3 copies moved, 0 under way, 3 wait"));
+    let done = ChangeProgress::of(&charter, &told_by(charter.layout(), 1..5));
     assert!(done.is_done() && done.moved() == 3 && done.bytes_there == 300);
     assert_eq!(done.to_json(&charter)["done"], true);
 }
@@ -73,10 +74,10 @@ fn who_is_waited_for_and_who_is_silent_have_names() {
         waits_for: vec![NodeId::new(2)],
     });
     told.insert(NodeId::new(3), Told::default());
-    let progress = Progress::of(&charter, &told);
+    let progress = ChangeProgress::of(&charter, &told);
     assert_eq!(progress.bytes_there, 40);
-    let watched = Watched { pace: Some((100, Duration::from_secs(1))), ..Watched::default() };
-    let text = progress.to_text(&charter, &watched);
+    let trend = Trend { pace: Some((100, Duration::from_secs(1))), ..Trend::default() };
+    let text = progress.to_text(&charter, &trend);
     assert!(text.contains(&format!("{to} -> n4   copying; n2 to come")), "{text}");
     assert!(text.contains("n3 does not answer") && text.contains("--remove n3 --dead"), "{text}");
     assert!(text.contains("100 B/s, about 2s left"), "{text}");
@@ -110,7 +111,7 @@ fn on_the_way(before: &Layout, charter: &Charter, nodes: impl Iterator<Item = u1
 }
 
 fn text(charter: &Charter, told: &BTreeMap<NodeId, Told>) -> String {
-    Progress::of(charter, told).to_text(charter, &Watched::default())
+    ChangeProgress::of(charter, told).to_text(charter, &Trend::default())
 }
 
 /// Three copies were missing, and the exit code said that all was done.
@@ -120,13 +121,13 @@ fn change_that_was_paused_and_resumed_is_not_done_before_its_copies_are_there() 
     let halted = paused(&charter, true);
     for later in [paused(&halted, false), halted] {
         let told = on_the_way(charter.before().unwrap(), &later, 1..5);
-        let progress = Progress::of(&later, &told);
+        let progress = ChangeProgress::of(&later, &told);
         assert_eq!((progress.copies, progress.moved(), progress.is_done()), (3, 0, false));
         // Nor when nobody can say whether the new owner has its copies.
         let mut told = told;
         told.insert(NodeId::new(4), Told::default());
-        assert!(!Progress::of(&later, &told).is_done(), "{}", text(&later, &told));
-        assert!(Progress::of(&later, &told_by(later.layout(), 1..5)).is_done());
+        assert!(!ChangeProgress::of(&later, &told).is_done(), "{}", text(&later, &told));
+        assert!(ChangeProgress::of(&later, &told_by(later.layout(), 1..5)).is_done());
     }
 }
 
@@ -135,7 +136,7 @@ fn silent_owner_has_its_copies_when_the_others_say_that_nothing_moves() {
     let charter = grown();
     let mut told = told_by(charter.layout(), 1..5);
     told.insert(NodeId::new(4), Told::default());
-    assert!(Progress::of(&charter, &told).is_done());
+    assert!(ChangeProgress::of(&charter, &told).is_done());
     let text = text(&charter, &told);
     assert!(text.contains("every copy is where it should be\nn4 does not answer; is it lost"), "{text}");
 }
@@ -177,17 +178,17 @@ fn member_that_is_to_go_is_waited_for_until_it_has_left() {
     let charter = now.next(now.register().clone(), layout).unwrap();
     let mut told = told_by(charter.layout(), 1..5);
     told.get_mut(&gone).unwrap().status = Some(status(gone, 7));
-    assert!(!Progress::of(&charter, &told).is_done());
+    assert!(!ChangeProgress::of(&charter, &told).is_done());
     let said = text(&charter, &told);
     assert!(said.contains("n4 is leaving, and has 0 copies and 7 hints to give away"), "{said}");
     told.insert(gone, Told::default());
-    assert!(!Progress::of(&charter, &told).is_done());
+    assert!(!ChangeProgress::of(&charter, &told).is_done());
     let said = text(&charter, &told);
     assert!(said.contains("n4 is leaving, and does not say what it still has"), "{said}");
     let word = Gone { word: Word::Itself, accept_loss: false };
     let charter = charter.next(charter.register().clone().without(gone, word), charter.layout().clone()).unwrap();
     told.remove(&gone);
-    assert!(Progress::of(&charter, &told).is_done());
+    assert!(ChangeProgress::of(&charter, &told).is_done());
     let said = text(&charter, &told);
     assert!(said.ends_with("n4 holds nothing any more and has left; stop it\n"), "{said}");
 }
@@ -215,7 +216,7 @@ fn partitions_that_lost_most_of_their_owners_name_the_way_out() {
         let accepted = [1, 2].map(NodeId::new).into_iter();
         let register = accepted.fold(then.register().clone(), |all, node| all.without(node, admin(true)));
         let accepted = then.clone().join(then.next(register, then.layout().clone()).unwrap());
-        assert_eq!(Progress::of(&accepted, &on_the_way(first.layout(), &accepted, 3..6)).mourning, 0);
+        assert_eq!(ChangeProgress::of(&accepted, &on_the_way(first.layout(), &accepted, 3..6)).mourning, 0);
     }
 }
 
@@ -227,7 +228,7 @@ fn node_of_another_cluster_has_no_copies_and_one_that_waits_is_told_how_to_join(
     let elsewhere = Parameters { hash_seed: 2, ..charter.layout().parameters() };
     for (parameters, words) in [(Some(elsewhere), "n4 belongs to another cluster"), (None, "n4 has an empty disk")] {
         told.get_mut(&NodeId::new(4)).unwrap().parameters = parameters;
-        let progress = Progress::of(&charter, &told);
+        let progress = ChangeProgress::of(&charter, &told);
         assert!(!progress.is_done() && progress.pending.len() == 3);
         let said = text(&charter, &told);
         let way = format!("cluster change --add n4=127.0.0.1:4 --commit {}", charter.layout().id());
@@ -240,14 +241,14 @@ fn who_watches_sees_for_how_long_a_silent_member_is_waited_for() {
     let charter = grown();
     let mut told = on_the_way(charter.before().unwrap(), &charter, 1..5);
     told.insert(NodeId::new(3), Told::default());
-    let progress = Progress::of(&charter, &told);
+    let progress = ChangeProgress::of(&charter, &told);
     for (seconds, words) in [
         (0, "n3 does not answer: what waits for it goes on without it after a minute,"),
         (40, "n3 does not answer since 40s: what waits for it goes on without it in about 20s,"),
         (90, "n3 does not answer since 1m: what waits for it goes on without it,"),
     ] {
         let silent = BTreeMap::from([(NodeId::new(3), Duration::from_secs(seconds))]);
-        let said = progress.to_text(&charter, &Watched { pace: None, silent });
+        let said = progress.to_text(&charter, &Trend { pace: None, silent });
         assert!(said.contains(words), "{said}");
     }
 }

@@ -1,11 +1,12 @@
 //! How far a change is, in words: one line for all of it, one for each thing that somebody may have to do.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::super::super::figures;
 use super::super::label::{label_of, labels_of};
 use super::super::loss;
-use super::{Outside, Pending, Progress, Watched};
+use super::state::{ChangeProgress, Outside, Pending};
 use crate::protocol::ring::Charter;
 use crate::protocol::shard::ABSENT_AFTER;
 use crate::protocol::types::NodeId;
@@ -13,14 +14,23 @@ use crate::protocol::types::NodeId;
 /// Partitions that are shown one by one.
 const SHOWN_MAX: usize = 8;
 
-impl Progress {
-    pub(super) fn to_text(&self, charter: &Charter, watched: &Watched) -> String {
-        let mut lines = vec![self.summary(charter, watched.pace)];
+/// What only who looks again and again can tell.
+#[derive(Debug, Default)]
+pub(super) struct Trend {
+    /// Bytes that came, and in what time.
+    pub(super) pace: Option<(u64, Duration)>,
+    /// For how long members have not answered.
+    pub(super) silent: BTreeMap<NodeId, Duration>,
+}
+
+impl ChangeProgress {
+    pub(super) fn to_text(&self, charter: &Charter, trend: &Trend) -> String {
+        let mut lines = vec![self.summary(charter, trend.pace)];
         if !self.is_done() {
             lines.extend(self.moves(charter));
         }
         lines.extend(self.goers(charter));
-        lines.extend(self.silent.iter().map(|node| self.silence(charter, *node, watched.silent.get(node))));
+        lines.extend(self.silent.iter().map(|node| self.silence(charter, *node, trend.silent.get(node))));
         lines.extend(self.outside.iter().map(|(node, why)| stranger(charter, *node, *why)));
         lines.join("\n") + "\n"
     }

@@ -1,0 +1,33 @@
+//! The directory of certificates: the authority that is read from it, and what is written to it.
+
+use std::path::Path;
+
+use anyhow::Context;
+
+use crate::pki::Leaf;
+use crate::pki::authority::Authority;
+
+pub(super) fn authority(dir: &Path) -> anyhow::Result<Authority> {
+    Authority::load(dir)
+        .with_context(|| format!("there is no usable authority in {}; `quorate cert ca` makes one", dir.display()))
+}
+
+pub(super) fn write(leaf: &Leaf, dir: &Path, name: &str, force: bool, next: &str) -> anyhow::Result<String> {
+    let files = match force {
+        true => leaf.replace(dir, name)?,
+        false => leaf.write(dir, name)?,
+    };
+    Ok(format!(
+        "made the certificate of {}\n\
+         \x20 identity     {}\n\
+         \x20 certificate  {}\n\
+         \x20 key          {}  (mode 0600)\n\
+         \x20 valid until  {}\n\
+         next: {next}\n",
+        leaf.identity().role,
+        leaf.identity(),
+        files.certificate.display(),
+        files.key.display(),
+        leaf.validity().not_after,
+    ))
+}

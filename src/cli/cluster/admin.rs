@@ -1,0 +1,103 @@
+//! Who changes a cluster, and the member that is asked.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+
+use crate::cli::connection::Contact;
+use crate::cli::request::timeout;
+use crate::client::Control;
+use crate::pki::{Credentials, Role};
+use crate::protocol::ring::Charter;
+
+/// Who changes the cluster: three files, or a directory and a name as `quorate cert admin` leaves them.
+#[derive(Debug, Args)]
+pub(super) struct AdminArgs {
+    /// Certificate of the administrator.
+    #[arg(long, value_name = "FILE", requires_all = ["key", "ca"])]
+    certificate: Option<PathBuf>,
+    /// Its key.
+    #[arg(long, value_name = "FILE", requires = "certificate")]
+    key: Option<PathBuf>,
+    /// The cluster's authority.
+    #[arg(long, value_name = "FILE", requires = "certificate")]
+    ca: Option<PathBuf>,
+    /// Directory with NAME.crt, NAME.key and ca.crt.
+    #[arg(long, default_value = "./certs", value_name = "DIR", conflicts_with = "certificate")]
+    admin_dir: PathBuf,
+    /// Name of the administrator's certificate in that directory.
+    #[arg(long, default_value = "admin", value_name = "NAME", conflicts_with = "certificate")]
+    admin: String,
+}
+
+impl AdminArgs {
+    pub(super) fn credentials(self) -> anyhow::Result<Credentials> {
+        let file = |name: &str, end: &str| self.admin_dir.join(format!("{name}.{end}"));
+        let certificate = self.certificate.unwrap_or_else(|| file(&self.admin, "crt"));
+        let key = self.key.unwrap_or_else(|| file(&self.admin, "key"));
+        let ca = self.ca.unwrap_or_else(|| file("ca", "crt"));
+        Credentials::load(&certificate, &key, &ca).context(
+            "an administrator's certificate is needed: --admin-dir DIR --admin NAME, or --certificate, --key and --ca; \
+             `quorate cert admin NAME` makes one",
+        )
+    }
+}
+
+/// Any member of a cluster, and who asks it.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct MemberArgs {
+    /// The control address of any member. Default: those of the profile.
+    #[arg(long, value_name = "ADDR")]
+    member: Option<SocketAddr>,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Time for each answer, such as 5s.
+    #[arg(long, default_value = "5s", value_name = "TIME", value_parser = timeout)]
+    timeout: Duration,
+}
+
+impl MemberArgs {
+    /// Where to ask, and as whom: the profile's certificate, where that is an administrator's.
+    pub(in crate::cli) fn resolve(self, contact: &Contact) -> anyhow::Result<(Vec<SocketAddr>, Credentials, Duration)> {
+        let profile = contact.options(None);
+        if let Ok(options) = &profile
+            && matches!(options.credentials.identity().role, Role::Admin(_))
+        {
+            let nodes = self.member.map_or_else(|| options.nodes.clone(), |member| vec![member]);
+            return Ok((nodes, options.credentials.clone(), self.timeout));
+        }
+        let nodes = match self.member {
+            Some(member) => vec![member],
+            None => profile.context("name a member: --member ADDR, or a --profile that has some")?.nodes,
+        };
+        Ok((nodes, self.admin.credentials()?, self.timeout))
+    }
+}
+
+/// A session with the first of these nodes that answers.
+pub(super) async fn dial_any(
+    nodes: &[SocketAddr],
+    credentials: &Credentials,
+    timeout: Duration,
+) -> anyhow::Result<Control> {
+    let mut tried = Vec::new();
+    for address in nodes {
+        match Control::dial(credentials, *address, timeout).await {
+            Ok(control) => return Ok(control),
+            Err(error) => tried.push(error.to_string()),
+        }
+    }
+    bail!("no member answers: {}", tried.join("; "))
+}
+
+/// What a member knows of the cluster. One of a version that knows the first layout only cannot tell.
+pub(super) async fn charter_of(control: &Control) -> anyhow::Result<Charter> {
+    ensure!(
+        control.hello().can_move(),
+        "the member that answers runs a program that cannot move partitions; upgrade every member first"
+    );
+    Ok(control.charter().await?)
+}
