@@ -4,17 +4,22 @@
 //!   a.rs  imports from, or calls a method of  ->  b.rs  ->  c.rs  ->  a.rs      a knot: none can be read alone
 //! ```
 //!
-//! A folder inside a folder counts as one file. What is followed: paths that are written out, through the re-exports of
-//! `mod.rs`; methods of `self`; and other methods whose name only one type has, and none of the standard library. Not a
-//! compiler: a method that is called by a name that many have shows in the import of its type.
+//! A folder inside a folder counts as one file, and `x.rs` beside `x/` as its `mod.rs`. What is followed: paths that
+//! are written out, through the re-exports of `mod.rs`; methods of `self`; and, within a floor, other methods whose
+//! name only one type has, and none of the standard library. Not a compiler: a method that is called by a name that
+//! many have shows in the import of its type.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::source::{Source, Token, paths, tokens};
-use super::{assert_none, source_files};
+use super::source::{Path, Source, Token, paths, tokens};
+use super::{assert_none, floor_of, source_files};
 
-/// Where these rules hold.
-const TREE: &str = "src/protocol/shard/";
+/// Where circles and spread methods are still let be.
+const KNOTTED: &str = "src/sim/";
+
+/// Where the machines are.
+const SHARD: &str = "src/protocol/shard/";
 
 /// What stands under the machines of a shard, the upper first, and what puts them together. Everything else there is a
 /// machine, and knows no other.
@@ -25,10 +30,28 @@ const OVER: [&str; 2] = ["mod.rs", "machines.rs"];
 const METHODS_MAX: usize = 60;
 
 /// Types whose methods are in more than one file, or more than that: in how many, and how many. Numbers here only fall.
-const SPREAD: &[(&str, usize, usize)] = &[];
+const SPREAD: &[(&str, usize, usize)] = &[
+    ("cli/cluster/progress/state.rs:ChangeProgress", 2, 11),
+    ("client/handle.rs:Client", 5, 24),
+    ("config/server/checked.rs:ServerConfig", 2, 7),
+    ("load/report.rs:Report", 2, 4),
+    ("model/objects/store.rs:Objects", 6, 53),
+    ("model/records.rs:Changes", 2, 6),
+    ("protocol/membership/mod.rs:Membership", 3, 49),
+    ("protocol/merkle/tree.rs:Tree", 2, 15),
+    ("protocol/version/seen.rs:Context", 2, 10),
+    ("protocol/version/siblings.rs:Siblings", 2, 38),
+    ("server/http/listener.rs:Listeners", 2, 4),
+    ("server/node/control.rs:Control", 3, 23),
+    ("server/s3/shop.rs:Shop", 5, 28),
+    ("transport/session.rs:Session", 3, 7),
+];
 
-/// Methods of the standard library that ours are called like.
-const OF_STD: &[&str] = &["get", "get_mut", "insert", "is_empty", "iter", "len", "pop", "push", "remove", "take"];
+/// Methods of the standard library, and of tokio, that ours are called like.
+const OF_STD: &[&str] = &[
+    "collect", "filled", "get", "get_mut", "insert", "is_empty", "is_none", "iter", "len", "map", "min", "ok", "pop",
+    "push", "remove", "split", "take",
+];
 
 /// A method, and where it stands.
 struct Method<'a> {
@@ -47,7 +70,12 @@ struct Call<'a> {
 /// What is read of a file.
 struct Read<'a> {
     file: &'a Source,
+    module: Vec<String>,
+    floor: Option<&'static str>,
+    paths: Vec<Path>,
     items: BTreeSet<&'a str>,
+    /// The modules that it declares.
+    children: BTreeSet<&'a str>,
     methods: Vec<Method<'a>>,
     calls: Vec<Call<'a>>,
     /// How often each word is in the file.
@@ -76,12 +104,20 @@ fn impl_at<'a>(words: &[Token<'a>], at: usize) -> (Option<&'a str>, usize) {
 fn read(file: &Source) -> Read<'_> {
     let all = tokens(&file.text);
     let word = |at: usize| all.get(at).map_or("", |token: &Token<'_>| token.text);
-    // Tests within a file stand at its end.
-    let tests = |at: &usize| word(*at) == "cfg" && word(at + 2) == "test" && word(at + 5) == "mod";
+    // Tests within a file stand at its end; `mod tests;` may stand anywhere.
+    let tests =
+        |at: &usize| word(*at) == "cfg" && word(at + 2) == "test" && word(at + 5) == "mod" && word(at + 7) == "{";
     let end = (0..all.len()).find(tests).unwrap_or(all.len());
     let mut found = Read {
         file,
+        module: file.module(),
+        floor: floor_of(&file.module()),
+        paths: paths(&file.text)
+            .into_iter()
+            .filter(|path| all.get(end).is_none_or(|end| path.line < end.line))
+            .collect(),
         items: BTreeSet::new(),
+        children: BTreeSet::new(),
         methods: Vec::new(),
         calls: Vec::new(),
         words: BTreeMap::new(),
@@ -112,6 +148,9 @@ fn read(file: &Source) -> Read<'_> {
             "struct" | "enum" | "union" | "trait" | "type" | "const" | "static" | "fn" if depth == 0 => {
                 found.items.insert(word(at + 1));
             }
+            "mod" if depth == 0 => {
+                found.children.insert(word(at + 1));
+            }
             "." | "::" if word(at + 2) == "(" => {
                 let own = word(at - 1) == "self" && word(at - 2) != "." || word(at - 1) == "Self";
                 if own || text == "." {
@@ -125,13 +164,44 @@ fn read(file: &Source) -> Read<'_> {
     found
 }
 
+/// A path from the root of the crate. A file names the modules that it declares without `self::`.
+fn resolve(read: &Read<'_>, path: &Path) -> Option<Vec<String>> {
+    let child = path.segments.first().filter(|first| read.children.contains(first.as_str()));
+    child.map(|_| [&read.module[..], &path.segments].concat()).or_else(|| read.file.resolve(path))
+}
+
 /// The file that a path leads to, through the re-exports of a `mod.rs`.
 fn home_of(files: &[Read<'_>], target: &[String]) -> Option<usize> {
-    let module = |len: usize| files.iter().position(|read| read.file.module() == target[..len]);
+    let module = |len: usize| files.iter().position(|read| read.module == target[..len]);
     let (at, len) = (1..=target.len()).rev().find_map(|len| Some((module(len)?, len)))?;
     let Some(name) = target.get(len).filter(|name| !files[at].items.contains(name.as_str())) else { return Some(at) };
-    let below = |read: &Read<'_>| read.file.module().starts_with(&target[..len]) && read.items.contains(name.as_str());
+    let below = |read: &Read<'_>| read.module.starts_with(&target[..len]) && read.items.contains(name.as_str());
     files.iter().position(below).or(Some(at))
+}
+
+/// A type with the file that declares it.
+fn name_of(home: &Read<'_>, name: &str) -> String {
+    format!("{}:{name}", home.file.path.trim_start_matches("src/"))
+}
+
+/// For each file, the types that it has methods of, as `file.rs:Type` by where they are declared: of those with that
+/// name the nearest to where it is imported from.
+fn types_of<'a>(files: &[Read<'a>]) -> Vec<BTreeMap<&'a str, String>> {
+    let declared = |read: &Read<'_>, name: &str| {
+        let import = read.paths.iter().find(|path| path.segments.last().is_some_and(|leaf| leaf == name));
+        let import = import.filter(|_| !read.items.contains(name)).and_then(|path| resolve(read, path));
+        let from = import.as_ref().unwrap_or(&read.module);
+        let nearness = |other: &&Read<'_>| {
+            (other.module.iter().zip(from).take_while(|(a, b)| a == b).count(), Reverse(other.module.len()))
+        };
+        let home = files.iter().filter(|other| other.items.contains(name)).max_by_key(nearness);
+        home.map_or_else(|| name.to_owned(), |home| name_of(home, name))
+    };
+    let of_file = |read: &Read<'a>| {
+        let names: BTreeSet<&str> = read.methods.iter().map(|method| method.of).collect();
+        names.into_iter().map(|name| (name, declared(read, name))).collect()
+    };
+    files.iter().map(of_file).collect()
 }
 
 /// An arrow between two files, and the line and word that it is in.
@@ -139,7 +209,7 @@ type Arrows = BTreeMap<(usize, usize), (usize, String)>;
 
 /// `elsewhere` are names that methods outside the tree have.
 fn arrows(files: &[Read<'_>], elsewhere: &BTreeSet<&str>) -> Arrows {
-    let mut found = Arrows::new();
+    let (mut found, types) = (Arrows::new(), types_of(files));
     let mut methods: BTreeMap<&str, BTreeSet<(&str, usize)>> = BTreeMap::new();
     for (at, read) in files.iter().enumerate() {
         for method in &read.methods {
@@ -147,21 +217,25 @@ fn arrows(files: &[Read<'_>], elsewhere: &BTreeSet<&str>) -> Arrows {
         }
     }
     for (from, read) in files.iter().enumerate() {
-        for path in paths(&read.file.text) {
+        for path in &read.paths {
             let leaf = path.segments.last().map_or("", String::as_str);
-            // What is only opened to others, or imported by tests alone, is not used here.
+            // What a folder only opens to others is not used here.
             let unused = read.opened.contains(&path.line) && read.words.get(leaf).is_none_or(|count| *count < 2);
-            let Some(to) = read.file.resolve(&path).filter(|_| !unused).and_then(|path| home_of(files, &path)) else {
-                continue;
-            };
+            let target = resolve(read, path).filter(|target| !(unused && target.starts_with(&read.module)));
+            let Some(to) = target.and_then(|target| home_of(files, &target)) else { continue };
             found.entry((from, to)).or_insert((path.line, leaf.to_owned()));
         }
         for call in &read.calls {
             let Some(known) = methods.get(call.name) else { continue };
-            let own = known.iter().find(|(of, _)| Some(*of) == call.of);
+            let own = known.iter().find(|(of, to)| Some(*of) == call.of && types[*to].get(of) == types[from].get(of));
             let others = OF_STD.contains(&call.name) || elsewhere.contains(call.name);
-            let only = known.first().filter(|_| known.len() == 1 && !others);
-            if let Some((_, to)) = own.or(only) {
+            let is_near = |to: usize| files[to].floor == read.floor;
+            let only = known.first().filter(|(_, to)| known.len() == 1 && !others && is_near(*to));
+            // No import shows it when a file calls a method that another file gives to its type. One that
+            // only declares the type has no other value of it than `self`.
+            let is_ours = |of: &str, to: usize| types[to][of] == name_of(read, of);
+            let given = known.iter().find(|(of, to)| read.words.get(of) > Some(&1) && is_ours(of, *to));
+            if let Some((_, to)) = own.or(only).or(given.filter(|_| !others)) {
                 found.entry((from, *to)).or_insert((call.line, call.name.to_owned()));
             }
         }
@@ -200,11 +274,15 @@ fn machines_that_know_another(sources: &[Source], tree: &str) -> Vec<String> {
 /// Files of a folder that lead back to each other: of each folder below `tree` one circle, a shortest.
 pub(crate) fn circles(sources: &[Source], tree: &str) -> Vec<String> {
     let (files, arrows) = read_tree(sources, tree);
-    let folder = |read: &Read<'_>| read.file.path.rsplit_once('/').map_or("", |(folder, _)| folder).to_owned();
-    let folders: BTreeSet<String> = files.iter().map(folder).collect();
+    let folders: BTreeSet<&str> = files.iter().filter_map(|read| Some(read.file.path.rsplit_once('/')?.0)).collect();
+    let place = |read: &Read<'_>| match read.file.path.trim_end_matches(".rs") {
+        folder if folders.contains(folder) => format!("{folder}/mod.rs"),
+        _ => read.file.path.clone(),
+    };
+    let places: Vec<String> = files.iter().map(place).collect();
     let mut violations = Vec::new();
     for folder in &folders {
-        let name = |at: usize| files[at].file.path.strip_prefix(folder)?.strip_prefix('/')?.split('/').next();
+        let name = |at: usize| places[at].strip_prefix(folder)?.strip_prefix('/')?.split('/').next();
         let mut next: BTreeMap<&str, BTreeMap<&str, String>> = BTreeMap::new();
         for ((from, to), (line, word)) in &arrows {
             if let (Some(a), Some(b)) = (name(*from), name(*to))
@@ -245,10 +323,11 @@ fn way_back(next: &BTreeMap<&str, BTreeMap<&str, String>>, start: &str) -> Optio
 /// with more than there is.
 fn methods_apart(sources: &[Source], tree: &str, spread: &[(&str, usize, usize)]) -> Vec<String> {
     let files: Vec<Read<'_>> = of_tree(sources, tree).map(read).collect();
+    let declared = types_of(&files);
     let mut types: BTreeMap<&str, Vec<(&str, usize)>> = BTreeMap::new();
-    for read in &files {
+    for (read, declared) in files.iter().zip(&declared) {
         for method in &read.methods {
-            types.entry(method.of).or_default().push((&read.file.path, method.line));
+            types.entry(&declared[method.of]).or_default().push((&read.file.path, method.line));
         }
     }
     let mut violations = Vec::new();
@@ -289,17 +368,21 @@ fn of_tree<'a>(sources: &'a [Source], tree: &str) -> impl Iterator<Item = &'a So
 
 #[test]
 fn files_of_a_folder_do_not_lead_back_to_each_other() {
-    assert_none(&circles(&source_files(), TREE));
+    let mut found = circles(&source_files(), "src/");
+    found.retain(|place| !place.starts_with(KNOTTED));
+    assert_none(&found);
 }
 
 #[test]
 fn machines_of_a_shard_do_not_know_each_other() {
-    assert_none(&machines_that_know_another(&source_files(), TREE));
+    assert_none(&machines_that_know_another(&source_files(), SHARD));
 }
 
 #[test]
 fn methods_of_a_type_stand_together() {
-    assert_none(&methods_apart(&source_files(), TREE, SPREAD));
+    let mut found = methods_apart(&source_files(), "src/", SPREAD);
+    found.retain(|place| !place.starts_with(KNOTTED));
+    assert_none(&found);
 }
 
 #[cfg(test)]
@@ -344,6 +427,66 @@ mod examples {
         assert_eq!(knots(&[b, c]).len(), 1, "inside x, and none around it");
         let down = ("src/a/x/b.rs", "use crate::a::d::D;\n");
         assert_eq!(knots(&[down, ("src/a/d.rs", "use super::x::c::C;\n"), ("src/a/x/c.rs", "")]).len(), 1);
+    }
+
+    #[test]
+    fn a_file_beside_its_folder_is_the_head_of_it() {
+        let (head, up) = (("src/a/x.rs", "mod b;\nfn f() { b::g() }\n"), "use super::f;\n");
+        assert_eq!(knots(&[head, ("src/a/x/b.rs", up)]).len(), 1, "a child is named without `self::`");
+        assert!(knots(&[head, ("src/a/x/b.rs", ""), ("src/a/x/c.rs", up)]).is_empty());
+    }
+
+    #[test]
+    fn a_re_export_of_a_neighbour_hides_no_circle() {
+        let (b, c) = (("src/a/b.rs", "use super::c::D;\n"), ("src/a/c.rs", "pub use super::d::D;\n"));
+        assert_eq!(knots(&[b, c, ("src/a/d.rs", "use super::b::B;\nstruct D;\n")]).len(), 1);
+    }
+
+    #[test]
+    fn tests_lead_nowhere_and_hide_nothing() {
+        let with = |text| knots(&[("src/a/b.rs", "use super::c::C;\n"), ("src/a/c.rs", text)]).len();
+        assert_eq!(with("#[cfg(test)]\nmod tests {\n    use crate::a::b::B;\n}\n"), 0);
+        assert_eq!(with("#[cfg(test)]\nmod tests;\nuse crate::a::b::B;\n"), 1);
+    }
+
+    #[test]
+    fn a_method_of_a_library_is_not_taken_for_ours() {
+        let found = |upper: &str, name: &str| {
+            let ours = Source::new(upper, &format!("use crate::pki::b::f;\nimpl T {{ fn {name}(&self) {{}} }}\n"));
+            circles(
+                &[
+                    ours,
+                    Source::new("src/pki/b.rs", &format!("fn f() {{ x.{name}() }}\n")),
+                    Source::new("src/lib.rs", ""),
+                ],
+                "src/",
+            )
+            .len()
+        };
+        assert_eq!(found("src/pki/c.rs", "tally"), 1);
+        assert_eq!(found("src/pki/c.rs", "map"), 0);
+        assert_eq!(found("src/cli/c.rs", "tally"), 0, "a lower floor cannot have a T");
+    }
+
+    #[test]
+    fn a_method_that_another_file_gives_to_a_type_is_followed() {
+        let b = ("src/a/b.rs", "struct T;\nfn f(t: T) { t.show() }\n");
+        let c = ("src/a/c.rs", "use super::b::T;\nimpl T { fn show(&self) {} }\n");
+        let d = ("src/a/d.rs", "impl U { fn show(&self) {} }\n");
+        assert_eq!(knots(&[b, c, d]).len(), 1);
+        assert!(knots(&[("src/a/b.rs", "struct T;\nfn f(u: U) { u.show() }\n"), c, d]).is_empty());
+    }
+
+    #[test]
+    fn two_types_of_one_name_are_two() {
+        let file = |path, head| Source::new(path, &format!("{head}\nimpl T {{ fn f(&self) {{ self.f() }} }}\n"));
+        let files = [
+            file("src/a/b.rs", "struct T; use super::c::U;"),
+            file("src/a/c.rs", "struct T;"),
+            file("src/a/d.rs", "use super::b::T;"),
+        ];
+        assert!(circles(&files, "src/a/").is_empty());
+        assert!(methods_apart(&files, "src/a/", &[("a/b.rs:T", 2, 2)]).is_empty());
     }
 
     #[test]
