@@ -35,7 +35,7 @@ NEXTEST_PROFILE := ci
 endif
 NEXTEST_PROFILE ?= default
 
-.PHONY: help run test soak soak-upgrade soak-s3 checks deps deps-build deps-package build package fmt clippy doc unit nextest doctest deny bench clean trim-cache
+.PHONY: help run test soak soak-upgrade soak-s3 checks deps deps-build deps-package build package fmt clippy doc unit nextest doctest deny bench bench-moves clean trim-cache
 
 help: ## this list
 	@echo 'make TARGET; the first two are all that one needs:'
@@ -125,6 +125,9 @@ soak-s3: deps ## backs up 500 MiB to the S3 door while nodes die, and has moto's
 # The benches of single parts are `cargo bench`.
 bench: deps-build ## three minutes of load on a local cluster; ARGS='--quick' and the like go to `quorate bench suite`
 	@exec cargo run --release $(LOCKED) -- bench suite $(ARGS)
+
+bench-moves: deps-build ## how fast a new node and a new disk are filled, and what requests notice of it
+	cargo test --release $(LOCKED) --test it -- --ignored --nocapture pace::
 
 clean: ## remove what was built in this checkout, RocksDB too
 	rm -rf target

@@ -22,13 +22,13 @@ use super::load::address;
 use super::{until, until_within};
 
 /// Items that are there before anything changes.
-const ITEMS: usize = 200_000;
+pub(crate) const ITEMS: usize = 200_000;
 /// Bytes of each.
-const VALUE_BYTES: usize = 1_024;
+pub(crate) const VALUE_BYTES: usize = 1_024;
 /// Requests under way at once, while items are written and read.
 const AT_ONCE: usize = 64;
 /// 150 MB move in each change, on a machine that does everything else as well.
-const MOVED_WITHIN: Duration = Duration::from_secs(240);
+pub(crate) const MOVED_WITHIN: Duration = Duration::from_secs(240);
 /// Copies of everything.
 const COPIES: f64 = 64.0 * 3.0;
 /// Where writers write.
@@ -84,7 +84,7 @@ fn settles(cluster: &Cluster, nodes: &[usize]) {
 }
 
 /// Does something for every key, some at once.
-fn for_all(runtime: &Runtime, keys: &[String], work: impl AsyncFn(&str) + Clone + 'static) {
+pub(crate) fn for_all(runtime: &Runtime, keys: &[String], work: impl AsyncFn(&str) + Clone + 'static) {
     let local = tokio::task::LocalSet::new();
     let next = std::rc::Rc::new(std::cell::Cell::new(0_usize));
     let keys: std::rc::Rc<[String]> = keys.into();

@@ -21,6 +21,7 @@
 //! | `rotting` | table files rot |
 //! | `disks` | a disk is put back as it once was, or cloned |
 //! | `growing` | nodes come and go under load, and die meanwhile |
+//! | `pace` | what that costs |
 //! | `changing` | changes of a cluster that do not go as somebody thought |
 //! | `tabling` | tables are made, changed and dropped, and nodes are away meanwhile |
 //! | `flooding` | more requests and unread answers than a node can hold |
@@ -81,6 +82,7 @@ mod judging;
 mod modelling;
 mod objects;
 mod observing;
+mod pace;
 mod production;
 mod ranging;
 mod refusals;
