@@ -20,7 +20,7 @@ const AT_ONCE: usize = 32;
 /// Some keys of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysPage {
-    /// Each once.
+    /// The keys of the page, each once.
     pub keys: Vec<Bytes>,
     /// Where the next page begins; none when there is nothing behind this one.
     pub next: Option<KeysCursor>,

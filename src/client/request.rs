@@ -119,7 +119,7 @@ enum Lives {
     AsItsTable,
     /// For so long from the moment on that it is sent.
     For(Duration),
-    /// Until then.
+    /// The value ends at this moment.
     Until(WallTime),
     /// For ever, also where its table has a time of its own.
     ForEver,

@@ -101,7 +101,7 @@ pub struct Standing(pub BTreeMap<Entrant, Vec<Slice>>);
 /// Why there is no comparison. What was measured before is not told: half of a round compares nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum VersusError {
-    /// Our side.
+    /// The load on the Quorate cluster failed.
     #[error(transparent)]
     Load(#[from] LoadError),
     /// The other one.
@@ -110,9 +110,9 @@ pub enum VersusError {
     /// A slice that says nothing.
     #[error("a slice of {entrant:?} says nothing: {reason}")]
     Slice {
-        /// Which.
+        /// The store that failed.
         entrant: Entrant,
-        /// Why.
+        /// What its server or its connection said.
         reason: String,
     },
 }

@@ -101,7 +101,7 @@ pub enum Selection {
 /// A version of a column.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cell {
-    /// Whose.
+    /// The column that the cell is a version of.
     pub column: Column,
     /// When it was written, or what its writer said.
     pub time: Timestamp,

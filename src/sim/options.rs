@@ -103,7 +103,7 @@ pub struct LoadOptions {
     pub think_us_max: u64,
     /// Shortest time that a client gives a request, milliseconds.
     pub budget_ms_min: u64,
-    /// Longest.
+    /// Longest time that a client gives a request, milliseconds.
     pub budget_ms_max: u64,
     /// Attempts of a write with one write id.
     pub attempts_max: u32,
@@ -132,7 +132,7 @@ pub struct LoadOptions {
 pub struct NetworkOptions {
     /// Shortest one-way latency of a pair, microseconds.
     pub latency_us_min: u64,
-    /// Longest.
+    /// Longest one-way latency of a pair, microseconds.
     pub latency_us_max: u64,
     /// Chance that a frame takes many times as long: a retransmission.
     pub tail: u32,
@@ -305,7 +305,7 @@ impl Fault {
 pub struct Faults(u32);
 
 impl Faults {
-    /// These.
+    /// The set of these kinds.
     #[must_use]
     pub fn of(kinds: &[Fault]) -> Self {
         Self(kinds.iter().fold(0, |all, kind| all | 1 << *kind as u32))

@@ -24,11 +24,11 @@ pub struct Tally {
     pub tables: u64,
     /// Frames between nodes.
     pub frames: u64,
-    /// Their bytes.
+    /// Bytes of the frames between nodes.
     pub bytes: u64,
     /// Datagrams of gossip.
     pub datagrams: u64,
-    /// Their bytes.
+    /// Bytes of the datagrams of gossip.
     pub datagram_bytes: u64,
     /// Times that a node gave a member up as unreachable.
     pub verdicts: u64,

@@ -25,7 +25,7 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// Nothing changed: only an empty bucket is deleted. Whose fault: the caller's.
     #[error("the bucket {0} has objects; delete them first")]
     BucketNotEmpty(BucketName),
-    /// Nothing changed.
+    /// The bucket has no object of that name. Nothing changed.
     #[error("the bucket {0} has no object {1:?}")]
     NoSuchObject(BucketName, ObjectName),
     /// The object stays as it was. Whose fault: the caller's, unless the upload rested for a week.
@@ -42,7 +42,7 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     PartSmall {
         /// Which part.
         number: u16,
-        /// Its bytes.
+        /// The size of the part, bytes.
         found: u64,
         /// Bytes that it needs.
         least: u64,

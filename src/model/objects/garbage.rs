@@ -51,7 +51,7 @@ pub struct Patience {
     pub surfaced_ms: u64,
     /// Between two looks at a note, at least.
     pub look_ms_min: u64,
-    /// At most.
+    /// The longest time between two looks.
     pub look_ms_max: u64,
 }
 
@@ -84,7 +84,7 @@ pub struct Garbage {
     pub name: String,
     /// The upload.
     pub upload: u128,
-    /// Why.
+    /// Why its chunks may be named by nobody.
     pub cause: Cause,
     /// Chunks that may exist of the upload's own piece.
     pub chunks: u32,

@@ -32,7 +32,7 @@ const TOUCHED_PART: u64 = 1000;
 /// A part that is to belong to the object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chosen {
-    /// Its place.
+    /// The number of the part in its upload.
     pub number: u16,
     /// The ETag that it was acknowledged with; the newest attempt when none.
     pub etag: Option<String>,

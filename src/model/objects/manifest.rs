@@ -58,7 +58,7 @@ pub struct Labels {
 /// An object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Manifest {
-    /// Its bytes.
+    /// The size of the object, bytes.
     pub(super) size: u64,
     /// A name for its content: another content has another one.
     pub(super) etag: String,
@@ -71,7 +71,7 @@ pub(super) struct Manifest {
 /// Where an object's bytes are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Content {
-    /// Here.
+    /// The bytes lie in the manifest itself.
     Inline(Vec<u8>),
     /// In the chunks of one piece, which has the upload's number.
     Piece(u128),

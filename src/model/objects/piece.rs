@@ -33,7 +33,7 @@ const _: () = assert!(OBJECT_BYTES_MAX / CHUNK <= u32::MAX as u64);
 pub struct Piece {
     /// Its random number.
     pub id: u128,
-    /// Its bytes.
+    /// The size of the piece, bytes.
     pub size: u64,
 }
 

@@ -26,7 +26,7 @@ const AHEAD: usize = 4;
 pub struct Info {
     /// Its name.
     pub name: String,
-    /// Its bytes.
+    /// The size of the object, bytes.
     pub size: u64,
     /// A name for its content: another content has another one.
     pub etag: String,

@@ -64,7 +64,7 @@ pub(super) struct Part {
 /// A part that has arrived.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WholePart {
-    /// Its bytes.
+    /// The size of the part, bytes.
     pub size: u64,
     /// A name for its content.
     pub etag: String,

@@ -9,7 +9,7 @@ use crate::protocol::merkle::{FANOUT, Tree, running_hash};
 /// Items on their way at once.
 const MOVING_MAX: usize = 8;
 
-/// Whose items.
+/// One of the two replicas of an exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     /// This replica's.

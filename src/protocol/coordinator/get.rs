@@ -33,7 +33,7 @@ pub enum Replied {
         item: Siblings,
         /// The versions that have a value which is not here.
         lacking: Vec<Dot>,
-        /// As above.
+        /// The replica may lack acknowledged writes (rule 4).
         unverified: bool,
     },
     /// It did not answer, or cannot read its copy. Unknown is not absent (rule 4).
@@ -63,7 +63,7 @@ pub enum GetResponse {
 /// What is left to do after the client was told.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GetFinal {
-    /// Nothing.
+    /// Nothing is left to do.
     Nothing,
     /// These slots answered with less than the merge.
     Repair(Vec<Slot>),

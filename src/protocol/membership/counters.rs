@@ -7,7 +7,7 @@ use crate::protocol::types::{Histogram, Seconds};
 pub struct Counters {
     /// Datagrams sent.
     pub sent: u64,
-    /// Their bytes.
+    /// Bytes of the datagrams sent.
     pub sent_bytes: u64,
     /// Datagrams taken that made sense.
     pub received: u64,

@@ -84,21 +84,21 @@ use crate::protocol::types::{BootGeneration, Instant, NodeId};
 pub enum Output {
     /// Send a datagram. A caller without a link drops it, and reaches out.
     Send {
-        /// To whom.
+        /// The member that the datagram is for.
         to: NodeId,
         /// At most [`DATAGRAM_BYTES_MAX`].
         bytes: Bytes,
     },
     /// A member's standing is another than it was.
     Changed {
-        /// Whose.
+        /// The member whose standing changed.
         node: NodeId,
         /// What it is now.
         standing: Standing,
     },
     /// A member has what this node has not, or the other way round: fetch its record over a stream and merge it.
     Fetch {
-        /// Of whom.
+        /// The member that is to be asked.
         from: NodeId,
         /// Which record.
         matter: Matter,

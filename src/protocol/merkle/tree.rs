@@ -39,7 +39,7 @@ enum Progress {
     /// Everything up to the cursor is in the sums; `None` for nothing. While a page is being read, `written` has what
     /// was stored above the cursor meanwhile: the page may have it as it was before.
     Building { cursor: Option<Bytes>, written: Option<BTreeMap<Bytes, u64>> },
-    /// Everything is.
+    /// Every item is in the sums.
     Ready,
 }
 

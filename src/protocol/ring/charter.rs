@@ -26,13 +26,13 @@ pub enum CharterError {
     /// They cannot be read.
     #[error("the cluster's charter is malformed")]
     Malformed,
-    /// The members.
+    /// The record of the members is malformed.
     #[error(transparent)]
     Register(#[from] RegisterError),
-    /// The layout.
+    /// The layout is malformed.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The tables.
+    /// The record of the tables is malformed.
     #[error(transparent)]
     Tables(#[from] TablesError),
 }

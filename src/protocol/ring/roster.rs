@@ -41,7 +41,7 @@ pub enum RosterError {
         id: NodeId,
         /// One of its names.
         first: String,
-        /// The other.
+        /// The label of the second member.
         second: String,
     },
     /// One name twice.
@@ -59,7 +59,7 @@ pub enum RosterError {
     /// A weight of nothing, or beyond reason.
     #[error("{name} has weight {weight}; use 1 to 1000000")]
     Weight {
-        /// Whose.
+        /// The label of the member.
         name: String,
         /// What it is.
         weight: u32,

@@ -42,7 +42,7 @@ struct Fill {
     ended: bool,
     /// The owner that is asked, by its place among the others.
     whom: usize,
-    /// In vain.
+    /// How often an owner was asked in vain.
     tries: usize,
     /// Items of the page whose copies here are being read.
     looks: usize,

@@ -76,7 +76,7 @@ enum Written {
 /// A partition on the move, for people.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Move {
-    /// Which one.
+    /// The partition that moves.
     pub partition: PartitionId,
     /// What this node is to it.
     pub part: Part,

@@ -101,7 +101,7 @@ impl fmt::Debug for TokenKey {
 pub struct TokenKeys {
     /// Makes new tokens.
     pub current: TokenKey,
-    /// Still believed.
+    /// The key before the present one: its tokens are still believed.
     pub previous: Option<TokenKey>,
 }
 

@@ -213,7 +213,7 @@ pub struct Vouched {
 /// A member to which another has no connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Absent {
-    /// Which one.
+    /// The member that is away.
     pub node: NodeId,
     /// It has been away for so long that nobody need wait for its word.
     pub gone: bool,
@@ -241,7 +241,7 @@ pub struct PartitionCopy {
 pub struct NodeMoves {
     /// The layout that it follows.
     pub layout: LayoutId,
-    /// In order.
+    /// The copies of the node, in the order of their partitions.
     pub copies: Vec<PartitionCopy>,
 }
 
@@ -297,7 +297,7 @@ pub struct NodeStatus {
     pub stored_bytes: u64,
     /// Hints that it keeps for other nodes.
     pub hints: u64,
-    /// Their bytes.
+    /// Bytes of the hints that it keeps.
     pub hint_bytes: u64,
     /// Milliseconds since the last moment at which every partition here agreed with its other owners' copies; none
     /// until all of them once did.

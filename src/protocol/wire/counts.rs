@@ -16,7 +16,7 @@ pub struct NodeCounts {
 /// What a shard has counted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ShardCounts {
-    /// Which one.
+    /// The number of the shard in its node.
     pub shard: u16,
     /// When, nanoseconds on its process's stopwatch: a smaller number than before is another process.
     pub at_ns: u64,

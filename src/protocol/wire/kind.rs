@@ -43,7 +43,7 @@ kinds! {
     Error = 2,
     /// Asks whether the other end is alive.
     Ping = 3,
-    /// It is.
+    /// Answers a `Ping`.
     Pong = 4,
     /// Asks a peer which disk of the asker's it remembers: a fresh one may be a lost one.
     Vouch = 5,
@@ -55,7 +55,7 @@ kinds! {
     MembersReply = 9,
     /// What does a node have of the partitions, and what moves there?
     Moves = 10,
-    /// That.
+    /// The copies of a node, and their moves.
     MovesReply = 11,
     /// What do tables do that somebody gave settings?
     Tables = 12,
@@ -115,7 +115,7 @@ kinds! {
     RangeReply = 41,
     /// Tells a member which access keys the S3 door has, and asks for more of them.
     AccessKeys = 44,
-    /// Those.
+    /// The access keys that the member knows.
     AccessKeysReply = 45,
     /// Asks a replica for its copy of an item.
     Read = 48,
@@ -164,11 +164,11 @@ kinds! {
     Held = 69,
     /// Asks for a page of a partition's items, whole.
     Page = 70,
-    /// That.
+    /// A page of whole items.
     PageReply = 71,
     /// Asks an owner which writes it has stored lately: a retry of one may come to who asks.
     Log = 72,
-    /// Those.
+    /// The writes that the owner has stored lately.
     LogReply = 73,
 }
 

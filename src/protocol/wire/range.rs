@@ -37,7 +37,7 @@ pub const RANGE_ITEMS_MAX: u16 = 1_000;
 pub const RANGE_BYTES_MAX: u32 = 4 * 1024 * 1024;
 /// Items of a page when nothing is said.
 const ITEMS_DEFAULT: u16 = 100;
-/// And bytes.
+/// Bytes of a page for a request that names no number.
 const BYTES_DEFAULT: u32 = 1024 * 1024;
 
 const FLAG_AFTER: u8 = 1;

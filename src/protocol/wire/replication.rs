@@ -97,11 +97,11 @@ pub struct MergeReply {
 /// What of an item a replica refused as obsolete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Refused {
-    /// Some version.
+    /// At least one version was refused as obsolete.
     pub any: bool,
     /// A version with a value.
     pub value: bool,
-    /// Every version.
+    /// Every version was refused as obsolete.
     pub all: bool,
 }
 

@@ -45,7 +45,7 @@ pub(super) enum DigestError {
     /// Some are missing.
     #[error("{found} bytes came, not the {expected} that were announced")]
     Short {
-        /// That came.
+        /// Bytes that came.
         found: u64,
         /// That were announced.
         expected: u64,

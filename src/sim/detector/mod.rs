@@ -33,21 +33,21 @@ use crate::protocol::types::Instant;
 pub enum Word {
     /// Send a datagram.
     Send {
-        /// To whom.
+        /// The member that the datagram is for.
         to: u32,
-        /// What.
+        /// The datagram as it is sent.
         bytes: Bytes,
     },
     /// A member's standing is another than it was.
     Changed {
-        /// Whose.
+        /// The member whose standing changed.
         node: u32,
         /// What it is now.
         standing: Standing,
     },
     /// Fetch a member's table over a stream.
     Fetch {
-        /// Whose.
+        /// The member whose table is fetched.
         from: u32,
     },
 }

@@ -59,13 +59,13 @@ pub struct Tally {
     pub events: u64,
     /// Datagrams sent.
     pub datagrams: u64,
-    /// Their bytes.
+    /// Bytes of the datagrams sent.
     pub bytes: u64,
     /// Largest datagram.
     pub bytes_max: u64,
     /// Tables fetched.
     pub fetches: u64,
-    /// Their bytes.
+    /// Bytes of the tables fetched.
     pub fetched_bytes: u64,
     /// Times that a healthy node came to hold a healthy, running one unreachable.
     pub slanders: u64,

@@ -19,7 +19,7 @@ pub(crate) enum Note {
     /// An exchange has made both sides equal, as far as that can be: where reaping knows of nothing that another owner
     /// refused, it counts.
     Agreed {
-        /// Which.
+        /// The partition and the other owner.
         pair: Pair,
         /// How it ended.
         outcome: Outcome,

@@ -200,7 +200,7 @@ impl Ground {
         self.ring.holding(partition)
     }
 
-    /// Its name.
+    /// What frames call the holding of a partition by.
     pub(super) fn holding_name(&self, partition: PartitionId) -> LayoutId {
         self.ring.name(partition)
     }

@@ -92,7 +92,7 @@ pub enum Output {
     },
     /// A frame for the one who asked.
     Reply {
-        /// Where to.
+        /// Who asked, and waits for the answer.
         source: Source,
         /// The whole frame.
         bytes: Bytes,

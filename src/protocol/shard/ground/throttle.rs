@@ -45,7 +45,7 @@ const BUCKETS: usize = 84;
 /// The controller.
 #[derive(Debug)]
 pub(crate) struct Throttle {
-    /// Sixteenths.
+    /// The share of background work, in sixteenths.
     share: u32,
     /// The foreground's usual 99th percentile. At first what the target asks for: a node that starts in the middle of a
     /// storm is not to take that for the weather.

@@ -68,7 +68,7 @@ pub struct SlowRequest {
 /// What another node did for a slow request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlowPeer {
-    /// Which.
+    /// The replica that was asked.
     pub peer: PeerIndex,
     /// When it was asked last; none when it was not.
     pub asked: Option<Duration>,
