@@ -170,18 +170,7 @@ const UNFINISHED: &[&str] = &[concat!("TO", "DO"), concat!("FIX", "ME"), concat!
 const EMPTY_NAMES: &[&str] = &["util", "utils", "helper", "helpers", "common", "manager", "misc"];
 
 /// Names that two types of a floor have all the same. The list may only get shorter.
-const SHARED_NAMES: &[(&str, &str)] = &[
-    ("protocol", "Counters"),
-    ("protocol", "Kind"),
-    ("protocol", "Lives"),
-    ("protocol", "Output"),
-    ("protocol", "Records"),
-    ("protocol", "Relay"),
-    ("protocol", "Roster"),
-    ("protocol", "Stage"),
-    ("sim", "Tally"),
-    ("sim", "World"),
-];
+const SHARED_NAMES: &[(&str, &str)] = &[];
 
 // The rules.
 

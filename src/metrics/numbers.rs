@@ -26,7 +26,7 @@ pub struct NodeNumbers {
     /// Partitions on the move: what this node is to each, and the labels of the members that it waits for.
     pub moves: Vec<(&'static str, Vec<String>)>,
     /// What the members say of each other.
-    pub gossip: membership::Counters,
+    pub gossip: membership::GossipCounters,
     /// How many of them are believed to be what, this node included.
     pub standings: Standings,
     /// Requests that were refused before they were looked at, because there are too many.

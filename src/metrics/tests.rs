@@ -97,7 +97,7 @@ fn numbers() -> NodeNumbers {
         names: vec!["n1".to_owned(), "n2".to_owned()],
         layouts_live: 1,
         moves: vec![("guest", vec!["n2".to_owned()]), ("owner", Vec::new())],
-        gossip: membership::Counters { suspicions: 2, ..Default::default() },
+        gossip: membership::GossipCounters { suspicions: 2, ..Default::default() },
         standings: Standings { alive: 2, suspect: 0, unreachable: 1 },
         refused: 9,
         request_bytes: 10,

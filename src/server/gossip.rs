@@ -11,7 +11,7 @@ use tokio::time::Instant as TokioInstant;
 use super::inbox::Input;
 use super::standings::Gossip;
 use super::state::NodeShared;
-use crate::protocol::membership::{Matter, Output, Standing};
+use crate::protocol::membership::{GossipOutput, Matter, Standing};
 use crate::protocol::types::NodeId;
 use crate::protocol::wire::{Frame, Header, Kind};
 use crate::transport::Class;
@@ -28,20 +28,20 @@ pub(crate) async fn run(gossip: Gossip, shared: Arc<NodeShared>) {
     }
 }
 
-fn carry_out(shared: &NodeShared, output: Output) {
+fn carry_out(shared: &NodeShared, output: GossipOutput) {
     match output {
-        Output::Send { to, bytes } => {
+        GossipOutput::Send { to, bytes } => {
             let link = shared.links().get(&to).cloned();
             // Without a link nothing is sent; the link tries by itself, and the machine knows that it is down.
             if let Some(Err(error)) = link.map(|link| link.send_datagram(bytes)) {
                 tracing::trace!(%to, %error, "gossip not sent");
             }
         }
-        Output::Changed { node, standing } => changed(shared, node, standing),
-        Output::Fetch { from, matter: Matter::Table } => ask(shared, from, (Kind::Members, 2), Bytes::new()),
+        GossipOutput::Changed { node, standing } => changed(shared, node, standing),
+        GossipOutput::Fetch { from, matter: Matter::Table } => ask(shared, from, (Kind::Members, 2), Bytes::new()),
         // Both are in the charter, and both sides have all of it then. A member that does not answer is told of in the
         // status and by a metric.
-        Output::Fetch { from, matter: Matter::Roster | Matter::Layout } => tell_charter(shared, from),
+        GossipOutput::Fetch { from, matter: Matter::MemberIds | Matter::Layout } => tell_charter(shared, from),
     }
 }
 

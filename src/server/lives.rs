@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::node_error::NodeError;
 use super::state::NodeShared;
-use crate::protocol::lives::{Doubt, Found, Lives, Output, Record, Records, Verification};
+use crate::protocol::lives::{Doubt, Found, Lives, LivesOutput, Record, Records, Verification};
 use crate::protocol::types::{Instant, NodeId};
 use crate::protocol::wire::{Frame, Header, Kind, Vouch, encode_control};
 use crate::storage::{Boot, MetaError, Store};
@@ -52,10 +52,10 @@ pub(super) fn begin(
     }
     for output in lives.drain() {
         match output {
-            Output::Keep(record, bytes) => meta.put_record(name_of(record), &bytes)?,
+            LivesOutput::Keep(record, bytes) => meta.put_record(name_of(record), &bytes)?,
             // It has no links yet.
-            Output::Ask(..) => {}
-            Output::Stand(verification, doubt) => tell(verification, doubt.as_ref()),
+            LivesOutput::Ask(..) => {}
+            LivesOutput::Stand(verification, doubt) => tell(verification, doubt.as_ref()),
         }
     }
     store.settle_boot()?;
@@ -68,12 +68,12 @@ pub(super) async fn carry_out(lives: &mut Lives, store: &Store, shared: &NodeSha
     let mut kept = Vec::new();
     for output in lives.drain() {
         match output {
-            Output::Keep(record, bytes) => kept.push((name_of(record), bytes)),
-            Output::Ask(node, vouch) => {
+            LivesOutput::Keep(record, bytes) => kept.push((name_of(record), bytes)),
+            LivesOutput::Ask(node, vouch) => {
                 keep(store, std::mem::take(&mut kept)).await?;
                 ask(shared, node, &vouch);
             }
-            Output::Stand(verification, doubt) => {
+            LivesOutput::Stand(verification, doubt) => {
                 keep(store, std::mem::take(&mut kept)).await?;
                 tell(verification, doubt.as_ref());
                 shared.set_verification(verification);

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::clock::Clock;
 use crate::metrics::Standings;
-use crate::protocol::membership::{Config, Counters, Membership, Output, Roster, Standing};
+use crate::protocol::membership::{Config, GossipCounters, GossipOutput, MemberIds, Membership, Standing};
 use crate::protocol::ring::Charter;
 use crate::protocol::types::{BootGeneration, NodeId};
 
@@ -96,12 +96,12 @@ impl Gossip {
         count
     }
 
-    pub(crate) fn counters(&self) -> Counters {
+    pub(crate) fn counters(&self) -> GossipCounters {
         self.lock().counters()
     }
 
     /// Does what is due: what is to be carried out, and how long it is until more is due.
-    pub(super) fn tick(&self) -> (Vec<Output>, Duration) {
+    pub(super) fn tick(&self) -> (Vec<GossipOutput>, Duration) {
         let now = self.0.clock.now().instant;
         let mut machine = self.lock();
         machine.handle_tick(now);
@@ -128,8 +128,8 @@ struct Inner {
     nudged: Notify,
 }
 
-fn members_of(charter: &Charter) -> Roster {
-    Roster::new(charter.roster().members().iter().map(|member| member.id))
+fn members_of(charter: &Charter) -> MemberIds {
+    MemberIds::new(charter.roster().members().iter().map(|member| member.id))
 }
 
 /// A standing as people and scripts see it.

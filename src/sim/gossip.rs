@@ -31,7 +31,7 @@ use super::network::{Letter, Route, frame_of};
 use super::node::{Gossip, News};
 use super::report::Tally;
 use super::world::World;
-use crate::protocol::membership::{DATAGRAM_BYTES_MAX, Matter, Membership, Output, Roster, Standing};
+use crate::protocol::membership::{DATAGRAM_BYTES_MAX, GossipOutput, Matter, MemberIds, Membership, Standing};
 use crate::protocol::ring::Charter;
 use crate::protocol::types::{BootGeneration, Instant, NodeId};
 use crate::protocol::wire::{Frame, Header, Kind};
@@ -140,7 +140,7 @@ pub(super) fn take_turn(world: &mut World, number: u16) {
         }
     }
     gossip.machine.handle_tick(now);
-    let outputs: Vec<Output> = gossip.machine.drain().collect();
+    let outputs: Vec<GossipOutput> = gossip.machine.drain().collect();
     let next = gossip.machine.next_deadline().as_nanos();
     gossip.restless = if next <= world.now { gossip.restless + 1 } else { 0 };
     if gossip.restless > RESTLESS_MAX {
@@ -159,9 +159,9 @@ pub(super) fn take_turn(world: &mut World, number: u16) {
     lives::take_turn(world, number, heard);
 }
 
-fn say(world: &mut World, number: u16, output: Output) {
+fn say(world: &mut World, number: u16, output: GossipOutput) {
     match output {
-        Output::Send { to, bytes } => {
+        GossipOutput::Send { to, bytes } => {
             if bytes.len() > DATAGRAM_BYTES_MAX {
                 let text = format!("n{} sent a datagram of {} bytes", number + 1, bytes.len());
                 world.find(Checker::Bounds, text);
@@ -183,22 +183,22 @@ fn say(world: &mut World, number: u16, output: Output) {
                 world.mail(&Letter { bytes, ..letter });
             }
         }
-        Output::Changed { node, standing } => changed(world, number, node, standing),
-        Output::Fetch { from, matter: Matter::Table } => {
+        GossipOutput::Changed { node, standing } => changed(world, number, node, standing),
+        GossipOutput::Fetch { from, matter: Matter::Table } => {
             let layout = world.nodes[usize::from(number)].view.layout.id();
             let bytes = Frame::new(Header::new(Kind::Members, 2, 5_000, layout), Bytes::new()).to_bytes();
             let to = world.number_of(from);
             let epoch = world.network.link(Route::control(number, to)).epoch;
             world.mail(&Letter { from: number, to, answer: false, datagram: false, epoch, bytes });
         }
-        Output::Fetch { from, matter: Matter::Roster | Matter::Layout }
+        GossipOutput::Fetch { from, matter: Matter::MemberIds | Matter::Layout }
             if world.options.moves() || world.options.tables_change() =>
         {
             let charter = Arc::new(world.nodes[usize::from(world.number_of(from))].charter.clone());
             let after = world.gossip.between(1, FETCHED_MS_MAX) * 1_000_000;
             world.heap.push(world.now + after, Event::Charter { node: number, charter });
         }
-        Output::Fetch { from, matter: Matter::Roster | Matter::Layout } => {
+        GossipOutput::Fetch { from, matter: Matter::MemberIds | Matter::Layout } => {
             let text = format!("n{} asks {from} for a roster or a layout, and all have the same", number + 1);
             world.find(Checker::Detector, text);
         }
@@ -277,6 +277,6 @@ fn gossip_pace(world: &World) -> u64 {
 }
 
 /// The members whose answers a detector waits for.
-fn members_of(charter: &Charter) -> Roster {
-    Roster::new(charter.roster().members().iter().map(|member| member.id))
+fn members_of(charter: &Charter) -> MemberIds {
+    MemberIds::new(charter.roster().members().iter().map(|member| member.id))
 }

@@ -23,7 +23,7 @@ use super::node::{Node, id_of};
 use super::papers::Traces;
 use super::stores;
 use super::world::World;
-use crate::protocol::lives::{Found, Lives, Output, Record, Verification};
+use crate::protocol::lives::{Found, Lives, LivesOutput, Record, Verification};
 use crate::protocol::shard::Shard;
 use crate::protocol::types::{Durability, Instant, NodeId};
 use crate::protocol::wire::{Frame, Header, Kind, decode_control, encode_control};
@@ -132,16 +132,16 @@ pub(super) fn look_at_doubts(world: &mut World, number: u16) {
 
 pub(super) fn carry_out(world: &mut World, number: u16) {
     let Some(lives) = &mut world.nodes[usize::from(number)].lives else { return };
-    let outputs: Vec<Output> = lives.drain().collect();
+    let outputs: Vec<LivesOutput> = lives.drain().collect();
     for output in outputs {
         match output {
-            Output::Keep(record, bytes) => {
+            LivesOutput::Keep(record, bytes) => {
                 let papers = &mut world.nodes[usize::from(number)].disk.papers;
                 papers.records.put(record, bytes);
                 papers.kept += 1;
             }
-            Output::Ask(to, vouch) => post_vouch(world, number, to, encode_control(&vouch)),
-            Output::Stand(verification, doubt) => {
+            LivesOutput::Ask(to, vouch) => post_vouch(world, number, to, encode_control(&vouch)),
+            LivesOutput::Stand(verification, doubt) => {
                 world.log(|| format!("n{} is {} {doubt:?}", number + 1, verification.as_str()));
                 let unverified = verification != Verification::Verified;
                 let unverified = unverified && world.options.mutation != Some(Mutation::TrustLostDisk);

@@ -15,9 +15,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::source::{Path, Source, Token, paths, tokens};
 use super::{assert_none, floor_of, source_files};
 
-/// Where circles and spread methods are still let be.
-const KNOTTED: &str = "src/sim/";
-
 /// Where the machines are.
 const SHARD: &str = "src/protocol/shard/";
 
@@ -368,9 +365,7 @@ fn of_tree<'a>(sources: &'a [Source], tree: &str) -> impl Iterator<Item = &'a So
 
 #[test]
 fn files_of_a_folder_do_not_lead_back_to_each_other() {
-    let mut found = circles(&source_files(), "src/");
-    found.retain(|place| !place.starts_with(KNOTTED));
-    assert_none(&found);
+    assert_none(&circles(&source_files(), "src/"));
 }
 
 #[test]
@@ -380,9 +375,7 @@ fn machines_of_a_shard_do_not_know_each_other() {
 
 #[test]
 fn methods_of_a_type_stand_together() {
-    let mut found = methods_apart(&source_files(), "src/", SPREAD);
-    found.retain(|place| !place.starts_with(KNOTTED));
-    assert_none(&found);
+    assert_none(&methods_apart(&source_files(), "src/", SPREAD));
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::{assert_none, numbered, read, root, source_and_test_files};
 const MAP: &str = "src/ARCHITECTURE.md";
 
 /// One who follows a put from its lane to the disk and back opens so many files at most, of so many lines.
-const WAY_MAX: (usize, usize) = (15, 4_400);
+const WAY_MAX: (usize, usize) = (15, 4_000);
 
 /// The files of a chapter of the map in which it names functions.
 fn way<'a>(map: &str, chapter: &str, files: &'a [Source]) -> Vec<&'a Source> {

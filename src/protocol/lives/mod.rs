@@ -90,7 +90,7 @@ impl Records {
 
 /// Something to do, in this order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
+pub enum LivesOutput {
     /// Put a record on the disk, and go on once it is safe there.
     Keep(Record, Bytes),
     /// Ask a member to vouch.
@@ -125,7 +125,7 @@ pub struct Lives {
     renewed: Instant,
     /// What had been written when the life was renewed, its own records included.
     written: u64,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<LivesOutput>,
 }
 
 impl Lives {
@@ -296,7 +296,7 @@ impl Lives {
     }
 
     /// What is to be done.
-    pub fn drain(&mut self) -> impl Iterator<Item = Output> {
+    pub fn drain(&mut self) -> impl Iterator<Item = LivesOutput> {
         self.outputs.drain(..)
     }
 
@@ -321,7 +321,7 @@ impl Lives {
             self.keep(Record::Verification, Bytes::from_static(verification.as_str().as_bytes()));
         }
         self.verification = verification;
-        self.outputs.push_back(Output::Stand(verification, doubt));
+        self.outputs.push_back(LivesOutput::Stand(verification, doubt));
     }
 
     fn ask_all(&mut self, now: Instant) {
@@ -338,7 +338,7 @@ impl Lives {
             self.told = true;
             self.keep_line();
         }
-        self.outputs.push_back(Output::Ask(node, self.line.vouch()));
+        self.outputs.push_back(LivesOutput::Ask(node, self.line.vouch()));
     }
 
     fn keep_line(&mut self) {
@@ -351,7 +351,7 @@ impl Lives {
 
     fn keep(&mut self, record: Record, bytes: Bytes) {
         self.written = self.written.saturating_add(1);
-        self.outputs.push_back(Output::Keep(record, bytes));
+        self.outputs.push_back(LivesOutput::Keep(record, bytes));
     }
 }
 

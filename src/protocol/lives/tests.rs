@@ -79,12 +79,12 @@ impl Field {
         let mut asked = Vec::new();
         for output in lives.drain() {
             match output {
-                Output::Keep(record, bytes) => self.disks[node].put(record, bytes),
-                Output::Ask(to, vouch) => {
+                LivesOutput::Keep(record, bytes) => self.disks[node].put(record, bytes),
+                LivesOutput::Ask(to, vouch) => {
                     assert!(self.disks[node].line.is_some(), "a life is on the disk before anybody hears of it");
                     asked.push(((0..3).find(|other| id(*other) == to).expect("a member"), vouch));
                 }
-                Output::Stand(..) => {}
+                LivesOutput::Stand(..) => {}
             }
         }
         asked
@@ -381,8 +381,8 @@ fn line_of_lives_stays_bounded_whatever_a_member_says() {
         let asked: Vec<usize> = lives
             .drain()
             .filter_map(|output| match output {
-                Output::Ask(_, vouch) => Some(vouch.past.len()),
-                Output::Keep(..) | Output::Stand(..) => None,
+                LivesOutput::Ask(_, vouch) => Some(vouch.past.len()),
+                LivesOutput::Keep(..) | LivesOutput::Stand(..) => None,
             })
             .collect();
         assert!(asked.iter().all(|lives| *lives <= 256), "questions with {asked:?} lives in round {round}");

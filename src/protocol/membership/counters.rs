@@ -4,7 +4,7 @@ use crate::protocol::types::{Histogram, Seconds};
 
 /// Counts since the machine began, and five that are how many there are now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Counters {
+pub struct GossipCounters {
     /// Datagrams sent.
     pub sent: u64,
     /// Bytes of the datagrams sent.

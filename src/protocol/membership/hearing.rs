@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::message::{self, Digests, Kind, Message, News};
-use super::probe::{Relay, Stage};
+use super::message::{self, Digests, Message, MessageKind, News};
+use super::probe::{ProbeStage, RelayedProbe};
 use super::table::{Edition, Place, Standing};
-use super::{Matter, Membership, Output, Records};
+use super::{CharterDigests, GossipOutput, Matter, Membership};
 use crate::protocol::types::{Instant, NodeId};
 
 /// A helper says no at this share of the timeout, in hundredths, so that its nack is there before the asker's time is
@@ -36,30 +36,30 @@ impl Membership {
     fn answer(&mut self, now: Instant, sender: Place, message: &Message) {
         let sequence = message.sequence;
         match message.kind {
-            Kind::Ping => self.send(sender, Kind::Ack, sequence),
-            Kind::Ack => {
+            MessageKind::Ping => self.send(sender, MessageKind::Ack, sequence),
+            MessageKind::Ack => {
                 if let Some(relay) = self.relays.close(sequence, sender) {
-                    self.send(relay.asker, Kind::Relay, relay.asker_sequence);
+                    self.send(relay.asker, MessageKind::RelayedProbe, relay.asker_sequence);
                 } else if self.probe.as_ref().is_some_and(|p| p.sequence == sequence && p.target == sender) {
                     self.succeed(now);
                 }
             }
-            Kind::Ask(subject) => self.help(now, sender, sequence, subject),
-            Kind::Relay => {
+            MessageKind::Ask(subject) => self.help(now, sender, sequence, subject),
+            MessageKind::RelayedProbe => {
                 if self.probe.as_ref().is_some_and(|p| p.sequence == sequence && p.target != sender) {
                     self.counters.probes_relayed += 1;
                     self.succeed(now);
                 }
             }
-            Kind::Nack => {
+            MessageKind::Nack => {
                 if let Some(probe) = self.probe.as_mut().filter(|probe| probe.sequence == sequence)
-                    && let Stage::Indirect { asked, nacks } = &mut probe.stage
+                    && let ProbeStage::Indirect { asked, nacks } = &mut probe.stage
                 {
                     *nacks = nacks.saturating_add(1).min(*asked);
                 }
             }
-            Kind::Compare if message.digests != self.digests() => self.send(sender, Kind::Gossip, 0),
-            Kind::Compare | Kind::Gossip => {}
+            MessageKind::Compare if message.digests != self.digests() => self.send(sender, MessageKind::Gossip, 0),
+            MessageKind::Compare | MessageKind::Gossip => {}
         }
     }
 
@@ -75,12 +75,12 @@ impl Membership {
         }
         let sequence = self.next_sequence();
         let nack_at = now.after(self.config.probe_timeout * NACK_PERCENT / 100);
-        self.relays.open(sequence, Relay { asker, asker_sequence, target }, nack_at);
-        self.send(target, Kind::Ping, sequence);
+        self.relays.open(sequence, RelayedProbe { asker, asker_sequence, target }, nack_at);
+        self.send(target, MessageKind::Ping, sequence);
     }
 
     /// Every message is news of its sender: it lives, in this edition.
-    fn hear_sender(&mut self, now: Instant, sender: Place, edition: Edition, kind: Kind) {
+    fn hear_sender(&mut self, now: Instant, sender: Place, edition: Edition, kind: MessageKind) {
         if edition > self.table.edition(sender) {
             // A first word spreads by itself; that somebody accused is back is worth telling.
             let returns = self.table.standing(sender) != Standing::Alive;
@@ -88,11 +88,11 @@ impl Membership {
             if returns {
                 self.spread(now, sender, sender);
             }
-        } else if self.table.standing(sender) != Standing::Alive && kind != Kind::Ping && self.reminders > 0 {
+        } else if self.table.standing(sender) != Standing::Alive && kind != MessageKind::Ping && self.reminders > 0 {
             // It speaks in an edition that was accused, so it has not heard (memberlist#311). A ping's answer tells it
             // anyway.
             self.reminders -= 1;
-            self.send(sender, Kind::Gossip, 0);
+            self.send(sender, MessageKind::Gossip, 0);
         }
     }
 
@@ -208,7 +208,7 @@ impl Membership {
     fn compare(&mut self, now: Instant, sender: Place, theirs: Digests) {
         let ours = self.digests();
         if (theirs.roster, theirs.layout) != (ours.roster, ours.layout) {
-            self.differing.insert(sender, Records { roster: theirs.roster, layout: theirs.layout });
+            self.differing.insert(sender, CharterDigests { roster: theirs.roster, layout: theirs.layout });
         } else if !self.differing.is_empty() {
             self.differing.remove(&sender);
         }
@@ -217,7 +217,7 @@ impl Membership {
         }
         let since = |machine: &Self, matter| machine.fetched_at.get(&matter).map(|at| now.since(*at));
         for (matter, differs) in
-            [(Matter::Roster, theirs.roster != ours.roster), (Matter::Layout, theirs.layout != ours.layout)]
+            [(Matter::MemberIds, theirs.roster != ours.roster), (Matter::Layout, theirs.layout != ours.layout)]
         {
             if differs && since(self, matter).is_none_or(|since| since >= self.config.fetch_interval) {
                 self.fetch(now, sender, matter);
@@ -239,6 +239,6 @@ impl Membership {
     fn fetch(&mut self, now: Instant, from: Place, matter: Matter) {
         self.fetched_at.insert(matter, now);
         self.counters.fetches += 1;
-        self.outputs.push(Output::Fetch { from: self.table.id(from), matter });
+        self.outputs.push(GossipOutput::Fetch { from: self.table.id(from), matter });
     }
 }

@@ -29,7 +29,7 @@ pub const RECORD_BYTES_MAX: usize = 5 + MEMBERS_MAX * 29;
 
 /// What a datagram is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum MessageKind {
     /// Answer me.
     Ping,
     /// I answer, to the ping of this sequence.
@@ -37,7 +37,7 @@ pub(super) enum Kind {
     /// Ping that one for me.
     Ask(NodeId),
     /// It answered me, to your Ask of this sequence.
-    Relay,
+    RelayedProbe,
     /// It has not answered me so far; but I am well.
     Nack,
     /// Only news.
@@ -67,7 +67,7 @@ pub(super) struct News {
 /// A datagram that makes sense.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Message {
-    pub(super) kind: Kind,
+    pub(super) kind: MessageKind,
     pub(super) sequence: u32,
     pub(super) edition: Edition,
     pub(super) digests: Digests,
@@ -88,17 +88,17 @@ impl News {
 pub(super) struct Draft(Vec<u8>);
 
 impl Draft {
-    pub(super) fn new(kind: Kind, sequence: u32, edition: Edition, digests: Digests) -> Self {
+    pub(super) fn new(kind: MessageKind, sequence: u32, edition: Edition, digests: Digests) -> Self {
         let mut out = Vec::with_capacity(128);
         out.put_u8(FORMAT);
         out.put_u8(match kind {
-            Kind::Ping => 1,
-            Kind::Ack => 2,
-            Kind::Ask(_) => 3,
-            Kind::Relay => 4,
-            Kind::Nack => 5,
-            Kind::Gossip => 6,
-            Kind::Compare => 7,
+            MessageKind::Ping => 1,
+            MessageKind::Ack => 2,
+            MessageKind::Ask(_) => 3,
+            MessageKind::RelayedProbe => 4,
+            MessageKind::Nack => 5,
+            MessageKind::Gossip => 6,
+            MessageKind::Compare => 7,
         });
         out.put_u32(sequence);
         out.put_u64(edition.generation().as_u64());
@@ -106,7 +106,7 @@ impl Draft {
         out.put_u64(digests.roster);
         out.put_u64(digests.layout);
         out.put_u64(digests.table);
-        if let Kind::Ask(subject) = kind {
+        if let MessageKind::Ask(subject) = kind {
             out.put_u128(subject.as_u128());
         }
         Self(out)
@@ -144,13 +144,13 @@ impl Message {
             table: rest.try_get_u64().ok()?,
         };
         let kind = match code {
-            1 => Kind::Ping,
-            2 => Kind::Ack,
-            3 => Kind::Ask(NodeId::new(rest.try_get_u128().ok()?)),
-            4 => Kind::Relay,
-            5 => Kind::Nack,
-            6 => Kind::Gossip,
-            7 => Kind::Compare,
+            1 => MessageKind::Ping,
+            2 => MessageKind::Ack,
+            3 => MessageKind::Ask(NodeId::new(rest.try_get_u128().ok()?)),
+            4 => MessageKind::RelayedProbe,
+            5 => MessageKind::Nack,
+            6 => MessageKind::Gossip,
+            7 => MessageKind::Compare,
             _ => return None,
         };
         let mut news = Vec::new();

@@ -58,9 +58,9 @@ mod table;
 mod walls;
 
 pub use config::{Config, DATAGRAM_BYTES_MAX, MEMBERS_MAX};
-pub use counters::Counters;
+pub use counters::GossipCounters;
 pub use message::RECORD_BYTES_MAX;
-pub use table::{Edition, Roster, Standing};
+pub use table::{Edition, MemberIds, Standing};
 pub use walls::{WallBounds, Walls};
 
 use std::collections::BTreeMap;
@@ -71,7 +71,7 @@ use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use self::health::Health;
-use self::message::{Digests, Draft, Kind, News};
+use self::message::{Digests, Draft, MessageKind, News};
 use self::probe::{Probe, Relays, Round};
 use self::retry::{Retries, jittered};
 use self::rumour::Rumours;
@@ -81,7 +81,7 @@ use crate::protocol::types::{BootGeneration, Instant, NodeId};
 
 /// What the caller carries out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
+pub enum GossipOutput {
     /// Send a datagram. A caller without a link drops it, and reaches out.
     Send {
         /// The member that the datagram is for.
@@ -109,7 +109,7 @@ pub enum Output {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Matter {
     /// The roster, which the caller keeps.
-    Roster,
+    MemberIds,
     /// The layout, which the caller keeps.
     Layout,
     /// The table: `table_record` there, `handle_table` here.
@@ -118,7 +118,7 @@ pub enum Matter {
 
 /// The digests of the records that a member's caller keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Records {
+pub struct CharterDigests {
     /// Of its roster.
     pub roster: u64,
     /// Of its layout.
@@ -133,9 +133,9 @@ pub struct Membership {
     /// This node's place; none while it is not on the roster, and then it is silent.
     here: Option<Place>,
     edition: Edition,
-    records: Records,
+    records: CharterDigests,
     /// Members whose last message named other records than this node's, and which.
-    differing: BTreeMap<Place, Records>,
+    differing: BTreeMap<Place, CharterDigests>,
     table: Table,
     allowance: Allowance,
     tellings: u32,
@@ -162,8 +162,8 @@ pub struct Membership {
     fetched_at: BTreeMap<Matter, Instant>,
     /// Accusations that may still be sent back before the next round of gossip.
     reminders: u32,
-    outputs: Vec<Output>,
-    counters: Counters,
+    outputs: Vec<GossipOutput>,
+    counters: GossipCounters,
 }
 
 impl Membership {
@@ -177,7 +177,7 @@ impl Membership {
         config: Config,
         me: NodeId,
         generation: BootGeneration,
-        roster: Roster,
+        roster: MemberIds,
         seed: [u8; 32],
         now: Instant,
     ) -> Self {
@@ -189,9 +189,9 @@ impl Membership {
             me,
             here: None,
             edition: Edition::new(generation, 0),
-            records: Records::default(),
+            records: CharterDigests::default(),
             differing: BTreeMap::new(),
-            table: Table::new(Roster::default()),
+            table: Table::new(MemberIds::default()),
             allowance: Allowance::of(&config, 0),
             tellings: 1,
             rng,
@@ -213,7 +213,7 @@ impl Membership {
             fetched_at: BTreeMap::new(),
             reminders: 0,
             outputs: Vec::new(),
-            counters: Counters::default(),
+            counters: GossipCounters::default(),
             config,
         };
         machine.set_roster(now, roster);
@@ -221,7 +221,7 @@ impl Membership {
     }
 
     /// The members are exactly these from now on. What is believed of those that stay, stays.
-    pub fn set_roster(&mut self, now: Instant, roster: Roster) {
+    pub fn set_roster(&mut self, now: Instant, roster: MemberIds) {
         let mut table = Table::new(roster);
         self.allowance = Allowance::of(&self.config, table.len());
         self.tellings = self.config.tellings(table.len());
@@ -257,19 +257,19 @@ impl Membership {
 
     /// The digests of the caller's own records, to be compared with every member's. Zero and zero until it is called.
     pub fn set_digests(&mut self, roster: u64, layout: u64) {
-        self.records = Records { roster, layout };
+        self.records = CharterDigests { roster, layout };
         let own = self.records;
         self.differing.retain(|_, theirs| *theirs != own);
     }
 
     /// The digests of this node's own records.
     #[must_use]
-    pub fn records(&self) -> Records {
+    pub fn records(&self) -> CharterDigests {
         self.records
     }
 
     /// Members whose last message named another roster or layout than this node's, and which, in the order of ids.
-    pub fn differing(&self) -> impl Iterator<Item = (NodeId, Records)> {
+    pub fn differing(&self) -> impl Iterator<Item = (NodeId, CharterDigests)> {
         self.differing.iter().map(|(place, records)| (self.table.id(*place), *records))
     }
 
@@ -296,7 +296,7 @@ impl Membership {
         self.suspicions.begin(place, self.here.unwrap_or(place), &self.allowance, now);
         self.change(place, self.table.edition(place), Standing::Suspect);
         let sequence = self.next_sequence();
-        self.send(place, Kind::Ping, sequence);
+        self.send(place, MessageKind::Ping, sequence);
     }
 
     /// A member answered some request of this node, which says as much as an answer to a ping. Traffic that answers
@@ -343,14 +343,14 @@ impl Membership {
     }
 
     /// Takes what the caller has to carry out, in order.
-    pub fn drain(&mut self) -> impl Iterator<Item = Output> {
+    pub fn drain(&mut self) -> impl Iterator<Item = GossipOutput> {
         self.outputs.drain(..)
     }
 
     /// Counts so far.
     #[must_use]
-    pub fn counters(&self) -> Counters {
-        Counters {
+    pub fn counters(&self) -> GossipCounters {
+        GossipCounters {
             suspected_now: self.table.suspect() as u64,
             unreachable_now: self.table.unreachable() as u64,
             rumours_now: self.rumours.len() as u64,
@@ -388,7 +388,7 @@ impl Membership {
         let before = self.table.standing(place);
         self.table.set(place, edition, standing);
         if before != standing {
-            self.outputs.push(Output::Changed { node: self.table.id(place), standing });
+            self.outputs.push(GossipOutput::Changed { node: self.table.id(place), standing });
         }
     }
 
@@ -411,7 +411,7 @@ impl Membership {
     }
 
     /// Sends a message with as much news as fits: first what the receiver is accused of, so that it can refute.
-    fn send(&mut self, to: Place, kind: Kind, sequence: u32) {
+    fn send(&mut self, to: Place, kind: MessageKind, sequence: u32) {
         let Some(here) = self.here else { return };
         let mut draft = Draft::new(kind, sequence, self.edition, self.digests());
         if self.table.standing(to) != Standing::Alive {
@@ -427,7 +427,7 @@ impl Membership {
         let bytes = Bytes::from(draft.finish());
         self.counters.sent += 1;
         self.counters.sent_bytes += bytes.len() as u64;
-        self.outputs.push(Output::Send { to: self.table.id(to), bytes });
+        self.outputs.push(GossipOutput::Send { to: self.table.id(to), bytes });
     }
 }
 

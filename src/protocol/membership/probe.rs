@@ -46,7 +46,7 @@ pub(super) fn below(rng: &mut impl Rng, bound: usize) -> usize {
 
 /// What the prober waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum ProbeStage {
     /// The member's own answer.
     Direct {
         /// When the helpers are asked.
@@ -66,7 +66,7 @@ pub(super) enum Stage {
 pub(super) struct Probe {
     pub(super) target: Place,
     pub(super) sequence: u32,
-    pub(super) stage: Stage,
+    pub(super) stage: ProbeStage,
     pub(super) began: Instant,
     /// When silence has become a failure.
     pub(super) until: Instant,
@@ -74,7 +74,7 @@ pub(super) struct Probe {
 
 /// A ping sent for somebody else.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Relay {
+pub(super) struct RelayedProbe {
     pub(super) asker: Place,
     pub(super) asker_sequence: u32,
     pub(super) target: Place,
@@ -83,7 +83,7 @@ pub(super) struct Relay {
 /// The pings sent for others, by their sequence and in the order in which nacks are due.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Relays {
-    open: BTreeMap<u32, Relay>,
+    open: BTreeMap<u32, RelayedProbe>,
     due: VecDeque<(Instant, u32)>,
 }
 
@@ -93,20 +93,20 @@ impl Relays {
     }
 
     /// Opens one; all wait equally long, so the last opened is the last due.
-    pub(super) fn open(&mut self, sequence: u32, relay: Relay, nack_at: Instant) {
+    pub(super) fn open(&mut self, sequence: u32, relay: RelayedProbe, nack_at: Instant) {
         assert!(!self.is_full(), "the caller refuses what is beyond the bound");
         self.open.insert(sequence, relay);
         self.due.push_back((nack_at, sequence));
     }
 
     /// The target answered.
-    pub(super) fn close(&mut self, sequence: u32, target: Place) -> Option<Relay> {
+    pub(super) fn close(&mut self, sequence: u32, target: Place) -> Option<RelayedProbe> {
         self.open.get(&sequence).filter(|relay| relay.target == target)?;
         self.open.remove(&sequence)
     }
 
     /// Takes one whose target has not answered in time. Those that were answered fall out of the queue here.
-    pub(super) fn take_due(&mut self, now: Instant) -> Option<Relay> {
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<RelayedProbe> {
         while self.due.front().is_some_and(|(due, _)| *due <= now) {
             let Some((_, sequence)) = self.due.pop_front() else { break };
             if let Some(relay) = self.open.remove(&sequence) {

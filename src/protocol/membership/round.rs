@@ -1,8 +1,8 @@
 //! What time brings: probes, rounds of gossip, verdicts, nacks, retries and comparisons.
 
 use super::Membership;
-use super::message::Kind;
-use super::probe::{Probe, Stage, below};
+use super::message::MessageKind;
+use super::probe::{Probe, ProbeStage, below};
 use super::retry::jittered;
 use super::table::{Place, Standing};
 use crate::protocol::types::Instant;
@@ -23,8 +23,8 @@ impl Membership {
     #[must_use]
     pub fn next_deadline(&self) -> Instant {
         let probe = self.probe.as_ref().map(|probe| match probe.stage {
-            Stage::Direct { until } => until,
-            Stage::Indirect { .. } => probe.until,
+            ProbeStage::Direct { until } => until,
+            ProbeStage::Indirect { .. } => probe.until,
         });
         let gossip = (!self.rumours.is_empty()).then_some(self.gossip_at);
         let retry = self.retries.deadline().map(|due| due.max(self.retry_at));
@@ -41,13 +41,13 @@ impl Membership {
         }
         self.step_probe(now);
         while let Some(relay) = self.relays.take_due(now) {
-            self.send(relay.asker, Kind::Nack, relay.asker_sequence);
+            self.send(relay.asker, MessageKind::Nack, relay.asker_sequence);
         }
         self.retry(now);
         if self.compare_at <= now {
             self.compare_at = now.after(jittered(self.config.compare_interval, &mut self.rng));
             if let Some(to) = self.draw(Self::is_near) {
-                self.send(to, Kind::Compare, 0);
+                self.send(to, MessageKind::Compare, 0);
             }
         }
         if self.gossip_at <= now {
@@ -68,7 +68,7 @@ impl Membership {
             self.retry_at = now.after(self.config.gossip_interval);
             self.counters.retries += 1;
             let sequence = self.next_sequence();
-            self.send(place, Kind::Ping, sequence);
+            self.send(place, MessageKind::Ping, sequence);
         }
     }
 
@@ -95,8 +95,8 @@ impl Membership {
     fn step_probe(&mut self, now: Instant) {
         match self.probe.as_ref().map(|probe| (probe.stage, probe.until)) {
             None if self.probe_at <= now => self.begin_probe(now),
-            Some((Stage::Direct { until }, _)) if until <= now => self.ask_helpers(),
-            Some((Stage::Indirect { asked, nacks }, until)) if until <= now => {
+            Some((ProbeStage::Direct { until }, _)) if until <= now => self.ask_helpers(),
+            Some((ProbeStage::Indirect { asked, nacks }, until)) if until <= now => {
                 self.fail_probe(now, asked, nacks);
                 self.begin_probe(now);
             }
@@ -111,12 +111,12 @@ impl Membership {
         self.counters.probes += 1;
         let sequence = self.next_sequence();
         let direct = now.after(self.health.stretch(self.config.probe_timeout));
-        self.probe = Some(Probe { target, sequence, stage: Stage::Direct { until: direct }, began: now, until });
+        self.probe = Some(Probe { target, sequence, stage: ProbeStage::Direct { until: direct }, began: now, until });
         if self.down.contains_key(&target) {
             // No link for longer than one takes: nothing to wait for, but the helpers may have one.
             self.ask_helpers();
         } else {
-            self.send(target, Kind::Ping, sequence);
+            self.send(target, MessageKind::Ping, sequence);
         }
     }
 
@@ -151,12 +151,12 @@ impl Membership {
             place != target && machine.table.standing(place) == Standing::Alive && machine.is_near(place)
         });
         for helper in &helpers {
-            self.send(*helper, Kind::Ask(subject), sequence);
+            self.send(*helper, MessageKind::Ask(subject), sequence);
         }
         let asked = u32::try_from(helpers.len()).unwrap_or(u32::MAX);
         // With nobody to ask, the rest of the interval still belongs to the member: its answer may be on the way.
         if let Some(probe) = &mut self.probe {
-            probe.stage = Stage::Indirect { asked, nacks: 0 };
+            probe.stage = ProbeStage::Indirect { asked, nacks: 0 };
         }
     }
 
@@ -187,7 +187,7 @@ impl Membership {
             if self.table.standing(to) == Standing::Unreachable {
                 self.rumours.tell(self.tellings, |_, _| true);
             }
-            self.send(to, Kind::Gossip, 0);
+            self.send(to, MessageKind::Gossip, 0);
         }
     }
 

@@ -18,9 +18,9 @@ use crate::protocol::types::{BootGeneration, NodeId};
 
 /// Who is a member: sorted, without repetitions, shared.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Roster(Arc<[NodeId]>);
+pub struct MemberIds(Arc<[NodeId]>);
 
-impl Roster {
+impl MemberIds {
     /// The roster of these members; at most [`MEMBERS_MAX`].
     ///
     /// # Panics
@@ -127,7 +127,7 @@ impl Belief {
 /// What is believed of every member.
 #[derive(Debug, Clone)]
 pub(super) struct Table {
-    roster: Roster,
+    roster: MemberIds,
     beliefs: Vec<Belief>,
     digest: u64,
     unreachable: usize,
@@ -139,14 +139,14 @@ const UNHEARD: Belief = Belief::new(Edition::new(BootGeneration::new(0), 0), Sta
 
 impl Table {
     /// Everybody alive and unheard.
-    pub(super) fn new(roster: Roster) -> Self {
+    pub(super) fn new(roster: MemberIds) -> Self {
         let beliefs = vec![UNHEARD; roster.ids().len()];
         let hash = |id: &NodeId| hash(*id, UNHEARD);
         let digest = roster.ids().iter().map(hash).fold(0, u64::wrapping_add);
         Self { roster, beliefs, digest, unreachable: 0, suspect: 0 }
     }
 
-    pub(super) fn roster(&self) -> &Roster {
+    pub(super) fn roster(&self) -> &MemberIds {
         &self.roster
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Detector, Settings, World};
+use super::{Arena, Detector, Settings};
 
 /// What is measured, at its full size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl Scenario {
 /// How often healthy members hold healthy ones unreachable, because some are overloaded.
 #[must_use]
 pub fn slander<D: Detector>(seed: u64, nodes: u32, overloaded: u32, time: Duration) -> Figure {
-    let mut world = World::<D>::new(seed, Settings { overloaded, ..Settings::new(nodes) });
+    let mut world = Arena::<D>::new(seed, Settings { overloaded, ..Settings::new(nodes) });
     world.run(time);
     let tally = world.tally();
     Figure {
@@ -80,12 +80,12 @@ pub fn slander<D: Detector>(seed: u64, nodes: u32, overloaded: u32, time: Durati
 /// How long a cluster takes to know of so many deaths, one after the other.
 #[must_use]
 pub fn death<D: Detector>(seed: u64, nodes: u32, deaths: u32) -> Figure {
-    let mut world = World::<D>::new(seed, Settings::new(nodes));
+    let mut world = Arena::<D>::new(seed, Settings::new(nodes));
     world.run(WARM);
     deaths_in(&mut world, nodes, deaths)
 }
 
-fn deaths_in<D: Detector>(world: &mut World<D>, nodes: u32, deaths: u32) -> Figure {
+fn deaths_in<D: Detector>(world: &mut Arena<D>, nodes: u32, deaths: u32) -> Figure {
     let before = world.tally().slanders;
     let mut halves = Vec::new();
     let mut times = Vec::new();
@@ -114,7 +114,7 @@ fn deaths_in<D: Detector>(world: &mut World<D>, nodes: u32, deaths: u32) -> Figu
     }
 }
 
-fn updates_in<D: Detector>(world: &mut World<D>, nodes: u32, updates: u32) -> Figure {
+fn updates_in<D: Detector>(world: &mut Arena<D>, nodes: u32, updates: u32) -> Figure {
     let mut most = Vec::new();
     let mut all = Vec::new();
     for node in (0..updates).map(|update| update * (nodes / updates) + 1) {
@@ -135,7 +135,7 @@ fn updates_in<D: Detector>(world: &mut World<D>, nodes: u32, updates: u32) -> Fi
 }
 
 /// Datagram bytes, and fetched bytes, that a member sends in a second of calm.
-fn rates_in<D: Detector>(world: &mut World<D>, nodes: u32) -> (u64, u64) {
+fn rates_in<D: Detector>(world: &mut Arena<D>, nodes: u32) -> (u64, u64) {
     let before = world.tally();
     world.run(WARM);
     let after = world.tally();
@@ -149,11 +149,11 @@ pub fn spread<D: Detector>(seed: u64, smaller: &[u32], large: u32) -> Vec<Figure
     let mut sizes = smaller.to_vec();
     let mut rates = Vec::new();
     for nodes in smaller {
-        let mut world = World::<D>::new(seed, Settings::new(*nodes));
+        let mut world = Arena::<D>::new(seed, Settings::new(*nodes));
         world.run(WARM);
         rates.push(rates_in(&mut world, *nodes));
     }
-    let mut world = World::<D>::new(seed, Settings::new(large));
+    let mut world = Arena::<D>::new(seed, Settings::new(large));
     world.run(WARM);
     sizes.push(large);
     rates.push(rates_in(&mut world, large));
@@ -179,7 +179,7 @@ pub fn spread<D: Detector>(seed: u64, smaller: &[u32], large: u32) -> Vec<Figure
 /// Whether thousands can be simulated, and whether the detector works in such a cluster.
 #[must_use]
 pub fn thousands<D: Detector>(seed: u64, nodes: u32, time: Duration) -> Figure {
-    let mut world = World::<D>::new(seed, Settings::new(nodes));
+    let mut world = Arena::<D>::new(seed, Settings::new(nodes));
     world.run(time.saturating_sub(3 * DEATH_LIMIT));
     world.kill(nodes / 2);
     world.watch_death(nodes / 2);

@@ -15,13 +15,13 @@
 //! number sleep too, as those of a machine without CPU do; of the others only the inbox does, which is harder: such a
 //! node has no late tick to tell it that the fault is its own.
 
+mod arena;
 mod figures;
 mod ours;
-mod world;
 
+pub use arena::{Arena, Settings, Traffic};
 pub use figures::{Figure, Scenario, death, slander, spread, thousands};
 pub use ours::Ours;
-pub use world::{Settings, Tally, World};
 
 use bytes::Bytes;
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Detector, Word};
-use crate::protocol::membership::{Config, Counters, Matter, Membership, Output, Roster};
+use crate::protocol::membership::{Config, GossipCounters, GossipOutput, Matter, MemberIds, Membership};
 use crate::protocol::types::{BootGeneration, Instant, NodeId};
 
 /// [`Membership`] with members numbered from 0.
@@ -13,7 +13,7 @@ pub struct Ours(Membership);
 impl Ours {
     /// Counts so far.
     #[must_use]
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> GossipCounters {
         self.0.counters()
     }
 }
@@ -28,13 +28,13 @@ fn number(id: NodeId) -> u32 {
 
 impl Detector for Ours {
     const NAME: &'static str = "ours";
-    type Common = Roster;
+    type Common = MemberIds;
 
-    fn common(members: u32) -> Roster {
-        Roster::new((0..members).map(id))
+    fn common(members: u32) -> MemberIds {
+        MemberIds::new((0..members).map(id))
     }
 
-    fn start(roster: &Roster, me: u32, generation: u64, seed: [u8; 32], now: Instant) -> Self {
+    fn start(roster: &MemberIds, me: u32, generation: u64, seed: [u8; 32], now: Instant) -> Self {
         Self(Membership::new(Config::default(), id(me), BootGeneration::new(generation), roster.clone(), seed, now))
     }
 
@@ -52,10 +52,10 @@ impl Detector for Ours {
 
     fn drain(&mut self) -> Vec<Word> {
         let word = |output| match output {
-            Output::Send { to, bytes } => Some(Word::Send { to: number(to), bytes }),
-            Output::Changed { node, standing } => Some(Word::Changed { node: number(node), standing }),
-            Output::Fetch { from, matter: Matter::Table } => Some(Word::Fetch { from: number(from) }),
-            Output::Fetch { matter: Matter::Roster | Matter::Layout, .. } => None,
+            GossipOutput::Send { to, bytes } => Some(Word::Send { to: number(to), bytes }),
+            GossipOutput::Changed { node, standing } => Some(Word::Changed { node: number(node), standing }),
+            GossipOutput::Fetch { from, matter: Matter::Table } => Some(Word::Fetch { from: number(from) }),
+            GossipOutput::Fetch { matter: Matter::MemberIds | Matter::Layout, .. } => None,
         };
         self.0.drain().filter_map(word).collect()
     }

@@ -5,7 +5,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::{at, id, machine};
-use crate::protocol::membership::message::{Digests, Draft, Kind, Message, News};
+use crate::protocol::membership::message::{Digests, Draft, Message, MessageKind, News};
 use crate::protocol::membership::{DATAGRAM_BYTES_MAX, Edition, Standing};
 use crate::protocol::types::BootGeneration;
 
@@ -21,15 +21,15 @@ fn news() -> impl Strategy<Value = News> {
     })
 }
 
-fn kind() -> impl Strategy<Value = Kind> {
+fn kind() -> impl Strategy<Value = MessageKind> {
     prop_oneof![
-        Just(Kind::Ping),
-        Just(Kind::Ack),
-        (0_u64..8).prop_map(|node| Kind::Ask(id(node))),
-        Just(Kind::Relay),
-        Just(Kind::Nack),
-        Just(Kind::Gossip),
-        Just(Kind::Compare),
+        Just(MessageKind::Ping),
+        Just(MessageKind::Ack),
+        (0_u64..8).prop_map(|node| MessageKind::Ask(id(node))),
+        Just(MessageKind::RelayedProbe),
+        Just(MessageKind::Nack),
+        Just(MessageKind::Gossip),
+        Just(MessageKind::Compare),
     ]
 }
 
@@ -48,7 +48,7 @@ proptest! {
 
     #[test]
     fn cut_or_prolonged_datagram_is_refused_or_shorter(edition in edition(), news in vec(news(), 1..4), cut: u16) {
-        let mut draft = Draft::new(Kind::Ping, 1, edition, Digests::default());
+        let mut draft = Draft::new(MessageKind::Ping, 1, edition, Digests::default());
         for news in &news {
             prop_assert!(draft.add(news));
         }

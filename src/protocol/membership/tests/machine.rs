@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Village, at, id, machine, seed, sends};
-use crate::protocol::membership::message::{Digests, Draft, Kind, Message, News};
+use crate::protocol::membership::message::{Digests, Draft, Message, MessageKind, News};
 use crate::protocol::membership::{
-    Config, DATAGRAM_BYTES_MAX, Edition, Matter, Membership, Output, Records, Roster, Standing,
+    CharterDigests, Config, DATAGRAM_BYTES_MAX, Edition, GossipOutput, Matter, MemberIds, Membership, Standing,
 };
 use crate::protocol::types::BootGeneration;
 
@@ -15,7 +15,7 @@ fn edition(generation: u64, incarnation: u32) -> Edition {
     Edition::new(BootGeneration::new(generation), incarnation)
 }
 
-fn datagram(kind: Kind, sequence: u32, sender: Edition, news: &[News]) -> Bytes {
+fn datagram(kind: MessageKind, sequence: u32, sender: Edition, news: &[News]) -> Bytes {
     let mut draft = Draft::new(kind, sequence, sender, Digests::default());
     for news in news {
         assert!(draft.add(news));
@@ -35,17 +35,18 @@ fn decoded(machine: &mut Membership) -> Vec<(u64, Message)> {
 #[test]
 fn ping_is_answered_with_its_sequence() {
     let mut machine = machine(0, 3, at(0));
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Ping, 77, edition(1, 0), &[]));
+    machine.handle_datagram(at(1), id(1), &datagram(MessageKind::Ping, 77, edition(1, 0), &[]));
     let answers = decoded(&mut machine);
-    assert!(answers.iter().any(|(to, message)| *to == 1 && message.kind == Kind::Ack && message.sequence == 77));
+    assert!(answers.iter().any(|(to, message)| *to == 1 && message.kind == MessageKind::Ack && message.sequence == 77));
 }
 
 #[test]
 fn accusation_is_refuted_in_the_next_edition() {
     let mut machine = machine(0, 3, at(0));
     let news = [suspect(0, edition(1, 0), 2)];
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Ping, 1, edition(1, 0), &news));
-    let ack = decoded(&mut machine).into_iter().find(|(_, message)| message.kind == Kind::Ack).expect("an answer").1;
+    machine.handle_datagram(at(1), id(1), &datagram(MessageKind::Ping, 1, edition(1, 0), &news));
+    let ack =
+        decoded(&mut machine).into_iter().find(|(_, message)| message.kind == MessageKind::Ack).expect("an answer").1;
     assert_eq!(ack.edition, edition(1, 1));
     assert!(ack.news.iter().any(|news| news.node == id(0) && news.standing == Standing::Alive));
     assert_eq!(machine.counters().refutations, 1);
@@ -56,7 +57,11 @@ fn accusation_is_refuted_in_the_next_edition() {
 fn stale_suspicion_does_not_raise_incarnation() {
     let mut machine = machine(0, 3, at(0));
     for stale in [edition(0, 0), edition(0, u32::MAX)] {
-        machine.handle_datagram(at(1), id(1), &datagram(Kind::Gossip, 0, edition(1, 0), &[suspect(0, stale, 2)]));
+        machine.handle_datagram(
+            at(1),
+            id(1),
+            &datagram(MessageKind::Gossip, 0, edition(1, 0), &[suspect(0, stale, 2)]),
+        );
     }
     assert_eq!(machine.edition(id(0)), Some(edition(1, 0)));
     assert_eq!(machine.counters().stale_accusations, 2);
@@ -67,17 +72,17 @@ fn stale_suspicion_does_not_raise_incarnation() {
 fn highest_incarnation_is_outbid_by_the_next_generation() {
     let mut machine = machine(0, 3, at(0));
     let news = [suspect(0, edition(1, u32::MAX), 2)];
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Gossip, 0, edition(1, 0), &news));
+    machine.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, edition(1, 0), &news));
     assert_eq!(machine.edition(id(0)), Some(edition(2, 0)));
 }
 
 #[test]
 fn gossip_about_and_from_unknown_nodes_is_counted_and_ignored() {
     let mut machine = machine(0, 3, at(0));
-    machine.handle_datagram(at(1), id(99), &datagram(Kind::Ping, 1, edition(1, 0), &[]));
+    machine.handle_datagram(at(1), id(99), &datagram(MessageKind::Ping, 1, edition(1, 0), &[]));
     assert_eq!(sends(&mut machine), []);
     let news = [suspect(98, edition(1, 0), 1), suspect(2, edition(9, 9), 97)];
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Gossip, 0, edition(1, 0), &news));
+    machine.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, edition(1, 0), &news));
     assert_eq!(machine.counters().unknown, 3);
     assert_eq!(machine.standing(id(98)), None);
     assert_eq!(machine.standing(id(2)), Some(Standing::Alive));
@@ -90,7 +95,7 @@ fn gossip_about_and_from_unknown_nodes_is_counted_and_ignored() {
 #[test]
 fn own_id_as_sender_is_ignored() {
     let mut machine = machine(0, 3, at(0));
-    machine.handle_datagram(at(1), id(0), &datagram(Kind::Ping, 1, edition(7, 0), &[]));
+    machine.handle_datagram(at(1), id(0), &datagram(MessageKind::Ping, 1, edition(7, 0), &[]));
     assert_eq!(machine.counters().unknown, 1);
     assert_eq!(sends(&mut machine), []);
 }
@@ -98,11 +103,15 @@ fn own_id_as_sender_is_ignored() {
 #[test]
 fn stale_alive_gets_the_accusation_back() {
     let mut machine = machine(0, 4, at(0));
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Gossip, 0, edition(1, 0), &[suspect(2, edition(5, 9), 1)]));
+    machine.handle_datagram(
+        at(1),
+        id(1),
+        &datagram(MessageKind::Gossip, 0, edition(1, 0), &[suspect(2, edition(5, 9), 1)]),
+    );
     machine.handle_tick(machine.next_deadline());
     decoded(&mut machine);
     let now = machine.next_deadline();
-    machine.handle_datagram(now, id(2), &datagram(Kind::Gossip, 0, edition(5, 3), &[]));
+    machine.handle_datagram(now, id(2), &datagram(MessageKind::Gossip, 0, edition(5, 3), &[]));
     let back = decoded(&mut machine);
     let told = |news: &News| news.node == id(2) && news.edition == edition(5, 9);
     assert!(back.iter().any(|(to, message)| *to == 2 && message.news.iter().any(told)), "{back:?}");
@@ -111,13 +120,13 @@ fn stale_alive_gets_the_accusation_back() {
 #[test]
 fn ping_to_a_suspect_carries_the_suspicion_first() {
     let mut machine = machine(0, 2, at(0));
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Gossip, 0, edition(1, 0), &[]));
+    machine.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, edition(1, 0), &[]));
     // Silence: the first probe fails, the second pings a suspect.
     let mut pings = Vec::new();
     while machine.standing(id(1)) != Some(Standing::Unreachable) {
         let now = machine.next_deadline();
         machine.handle_tick(now);
-        pings.extend(decoded(&mut machine).into_iter().filter(|(_, message)| message.kind == Kind::Ping));
+        pings.extend(decoded(&mut machine).into_iter().filter(|(_, message)| message.kind == MessageKind::Ping));
     }
     let accusing = |message: &Message| message.news.first().is_some_and(|news| news.standing == Standing::Suspect);
     assert!(!accusing(&pings[0].1));
@@ -126,7 +135,7 @@ fn ping_to_a_suspect_carries_the_suspicion_first() {
 
 #[test]
 fn first_contact_is_not_a_failed_probe() {
-    let roster = Roster::new((0..3).map(id));
+    let roster = MemberIds::new((0..3).map(id));
     let limit = Config::default().link_limit;
     let mut machine = Membership::new(Config::default(), id(0), BootGeneration::new(1), roster, seed(0), at(0));
     while machine.next_deadline() < at(0).after(limit) {
@@ -172,17 +181,21 @@ fn answered_request_replaces_a_probe() {
 #[test]
 fn helper_says_no_before_the_timeout_and_relays_an_answer() {
     let mut machine = machine(0, 3, at(0));
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Ask(id(2)), 40, edition(1, 0), &[]));
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Ask(id(2)), 41, edition(1, 0), &[]));
-    let pings: Vec<_> = decoded(&mut machine).into_iter().filter(|(to, m)| *to == 2 && m.kind == Kind::Ping).collect();
+    machine.handle_datagram(at(1), id(1), &datagram(MessageKind::Ask(id(2)), 40, edition(1, 0), &[]));
+    machine.handle_datagram(at(1), id(1), &datagram(MessageKind::Ask(id(2)), 41, edition(1, 0), &[]));
+    let pings: Vec<_> =
+        decoded(&mut machine).into_iter().filter(|(to, m)| *to == 2 && m.kind == MessageKind::Ping).collect();
     assert_eq!(pings.len(), 2);
-    machine.handle_datagram(at(2), id(2), &datagram(Kind::Ack, pings[1].1.sequence, edition(1, 0), &[]));
+    machine.handle_datagram(at(2), id(2), &datagram(MessageKind::Ack, pings[1].1.sequence, edition(1, 0), &[]));
     let relayed = decoded(&mut machine);
-    assert!(relayed.iter().any(|(to, m)| *to == 1 && m.kind == Kind::Relay && m.sequence == 41), "{relayed:?}");
+    assert!(
+        relayed.iter().any(|(to, m)| *to == 1 && m.kind == MessageKind::RelayedProbe && m.sequence == 41),
+        "{relayed:?}"
+    );
     let mut nacks = Vec::new();
     while machine.next_deadline() <= at(401) {
         machine.handle_tick(machine.next_deadline());
-        nacks.extend(decoded(&mut machine).into_iter().filter(|(_, message)| message.kind == Kind::Nack));
+        nacks.extend(decoded(&mut machine).into_iter().filter(|(_, message)| message.kind == MessageKind::Nack));
     }
     assert_eq!(nacks.len(), 1);
     assert_eq!((nacks[0].0, nacks[0].1.sequence), (1, 40));
@@ -194,12 +207,12 @@ fn somebody_elses_answer_does_not_end_a_probe() {
     let mut pinged = None;
     while pinged.is_none() {
         machine.handle_tick(machine.next_deadline());
-        pinged = decoded(&mut machine).into_iter().find(|(_, message)| message.kind == Kind::Ping);
+        pinged = decoded(&mut machine).into_iter().find(|(_, message)| message.kind == MessageKind::Ping);
     }
     let (target, ping) = pinged.expect("a probe began");
     let other = 3 - target;
-    machine.handle_datagram(at(1), id(other), &datagram(Kind::Ack, ping.sequence, edition(1, 0), &[]));
-    machine.handle_datagram(at(1), id(target), &datagram(Kind::Ack, ping.sequence + 1, edition(1, 0), &[]));
+    machine.handle_datagram(at(1), id(other), &datagram(MessageKind::Ack, ping.sequence, edition(1, 0), &[]));
+    machine.handle_datagram(at(1), id(target), &datagram(MessageKind::Ack, ping.sequence + 1, edition(1, 0), &[]));
     while machine.counters().probes_failed == 0 && machine.next_deadline() < at(5_000) {
         machine.handle_tick(machine.next_deadline());
     }
@@ -211,10 +224,10 @@ fn differing_digests_are_fetched_at_most_once_an_interval() {
     let mut machine = machine(0, 3, at(0));
     machine.set_digests(1, 1);
     for millis in 0..4_000 {
-        machine.handle_datagram(at(millis), id(1), &datagram(Kind::Gossip, 0, edition(1, 0), &[]));
+        machine.handle_datagram(at(millis), id(1), &datagram(MessageKind::Gossip, 0, edition(1, 0), &[]));
     }
-    let fetches: Vec<_> = machine.drain().filter(|output| matches!(output, Output::Fetch { .. })).collect();
-    let expected = [Matter::Roster, Matter::Layout].map(|matter| Output::Fetch { from: id(1), matter });
+    let fetches: Vec<_> = machine.drain().filter(|output| matches!(output, GossipOutput::Fetch { .. })).collect();
+    let expected = [Matter::MemberIds, Matter::Layout].map(|matter| GossipOutput::Fetch { from: id(1), matter });
     assert_eq!(fetches, expected);
 }
 
@@ -224,14 +237,17 @@ fn member_with_another_roster_or_layout_is_named_until_it_agrees() {
     machine.set_digests(5, 6);
     let say = |roster, layout| {
         let digests = Digests { roster, layout, table: 0 };
-        Bytes::from(Draft::new(Kind::Gossip, 0, edition(1, 0), digests).finish())
+        Bytes::from(Draft::new(MessageKind::Gossip, 0, edition(1, 0), digests).finish())
     };
     machine.handle_datagram(at(1), id(1), &say(5, 6));
     assert_eq!(machine.counters().differing_now, 0);
     machine.handle_datagram(at(2), id(1), &say(5, 7));
     machine.handle_datagram(at(2), id(2), &say(4, 6));
     let named: Vec<_> = machine.differing().collect();
-    assert_eq!(named, [(id(1), Records { roster: 5, layout: 7 }), (id(2), Records { roster: 4, layout: 6 })]);
+    assert_eq!(
+        named,
+        [(id(1), CharterDigests { roster: 5, layout: 7 }), (id(2), CharterDigests { roster: 4, layout: 6 })]
+    );
     assert_eq!(machine.counters().differing_now, 2);
     // One comes round; then this node does.
     machine.handle_datagram(at(3), id(2), &say(5, 6));
@@ -240,19 +256,19 @@ fn member_with_another_roster_or_layout_is_named_until_it_agrees() {
     assert_eq!(machine.differing().count(), 0);
     // A member that leaves the roster takes its difference along.
     machine.handle_datagram(at(4), id(2), &say(5, 6));
-    machine.set_roster(at(5), Roster::new([0, 1].map(id)));
+    machine.set_roster(at(5), MemberIds::new([0, 1].map(id)));
     assert_eq!(machine.counters().differing_now, 0);
 }
 
 #[test]
 fn comparison_is_answered_only_when_something_differs() {
     let mut machine = machine(0, 3, at(0));
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Gossip, 0, edition(1, 0), &[]));
+    machine.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, edition(1, 0), &[]));
     sends(&mut machine);
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Compare, 0, edition(1, 0), &[]));
+    machine.handle_datagram(at(1), id(1), &datagram(MessageKind::Compare, 0, edition(1, 0), &[]));
     assert_eq!(sends(&mut machine).len(), 1);
     let same = Digests { table: machine.table_digest(), ..Digests::default() };
-    let bytes = Draft::new(Kind::Compare, 0, edition(1, 0), same).finish().into();
+    let bytes = Draft::new(MessageKind::Compare, 0, edition(1, 0), same).finish().into();
     machine.handle_datagram(at(1), id(1), &bytes);
     assert_eq!(sends(&mut machine), []);
 }
@@ -260,8 +276,12 @@ fn comparison_is_answered_only_when_something_differs() {
 #[test]
 fn roster_keeps_what_is_believed_of_those_that_stay() {
     let mut machine = machine(3, 6, at(0));
-    machine.handle_datagram(at(1), id(1), &datagram(Kind::Gossip, 0, edition(1, 0), &[suspect(5, edition(4, 2), 1)]));
-    machine.set_roster(at(2), Roster::new([1, 3, 5, 8].map(id)));
+    machine.handle_datagram(
+        at(1),
+        id(1),
+        &datagram(MessageKind::Gossip, 0, edition(1, 0), &[suspect(5, edition(4, 2), 1)]),
+    );
+    machine.set_roster(at(2), MemberIds::new([1, 3, 5, 8].map(id)));
     assert_eq!(machine.standing(id(5)), Some(Standing::Suspect));
     assert_eq!(machine.edition(id(5)), Some(edition(4, 2)));
     assert_eq!(machine.standing(id(0)), None);
@@ -270,7 +290,7 @@ fn roster_keeps_what_is_believed_of_those_that_stay() {
         machine.handle_tick(machine.next_deadline());
     }
     // Off the roster it is silent.
-    machine.set_roster(machine.next_deadline(), Roster::new([1, 5].map(id)));
+    machine.set_roster(machine.next_deadline(), MemberIds::new([1, 5].map(id)));
     sends(&mut machine);
     for _ in 0..50 {
         machine.handle_tick(machine.next_deadline());
@@ -297,7 +317,7 @@ fn table_of_a_member_that_was_cut_off_accuses_nobody() {
 fn verdict_in_a_fetched_table_begins_as_a_suspicion() {
     let mut other = machine(1, 10, at(0));
     let verdict = News { node: id(4), edition: edition(3, 3), standing: Standing::Unreachable, accuser: id(4) };
-    other.handle_datagram(at(1), id(2), &datagram(Kind::Gossip, 0, edition(1, 0), &[verdict]));
+    other.handle_datagram(at(1), id(2), &datagram(MessageKind::Gossip, 0, edition(1, 0), &[verdict]));
     let mut machine = machine(0, 10, at(0));
     machine.handle_table(at(1), id(1), &other.table_record());
     assert_eq!(machine.standing(id(4)), Some(Standing::Suspect));
@@ -319,7 +339,7 @@ fn unreachable_member_is_retried_for_ever_with_capped_waits() {
         machine.handle_tick(now);
         let gone = machine.standing(id(1)) == Some(Standing::Unreachable);
         let sent = decoded(&mut machine);
-        if gone && sent.iter().any(|(_, message)| message.kind == Kind::Ping) {
+        if gone && sent.iter().any(|(_, message)| message.kind == MessageKind::Ping) {
             pings.push(now);
         }
     }
@@ -335,7 +355,11 @@ fn unreachable_member_is_retried_for_ever_with_capped_waits() {
 fn suspect_whose_link_comes_up_has_all_its_time_to_refute() {
     let mut machine = machine(0, 3, at(0));
     machine.handle_link(at(1), id(1), false);
-    machine.handle_datagram(at(2), id(2), &datagram(Kind::Gossip, 0, edition(1, 0), &[suspect(1, edition(1, 0), 2)]));
+    machine.handle_datagram(
+        at(2),
+        id(2),
+        &datagram(MessageKind::Gossip, 0, edition(1, 0), &[suspect(1, edition(1, 0), 2)]),
+    );
     while machine.next_deadline() < at(3_900) {
         machine.handle_tick(machine.next_deadline());
     }
@@ -343,7 +367,7 @@ fn suspect_whose_link_comes_up_has_all_its_time_to_refute() {
     decoded(&mut machine);
     machine.handle_link(at(3_900), id(1), true);
     let pings = decoded(&mut machine);
-    assert!(pings.iter().any(|(to, message)| *to == 1 && message.kind == Kind::Ping), "{pings:?}");
+    assert!(pings.iter().any(|(to, message)| *to == 1 && message.kind == MessageKind::Ping), "{pings:?}");
     while machine.next_deadline() < at(7_800) {
         machine.handle_tick(machine.next_deadline());
     }
@@ -356,7 +380,7 @@ fn suspect_whose_link_comes_up_has_all_its_time_to_refute() {
 fn unreachable_member_whose_link_comes_up_is_asked_at_once_and_has_time_to_refute() {
     let mut machine = machine(0, 3, at(0));
     let verdict = News { node: id(1), edition: edition(5, 3), standing: Standing::Unreachable, accuser: id(2) };
-    machine.handle_datagram(at(1), id(2), &datagram(Kind::Gossip, 0, edition(1, 0), &[verdict]));
+    machine.handle_datagram(at(1), id(2), &datagram(MessageKind::Gossip, 0, edition(1, 0), &[verdict]));
     machine.handle_link(at(2), id(1), false);
     assert_eq!(machine.standing(id(1)), Some(Standing::Unreachable));
     machine.drain().for_each(drop);
@@ -364,10 +388,10 @@ fn unreachable_member_whose_link_comes_up_is_asked_at_once_and_has_time_to_refut
     machine.handle_link(at(3), id(1), true);
     assert_eq!(machine.standing(id(1)), Some(Standing::Suspect));
     let outputs: Vec<_> = machine.drain().collect();
-    assert_eq!(outputs.first(), Some(&Output::Changed { node: id(1), standing: Standing::Suspect }));
-    let Some(Output::Send { to, bytes }) = outputs.last() else { panic!("nothing was sent: {outputs:?}") };
+    assert_eq!(outputs.first(), Some(&GossipOutput::Changed { node: id(1), standing: Standing::Suspect }));
+    let Some(GossipOutput::Send { to, bytes }) = outputs.last() else { panic!("nothing was sent: {outputs:?}") };
     let ping = Message::decode(bytes).expect("our own");
-    assert_eq!((*to, ping.kind), (id(1), Kind::Ping));
+    assert_eq!((*to, ping.kind), (id(1), MessageKind::Ping));
     let accused = |news: &News| news.node == id(1) && news.edition == edition(5, 3);
     assert!(ping.news.first().is_some_and(accused), "it can refute: {ping:?}");
     // Who is silent over the new link is unreachable again.
@@ -385,7 +409,7 @@ fn datagram_full_of_news_stays_within_its_bound() {
     let mut machine = machine(0, 1_000, at(0));
     let news: Vec<_> = (2..900).map(|node| suspect(node, edition(1, 1), 1)).collect();
     for news in news.chunks(20) {
-        machine.handle_datagram(at(1), id(1), &datagram(Kind::Gossip, 0, edition(1, 0), news));
+        machine.handle_datagram(at(1), id(1), &datagram(MessageKind::Gossip, 0, edition(1, 0), news));
     }
     machine.handle_tick(machine.next_deadline());
     let sent = sends(&mut machine);

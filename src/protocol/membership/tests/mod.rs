@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Config, Matter, Membership, Output, Roster, Standing};
+use super::{Config, GossipOutput, Matter, MemberIds, Membership, Standing};
 use crate::protocol::types::{BootGeneration, Instant, NodeId};
 
 /// One way, every datagram.
@@ -31,7 +31,7 @@ pub(super) fn at(millis: u64) -> Instant {
 
 /// A machine of a roster `0..members`, links up, what it said at its beginning drained.
 pub(super) fn machine(me: u64, members: u64, now: Instant) -> Membership {
-    let roster = Roster::new((0..members).map(id));
+    let roster = MemberIds::new((0..members).map(id));
     let mut machine = Membership::new(Config::default(), id(me), BootGeneration::new(1), roster, seed(me), now);
     for other in (0..members).filter(|other| *other != me) {
         machine.handle_link(now, id(other), true);
@@ -43,8 +43,8 @@ pub(super) fn machine(me: u64, members: u64, now: Instant) -> Membership {
 pub(super) fn sends(machine: &mut Membership) -> Vec<(NodeId, Bytes)> {
     let outputs: Vec<_> = machine.drain().collect();
     let send = |output| match output {
-        Output::Send { to, bytes } => Some((to, bytes)),
-        Output::Changed { .. } | Output::Fetch { .. } => None,
+        GossipOutput::Send { to, bytes } => Some((to, bytes)),
+        GossipOutput::Changed { .. } | GossipOutput::Fetch { .. } => None,
     };
     outputs.into_iter().filter_map(send).collect()
 }
@@ -83,7 +83,7 @@ impl Village {
 
     /// Starts a member anew, all links up.
     pub(super) fn start(&mut self, me: u64, generation: u64) {
-        let roster = Roster::new((0..self.members).map(id));
+        let roster = MemberIds::new((0..self.members).map(id));
         let generation_of = BootGeneration::new(generation);
         let seed = seed(me + generation * 1_000_003);
         let mut machine = Membership::new(Config::default(), id(me), generation_of, roster, seed, self.now);
@@ -145,7 +145,7 @@ impl Village {
         let outputs: Vec<_> = self.machines.get_mut(&me).map(|machine| machine.drain().collect()).unwrap_or_default();
         for output in outputs {
             match output {
-                Output::Send { to, bytes } => {
+                GossipOutput::Send { to, bytes } => {
                     assert!(bytes.len() <= super::DATAGRAM_BYTES_MAX);
                     self.datagrams += 1;
                     let to = Self::number(to);
@@ -154,8 +154,8 @@ impl Village {
                         self.road.insert((self.now.after(LATENCY), self.serial), (me, to, bytes));
                     }
                 }
-                Output::Changed { node, standing } => self.changes.push((me, Self::number(node), standing)),
-                Output::Fetch { from, matter } => self.fetch(me, from, matter),
+                GossipOutput::Changed { node, standing } => self.changes.push((me, Self::number(node), standing)),
+                GossipOutput::Fetch { from, matter } => self.fetch(me, from, matter),
             }
         }
     }

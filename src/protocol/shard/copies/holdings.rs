@@ -9,7 +9,7 @@ use super::damaged::Damages;
 use super::hints::Hints;
 use super::items::Items;
 use super::lifetimes::Lifetimes;
-use super::lives::Lives;
+use super::lives::PartitionLives;
 use super::notes::Note;
 use super::release::Release;
 use super::room::{Room, Space};
@@ -30,7 +30,7 @@ pub(crate) struct Holdings {
     pub(crate) stand_ins: BTreeMap<PartitionId, Partition>,
     pub(crate) items: Items,
     pub(crate) trees: Trees,
-    pub(crate) lives: Lives,
+    pub(crate) lives: PartitionLives,
     /// Partitions whose copies may lack acknowledged writes, and the owners that each has yet to be compared with.
     pub(crate) unverified: BTreeMap<PartitionId, BTreeSet<u16>>,
     /// Those of them that this node owns by others' word: its disk had forgotten that, and what was acknowledged with
@@ -91,7 +91,7 @@ impl Holdings {
             stand_ins: BTreeMap::new(),
             items: Items::default(),
             trees,
-            lives: Lives::default(),
+            lives: PartitionLives::default(),
             unverified: BTreeMap::new(),
             forgotten: BTreeSet::new(),
             awaited: BTreeSet::new(),

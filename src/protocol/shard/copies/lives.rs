@@ -20,7 +20,7 @@ use crate::protocol::wire::CompareReply;
 
 /// The lives of this process, by partition.
 #[derive(Debug, Default)]
-pub(crate) struct Lives {
+pub(crate) struct PartitionLives {
     first: u64,
     later: BTreeMap<PartitionId, u64>,
 }
@@ -34,7 +34,7 @@ pub(crate) struct Clocks {
     pub(crate) theirs: Option<(u64, PartitionClock)>,
 }
 
-impl Lives {
+impl PartitionLives {
     /// A process begins, with a number that no other has.
     pub(crate) fn begin(&mut self, life: u64) {
         self.first = life;

@@ -54,7 +54,7 @@ impl Settings {
 
 /// What was counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Tally {
+pub struct Traffic {
     /// Events handled.
     pub events: u64,
     /// Datagrams sent.
@@ -101,7 +101,7 @@ struct Seat<D> {
 }
 
 /// Detectors in virtual time.
-pub struct World<D: Detector> {
+pub struct Arena<D: Detector> {
     settings: Settings,
     common: D::Common,
     heap: Heap<Event>,
@@ -113,7 +113,7 @@ pub struct World<D: Detector> {
     /// Members cut off from all others.
     cut: BTreeSet<u32>,
     watched: Option<Watch>,
-    tally: Tally,
+    tally: Traffic,
 }
 
 /// What is being waited for, and who has come to know it.
@@ -127,13 +127,13 @@ struct Watch {
     times: Vec<u64>,
 }
 
-impl<D: Detector> fmt::Debug for World<D> {
+impl<D: Detector> fmt::Debug for Arena<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("World").field("settings", &self.settings).field("tally", &self.tally).finish_non_exhaustive()
+        f.debug_struct("Arena").field("settings", &self.settings).field("tally", &self.tally).finish_non_exhaustive()
     }
 }
 
-impl<D: Detector> World<D> {
+impl<D: Detector> Arena<D> {
     /// Everybody starts at once, all links up.
     #[must_use]
     pub fn new(seed: u64, settings: Settings) -> Self {
@@ -157,7 +157,7 @@ impl<D: Detector> World<D> {
             seeds: Draw::new(seed, "seeds"),
             cut: BTreeSet::new(),
             watched: None,
-            tally: Tally::default(),
+            tally: Traffic::default(),
             settings,
         };
         let nodes = world.settings.nodes;
@@ -184,7 +184,7 @@ impl<D: Detector> World<D> {
 
     /// Counts so far.
     #[must_use]
-    pub fn tally(&self) -> Tally {
+    pub fn tally(&self) -> Traffic {
         self.tally
     }
 
