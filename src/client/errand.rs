@@ -30,7 +30,7 @@ use super::line::{Asked, fresh_seed};
 use super::map::{Candidate, Map, Pick, Tried, Whom};
 use super::node::PATIENCE;
 use super::shared::Shared;
-use crate::protocol::types::{Address, PartitionId, WriteId};
+use crate::protocol::types::{Address, PartitionId, WriteId, backoff};
 use crate::protocol::version::Dot;
 use crate::protocol::wire::{Failure, FailureCode, Kind, WireError};
 use crate::transport::CallError;
@@ -325,7 +325,7 @@ impl<'a> Errand<'a> {
 /// clients of a node that was overloaded do not come back in step. Where the nodes said when to ask again, it is at
 /// least that, and up to half of it more.
 pub(super) fn back_off(rounds: u32, hint: Duration) -> Duration {
-    let whole = WAIT_MIN.saturating_mul(1 << rounds.saturating_sub(1).min(16)).min(WAIT_MAX);
+    let whole = backoff(WAIT_MIN, rounds.saturating_sub(1), WAIT_MAX);
     let hint = hint.min(HINT_MAX);
     let least = (whole / 2).max(hint);
     let span = u64::try_from((whole / 2).max(hint / 2).as_nanos()).expect("half of the longest hint is 5 s");

@@ -5,6 +5,8 @@ use std::time::Duration;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
+use crate::protocol::types::backoff;
+
 /// The first wait, before jitter.
 pub(super) const WAIT_MIN: Duration = Duration::from_millis(100);
 /// The longest wait: a node that comes back is used again within this time.
@@ -25,7 +27,7 @@ impl Backoff {
     /// The wait after one more failure: 100 ms, doubled each time up to 5 s, of which a random half to whole is taken.
     /// After a node's restart its peers must not all come back in the same millisecond.
     pub(super) fn next(&mut self) -> Duration {
-        let whole = WAIT_MIN.saturating_mul(1 << self.failures.min(16)).min(WAIT_MAX);
+        let whole = backoff(WAIT_MIN, self.failures, WAIT_MAX);
         self.failures = self.failures.saturating_add(1);
         let half = whole / 2;
         let span = u64::try_from(half.as_nanos()).expect("half of the longest wait is below 3 s");

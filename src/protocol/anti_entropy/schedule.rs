@@ -3,7 +3,7 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::types::{Instant, PartitionId};
+use crate::protocol::types::{Instant, PartitionId, backoff};
 
 /// A partition and another owner of it, by the caller's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -124,7 +124,7 @@ impl Schedule {
         self.running -= 1;
         let wait = match completed {
             true => EVERY,
-            false => (RETRY * (1 << entry.failures.min(6))).min(EVERY),
+            false => backoff(RETRY, entry.failures, EVERY),
         };
         entry.failures = if completed { 0 } else { entry.failures + 1 };
         if completed {

@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::key::KeyKind;
 use super::{ItemKey, ReadError};
-use crate::protocol::types::{ActorId, WallTime, WriteId};
+use crate::protocol::types::{WallTime, WriteId};
 use crate::protocol::version::{Dot, Mark, WriteUse};
 
 const FORMAT: u8 = 2;
@@ -106,7 +106,7 @@ impl ChangeSet {
         out.put_u64(wall.as_millis());
         out.put_u32(u32::try_from(self.stored.len()).unwrap_or(u32::MAX));
         for change in &self.stored {
-            put_dot(&mut out, change.dot);
+            out.put_u128(change.dot.to_bits());
             out.put_u128(change.write_id.as_u128());
             out.put_u64(change.mark.to_bits());
             out.put_u16(u16::try_from(change.key.as_bytes().len()).unwrap_or(u16::MAX));
@@ -114,13 +114,13 @@ impl ChangeSet {
         }
         out.put_u32(u32::try_from(self.obsolete.len()).unwrap_or(u32::MAX));
         for dot in &self.obsolete {
-            put_dot(&mut out, *dot);
+            out.put_u128(dot.to_bits());
         }
         if !self.heard.is_empty() {
             out.put_u32(u32::try_from(self.heard.len()).unwrap_or(u32::MAX));
         }
         for heard in &self.heard {
-            put_dot(&mut out, heard.dot);
+            out.put_u128(heard.dot.to_bits());
             out.put_u128(heard.write_id.as_u128());
             out.put_u64(heard.mark.to_bits());
             out.put_u64(heard.key);
@@ -139,7 +139,7 @@ impl ChangeSet {
         let wall = WallTime::from_millis(rest.try_get_u64().ok()?);
         let mut set = Self::default();
         for _ in 0..rest.try_get_u32().ok()? {
-            let dot = take_dot(&mut rest)?;
+            let dot = Dot::from_bits(rest.try_get_u128().ok()?);
             let write_id = WriteId::new(rest.try_get_u128().ok()?);
             let mark = if has_marks { Mark::from_bits(rest.try_get_u64().ok()?) } else { Mark::UNKNOWN };
             let length = usize::from(rest.try_get_u16().ok()?);
@@ -147,10 +147,10 @@ impl ChangeSet {
             set.stored.push(Change { dot, write_id, mark, key: ItemKey::from_bytes(key)? });
         }
         for _ in 0..rest.try_get_u32().ok()? {
-            set.obsolete.push(take_dot(&mut rest)?);
+            set.obsolete.push(Dot::from_bits(rest.try_get_u128().ok()?));
         }
         for _ in 0..if has_heard { rest.try_get_u32().ok()? } else { 0 } {
-            let (dot, write_id) = (take_dot(&mut rest)?, WriteId::new(rest.try_get_u128().ok()?));
+            let (dot, write_id) = (Dot::from_bits(rest.try_get_u128().ok()?), WriteId::new(rest.try_get_u128().ok()?));
             let mark = Mark::from_bits(rest.try_get_u64().ok()?);
             set.heard.push(WriteUse { write_id, dot, mark, key: rest.try_get_u64().ok()? });
         }
@@ -281,13 +281,4 @@ fn change_key(sequence: u64) -> Bytes {
     key.put_u8(KeyKind::Change as u8);
     key.put_u64(sequence);
     key.into()
-}
-
-fn put_dot(out: &mut Vec<u8>, dot: Dot) {
-    out.put_u64(dot.actor().as_u64());
-    out.put_u64(dot.counter());
-}
-
-fn take_dot(rest: &mut Bytes) -> Option<Dot> {
-    Some(Dot::new(ActorId::new(rest.try_get_u64().ok()?), rest.try_get_u64().ok()?))
 }

@@ -17,7 +17,7 @@ use rand_core::Rng;
 use super::copies::{Copies, Holdings, Home, PAGE_BYTES, PAGE_HINTS};
 use super::ground::{Correlation, Ground, Output, PeerIndex};
 use crate::protocol::replica::{HintPage, HintRange, ItemKey, ReadError, ReadId, open_copy};
-use crate::protocol::types::{Instant, PartitionId};
+use crate::protocol::types::{Instant, PartitionId, backoff};
 use crate::protocol::wire::{Frame, Kind, MergeReply, MergeRequest};
 
 /// Hints on their way to one home node at most: 64 of a kilobyte are one full packet train.
@@ -219,8 +219,8 @@ impl Handoff {
 
     /// Half to one and a half of the doubled wait, so that the fallbacks of one node do not all come at once.
     fn retry_after(copies: &mut Copies<'_>, peer: PeerIndex) -> Duration {
-        let failures = copies.held.hints.homes.get(&peer).map_or(0, |home| home.failures).min(6);
-        let wait = (RETRY.0 * (1 << failures)).min(RETRY.1);
+        let failures = copies.held.hints.homes.get(&peer).map_or(0, |home| home.failures);
+        let wait = backoff(RETRY.0, failures, RETRY.1);
         let jitter = copies.ground.rng.next_u64() % 1_024;
         wait / 2 + wait * u32::try_from(jitter).unwrap_or(0) / 1_024
     }

@@ -17,4 +17,4 @@ pub use histogram::{Histogram, Scale, Seconds, Things, Versions};
 pub use id::{ActorId, BootGeneration, ClusterId, DiskId, IdError, NodeId, PartitionId, WriteId};
 pub use policy::ConflictPolicy;
 pub use quorum::{Quorum, QuorumError, Strictness};
-pub use time::{Hlc, Instant, WallTime};
+pub use time::{Hlc, Instant, WallTime, backoff};

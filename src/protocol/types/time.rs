@@ -96,3 +96,9 @@ impl Hlc {
         Duration::from_millis((self.0 >> 16).saturating_sub(wall.0))
     }
 }
+
+/// How long to wait after so many failures in a row: `first` after none, twice as long with each, and `most` at most.
+#[must_use]
+pub fn backoff(first: Duration, failures: u32, most: Duration) -> Duration {
+    first.saturating_mul(2_u32.saturating_pow(failures)).min(most)
+}

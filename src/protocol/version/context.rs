@@ -159,7 +159,7 @@ impl Context {
             return Err(ContextError::Address);
         }
         let hlc = Hlc::from_bits(body.get_u64());
-        let own = Dot::new(ActorId::new(body.get_u64()), body.get_u64());
+        let own = Dot::from_bits(body.get_u128());
         let own = (own.counter() > 0).then_some(own);
         let count = usize::from(body.get_u16());
         if count > VECTOR_ENTRIES_MAX || body.remaining() != count * ENTRY_BYTES {
@@ -237,8 +237,7 @@ impl Mint {
         out.put_u16(0);
         let mut count = 0_u16;
         for dot in seen {
-            out.put_u64(dot.actor().as_u64());
-            out.put_u64(dot.counter());
+            out.put_u128(dot.to_bits());
             count = count.saturating_add(1);
         }
         out[count_at..count_at + 2].copy_from_slice(&count.to_be_bytes());

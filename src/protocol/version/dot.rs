@@ -20,6 +20,19 @@ impl Dot {
         Self { actor, counter }
     }
 
+    /// The dot as frames and records have it: the actor above the counter.
+    #[must_use]
+    pub const fn to_bits(self) -> u128 {
+        (self.actor.as_u64() as u128) << 64 | self.counter as u128
+    }
+
+    /// The dot that [`Dot::to_bits`] made.
+    #[must_use]
+    #[expect(clippy::cast_possible_truncation, reason = "each half is taken by itself")]
+    pub const fn from_bits(bits: u128) -> Self {
+        Self::new(ActorId::new((bits >> 64) as u64), bits as u64)
+    }
+
     /// Who coordinated the write.
     #[must_use]
     pub const fn actor(self) -> ActorId {

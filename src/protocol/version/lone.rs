@@ -8,7 +8,7 @@ use bytes::Buf;
 
 use super::record::{ENTRY_BYTES, VERSION_BYTES, decode_version, header_of, payload_bytes, verify_header};
 use super::{Dot, Version};
-use crate::protocol::types::{ActorId, Expiry};
+use crate::protocol::types::Expiry;
 
 /// What there is to be shown of such an item.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl<'a> Lone<'a> {
 
     fn past(&self) -> impl Iterator<Item = Dot> {
         let entries = self.past.chunks_exact(ENTRY_BYTES);
-        entries.map(|mut entry| Dot::new(ActorId::new(entry.get_u64()), entry.get_u64()))
+        entries.map(|mut entry| Dot::from_bits(entry.get_u128()))
     }
 
     /// What somebody has seen who is shown the item: one dot of each actor, in their order.

@@ -93,13 +93,11 @@ impl Siblings {
         out.put_u64(0);
         out.put_u16(count_u16(self.vector().len()));
         for dot in self.vector().iter() {
-            out.put_u64(dot.actor().as_u64());
-            out.put_u64(dot.counter());
+            out.put_u128(dot.to_bits());
         }
         out.put_u16(count_u16(self.versions().len()));
         for version in self.versions() {
-            out.put_u64(version.dot.actor().as_u64());
-            out.put_u64(version.dot.counter());
+            out.put_u128(version.dot.to_bits());
             out.put_u64(version.hlc.to_bits());
             out.put_u128(version.write_id.as_u128());
             out.put_u8(flags_of(version));
@@ -339,7 +337,7 @@ fn decode_count(header: &mut &[u8], what: &'static str, bound: usize, bytes_each
 
 /// One version without its value, and the value's length. The caller checked that the bytes are there.
 pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), RecordError> {
-    let dot = Dot::new(ActorId::new(header.get_u64()), header.get_u64());
+    let dot = Dot::from_bits(header.get_u128());
     let hlc = Hlc::from_bits(header.get_u64());
     let write_id = WriteId::new(header.get_u128());
     let flags = header.get_u8();

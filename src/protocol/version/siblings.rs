@@ -76,7 +76,7 @@ impl Version {
     /// replaces: owners that make one at once have made one write.
     #[must_use]
     pub fn ended(&self, dot: Dot, address: &Address) -> Self {
-        let write_id = WriteId::new(u128::from(self.dot.actor().as_u64()) << 64 | u128::from(self.dot.counter()));
+        let write_id = WriteId::new(self.dot.to_bits());
         Self {
             dot,
             hlc: self.hlc,

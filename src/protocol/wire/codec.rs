@@ -4,7 +4,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::protocol::ring::HoldingError;
 use crate::protocol::types::{Address, AddressError};
-use crate::protocol::version::RecordError;
+use crate::protocol::version::{Dot, RecordError};
 
 /// The protocol version that this program speaks.
 pub const PROTOCOL_VERSION: u8 = 1;
@@ -78,6 +78,10 @@ impl Reader {
     pub(super) fn u32(&mut self, what: &'static str) -> Result<u32, WireError> {
         self.need(4, what)?;
         Ok(self.rest.get_u32())
+    }
+
+    pub(super) fn dot(&mut self) -> Result<Dot, WireError> {
+        self.u128("dot").map(Dot::from_bits)
     }
 
     pub(super) fn u64(&mut self, what: &'static str) -> Result<u64, WireError> {

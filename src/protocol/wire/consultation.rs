@@ -15,7 +15,7 @@ use super::WireError;
 use super::codec::Reader;
 use super::frame::{Frame, Header};
 use super::replication::{ReadReply, ReadRequest};
-use crate::protocol::types::{ActorId, WriteId};
+use crate::protocol::types::WriteId;
 use crate::protocol::version::{Dot, Mark};
 
 /// Uses of one id that are told at most. A write has a dot for each owner that coordinated it, and there are 7 owners.
@@ -69,8 +69,7 @@ impl ConsultReply {
         Frame::build(header, 2 + uses.len() * USE_BYTES + read.body_bytes(), |out| {
             out.put_u16(u16::try_from(uses.len()).expect("at most 64"));
             for (dot, mark) in uses {
-                out.put_u64(dot.actor().as_u64());
-                out.put_u64(dot.counter());
+                out.put_u128(dot.to_bits());
                 out.put_u64(mark.to_bits());
             }
             read.encode(out);
@@ -86,7 +85,7 @@ impl ConsultReply {
         }
         let mut uses = Vec::with_capacity(count);
         for _ in 0..count {
-            let dot = Dot::new(ActorId::new(reader.u64("actor")?), reader.u64("counter")?);
+            let dot = reader.dot()?;
             uses.push((dot, Mark::from_bits(reader.u64("mark")?)));
         }
         Ok(Self { uses, read: reader.rest() })

@@ -15,8 +15,8 @@ use bytes::{BufMut, Bytes};
 use super::WireError;
 use super::codec::Reader;
 use crate::protocol::ring::{Claim, Holding};
-use crate::protocol::types::{ActorId, NodeId, PartitionId, WriteId};
-use crate::protocol::version::{Dot, Mark, WriteUse};
+use crate::protocol::types::{NodeId, PartitionId, WriteId};
+use crate::protocol::version::{Mark, WriteUse};
 
 /// Tells a member who owns a partition, as far as the sender knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,8 +75,7 @@ impl LogReply {
         out.put_u32(u32::try_from(self.uses.len()).expect("a log of a mebibyte has thousands of writes"));
         for WriteUse { write_id, dot, mark, key } in &self.uses {
             out.put_u128(write_id.as_u128());
-            out.put_u64(dot.actor().as_u64());
-            out.put_u64(dot.counter());
+            out.put_u128(dot.to_bits());
             out.put_u64(mark.to_bits());
             out.put_u64(*key);
         }
@@ -89,7 +88,7 @@ impl LogReply {
         let mut uses = Vec::new();
         for _ in 0..count {
             let write_id = WriteId::new(reader.u128("write id")?);
-            let dot = Dot::new(ActorId::new(reader.u64("actor")?), reader.u64("counter")?);
+            let dot = reader.dot()?;
             let (mark, key) = (Mark::from_bits(reader.u64("mark")?), reader.u64("key")?);
             uses.push(WriteUse { write_id, dot, mark, key });
         }

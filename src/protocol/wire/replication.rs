@@ -22,7 +22,7 @@ use super::WireError;
 use super::codec::{Reader, address_bytes, put_address};
 use super::frame::{Frame, Header};
 use crate::protocol::types::limits::MERGED_VERSIONS_MAX;
-use crate::protocol::types::{ActorId, Address, NodeId};
+use crate::protocol::types::{Address, NodeId};
 use crate::protocol::version::{Dot, Retired, Siblings};
 
 const FLAG_UNVERIFIED: u8 = 1;
@@ -128,8 +128,7 @@ impl ReadRequest {
         }
         out.put_u16(u16::try_from(self.wanted.len()).expect("an item has 4,096 versions at most"));
         for dot in &self.wanted {
-            out.put_u64(dot.actor().as_u64());
-            out.put_u64(dot.counter());
+            out.put_u128(dot.to_bits());
         }
     }
 
@@ -145,7 +144,7 @@ impl ReadRequest {
             return Err(WireError::Field { what: "number of versions", found: count as u64 });
         }
         for _ in 0..count {
-            out.wanted.push(Dot::new(ActorId::new(reader.u64("actor")?), reader.u64("counter")?));
+            out.wanted.push(reader.dot()?);
         }
         reader.finish()?;
         Ok(out)

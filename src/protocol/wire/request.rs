@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::WireError;
 use super::codec::{Reader, address_bytes, put_address, put_bytes_u16, put_bytes_u32};
-use crate::protocol::types::{ActorId, Address, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
+use crate::protocol::types::{Address, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::protocol::version::{Dot, Lone, Mint, Version};
 
 /// Reads an item.
@@ -189,10 +189,6 @@ pub(super) fn strictness_u8(strictness: Strictness) -> u8 {
     }
 }
 
-fn dot(reader: &mut Reader) -> Result<Dot, WireError> {
-    Ok(Dot::new(ActorId::new(reader.u64("dot")?), reader.u64("dot")?))
-}
-
 fn expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
     let found = reader.u64("expiry")?;
     Expiry::from_millis(found).ok_or(WireError::Field { what: "expiry", found })
@@ -204,11 +200,6 @@ fn end(reader: &mut Reader) -> Result<Expiry, WireError> {
         Expiry::NEVER => Err(WireError::Field { what: "expiry", found: 0 }),
         end => Ok(end),
     }
-}
-
-fn put_dot(out: &mut impl BufMut, dot: Dot) {
-    out.put_u64(dot.actor().as_u64());
-    out.put_u64(dot.counter());
 }
 
 impl GetRequest {
@@ -239,7 +230,7 @@ const SHOWN_BYTES: usize = 16 + 8 + 16 + 8 + 4;
 pub(super) const EXPIRY_BYTES: usize = 8;
 
 fn put_shown(out: &mut impl BufMut, version: &Version, value: &[u8]) {
-    put_dot(out, version.dot);
+    out.put_u128(version.dot.to_bits());
     out.put_u64(version.hlc.to_bits());
     out.put_u128(version.write_id.as_u128());
     out.put_u64(version.checksum);
@@ -296,7 +287,7 @@ impl GetReply {
         let mut versions = Vec::with_capacity(count);
         for _ in 0..count {
             versions.push(Version {
-                dot: dot(&mut reader)?,
+                dot: reader.dot()?,
                 hlc: Hlc::from_bits(reader.u64("hlc")?),
                 write_id: WriteId::new(reader.u128("write id")?),
                 tombstone: false,
@@ -389,7 +380,7 @@ impl PutReply {
 
     /// Appends the body.
     pub fn encode(&self, out: &mut impl BufMut) {
-        put_dot(out, self.dot);
+        out.put_u128(self.dot.to_bits());
         out.put_u128(self.write_id.as_u128());
         out.put_u16(self.versions);
         put_bytes_u32(out, &self.token);
@@ -403,7 +394,7 @@ impl PutReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let dot = dot(&mut reader)?;
+        let dot = reader.dot()?;
         let write_id = WriteId::new(reader.u128("write id")?);
         let versions = reader.u16("versions")?;
         let token = reader.bytes_u32("context")?;

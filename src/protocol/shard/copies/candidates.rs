@@ -5,7 +5,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::protocol::replica::ItemKey;
-use crate::protocol::types::{Instant, PartitionId};
+use crate::protocol::types::{Instant, PartitionId, backoff};
 
 /// Candidates of a shard: a few megabytes.
 const CANDIDATES_MAX: usize = 16_384;
@@ -81,7 +81,7 @@ impl Candidates {
 
     /// A round could not end with the item.
     pub(crate) fn again(&mut self, now: Instant, partition: PartitionId, key: ItemKey, candidate: Candidate) {
-        let wait = (RETRY.0 * (1 << candidate.failures.min(10))).min(RETRY.1);
+        let wait = backoff(RETRY.0, candidate.failures, RETRY.1);
         let failures = candidate.failures + 1;
         // A write that came meanwhile has queued it anew.
         if !self.items.contains_key(&(partition, key.clone())) {
