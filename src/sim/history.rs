@@ -80,7 +80,7 @@ pub(super) struct Item {
     /// was replaced, and an earlier sibling of the same actor may stand beside it. They are not over before an entry
     /// that covers them is stripped where they are not held.
     pub(super) spared: BTreeSet<Dot>,
-    /// What each node last asked to have confirmed of it, while partitions move: a record's hash, and who owned it then.
+    /// What each node last wanted confirmed of it while partitions move: a record's hash, and who owned it then.
     pub(super) rounds: BTreeMap<u16, (u64, Vec<u16>)>,
     /// Sessions that write it, when all of them read first.
     pub(super) modifiers: Option<usize>,

@@ -166,14 +166,13 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
         }
         // Values that are deleted, and left so, between a guest's copy and the moment at which it counts.
         Broken::JoinerJudges | Broken::KeepReaped => {
-            match rule {
-                Broken::KeepReaped => moving(options, &[Fault::Change, Fault::Clog]),
+            if rule == Broken::KeepReaped {
+                moving(options, &[Fault::Change, Fault::Clog]);
+            } else {
                 // A strict read learns of it when its write-back is refused. A sloppy one has this rule alone.
-                _ => {
-                    options.calm();
-                    moving(options, &[Fault::Change]);
-                    options.load.sloppy = 1_000_000;
-                }
+                options.calm();
+                moving(options, &[Fault::Change]);
+                options.load.sloppy = 1_000_000;
             }
             (options.nemesis.every_ms, options.settling_ms, options.partitions) = (500, 0, 8);
             let load = &mut options.load;

@@ -10,7 +10,7 @@ use super::{FLOORS, source_files};
 /// Lines without tests. Those within a file stand at its end.
 fn lines(file: &Source) -> usize {
     let is_test = file.path.contains("/tests/") || file.path.ends_with("/tests.rs");
-    if is_test { 0 } else { file.text.lines().take_while(|line| !line.starts_with("#[cfg(test)]")).count() }
+    if is_test { 0 } else { file.text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default().lines().count() }
 }
 
 /// How many functions are handed each type by `&mut`.

@@ -145,6 +145,10 @@ fn read(file: &Source) -> Read<'_> {
             "struct" | "enum" | "union" | "trait" | "type" | "const" | "static" | "fn" if depth == 0 => {
                 found.items.insert(word(at + 1));
             }
+            // Of a macro.
+            "struct" | "enum" if word(at - 1) == "pub" => {
+                found.items.insert(word(at + 1));
+            }
             "mod" if depth == 0 => {
                 found.children.insert(word(at + 1));
             }
