@@ -21,7 +21,7 @@ use super::moving::Moving;
 use super::reaping::{Confirms, Reaping};
 use super::requests::{Ranges, Renewal, Requests, Verb};
 use super::restoring;
-use super::serving::{Comparing, Scans, Serving};
+use super::serving::{Comparing, Merging, Scans, Serving};
 use super::sweeping::Sweeping;
 use crate::protocol::replica::{HintPage, ItemKey, ItemPage, ReadError, ReadId};
 use crate::protocol::types::{Instant, PartitionId, Strictness};
@@ -33,6 +33,7 @@ pub(super) struct Machines {
     pub(super) requests: Requests,
     pub(super) ranges: Ranges,
     serving: Serving,
+    merging: Merging,
     pub(super) scans: Scans,
     comparing: Comparing,
     pub(super) exchanges: Exchanges,
@@ -51,6 +52,7 @@ impl Machines {
             requests: Requests::new(ground.config.shards),
             ranges: Ranges::default(),
             serving: Serving::default(),
+            merging: Merging::default(),
             scans: Scans::default(),
             comparing: Comparing::default(),
             exchanges: Exchanges::plan(ground, held),
@@ -140,8 +142,8 @@ impl Machines {
             Some(Kind::Inspect) => self.serving.accept_inspect(copies, source, frame),
             Some(Kind::Read) => self.serving.accept_read(copies, source, frame),
             Some(Kind::Consult) => self.serving.accept_consult(copies, source, frame),
-            Some(Kind::Merge) => self.serving.accept_merge(copies, source, frame),
-            Some(Kind::Hint) => self.serving.accept_hint(copies, source, frame),
+            Some(Kind::Merge) => self.merging.accept_merge(copies, source, frame),
+            Some(Kind::Hint) => self.merging.accept_hint(copies, source, frame),
             Some(Kind::Compare) => Comparing::accept_compare(copies, source, frame),
             Some(Kind::Keys) => self.comparing.accept_keys(copies, source, frame),
             Some(Kind::Page) => self.comparing.accept_page(copies, source, frame),
@@ -265,6 +267,7 @@ impl Machines {
             Ticket::Request(number) => self.requests.handle_copy(copies, at, number, copy),
             Ticket::RequestHint(number) => self.requests.handle_hint(copies, number, copy),
             Ticket::Serving(number) => self.serving.handle_copy(copies, at, number, copy),
+            Ticket::Merging(number) => self.merging.handle_copy(copies, at, number, copy),
             Ticket::ServingHint(number) => self.serving.handle_hint(copies, number, copy),
             Ticket::Exchange(number) => self.exchanges.handle_copy(copies, at, number, copy),
             Ticket::Filling(number) => self.filling.handle_copy(copies, at, number, copy),

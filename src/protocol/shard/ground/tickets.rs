@@ -17,6 +17,8 @@ pub(crate) enum Ticket {
     Request(u64),
     /// A peer's or a person's, who are served.
     Serving(u64),
+    /// Of a peer's item that is to be joined into the copy.
+    Merging(u64),
     /// An exchange's.
     Exchange(u64),
     /// A round of reaping's.

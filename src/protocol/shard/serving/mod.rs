@@ -6,21 +6,23 @@
 //! for a read that is under way, and finds a damaged copy as every reader does.
 
 mod comparing;
+mod merging;
 mod scans;
 pub(super) use comparing::Comparing;
+pub(super) use merging::Merging;
 pub(super) use scans::Scans;
 
-use crate::protocol::replica::{ItemKey, open_copy};
-use crate::protocol::ring::{KeyHash, partition_of};
+use crate::protocol::replica::ItemKey;
+use crate::protocol::ring::KeyHash;
 use crate::protocol::shard::copies::{
-    Copies, Extent, Gather, Gathers, HEAD_ABOVE_BYTES, Held, LocalCopy, Looked, overloaded,
+    Copies, Extent, Gather, Gathers, HEAD_ABOVE_BYTES, LocalCopy, Looked, overloaded,
 };
 use crate::protocol::shard::ground::{Destination, Questions, Source, Ticket, refusal};
 use crate::protocol::types::{Address, PartitionId};
-use crate::protocol::version::{Head, Retired};
+use crate::protocol::version::Head;
 use crate::protocol::wire::{
-    ConsultReply, ConsultRequest, Failure, FailureCode, Frame, Header, HintRequest, InspectReply, InspectRequest,
-    Inspected, Kind, MergeReply, MergeRequest, ReadReply, ReadRequest, ReadResult, Refused,
+    ConsultReply, ConsultRequest, Failure, Frame, Header, InspectReply, InspectRequest, Inspected, Kind, ReadReply,
+    ReadRequest, ReadResult,
 };
 
 /// Who waits for this node's copy of an item, and what for.
@@ -30,16 +32,12 @@ enum Served {
     Read { source: Source, header: Header, extent: Extent },
     /// A person who wants to know what there is of it.
     Inspect { source: Source, header: Header },
-    /// A peer whose item is to be joined into it, or into a hint.
-    Merge { source: Source, header: Header, address: Address, held: Held },
 }
 
 impl Served {
     fn asker(&self) -> (Source, Header) {
         match self {
-            Self::Read { source, header, .. }
-            | Self::Inspect { source, header }
-            | Self::Merge { source, header, .. } => (*source, *header),
+            Self::Read { source, header, .. } | Self::Inspect { source, header } => (*source, *header),
         }
     }
 }
@@ -94,28 +92,6 @@ impl Serving {
             }
             Extent::Whole | Extent::HeadIfLarge | Extent::For { .. } => ReadResult::Found(held.record),
         }
-    }
-
-    /// Keeps a peer's write for an owner that the peer cannot reach.
-    fn serve_hint(
-        &mut self,
-        copies: &mut Copies<'_>,
-        (source, header): (Source, Header),
-        request: HintRequest,
-        partition: PartitionId,
-        hash: KeyHash,
-    ) -> Result<(), Failure> {
-        copies.ground.counters.hints_asked += 1;
-        let HintRequest { home, address, record } = request;
-        if home == copies.ground.view.me || !copies.ground.owning_nodes(partition).any(|owner| owner == home) {
-            let text =
-                format!("node {home} is not an owner of partition {partition} that this node could stand in for");
-            return Err(Failure::new(FailureCode::Stale, text));
-        }
-        let item = open_copy(&address, &record)
-            .map_err(|error| Failure::new(FailureCode::BadInput, format!("the item to keep is damaged: {error}")))?;
-        let key = ItemKey::new(&address, hash).hinted(home, partition);
-        self.merge_into(copies, (source, header), (partition, &key, &address), Held { item, record })
     }
 
     /// Reads what this node keeps of an item that it does not own.
@@ -260,37 +236,6 @@ impl Serving {
         }
     }
 
-    pub(super) fn accept_merge(
-        &mut self,
-        copies: &mut Copies<'_>,
-        source: Source,
-        frame: Frame,
-    ) -> Result<(), Failure> {
-        let request = MergeRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        match copies.ground.place_question(source, &request.address, frame)? {
-            Destination::Here(partition, hash, header) => {
-                self.serve_merge(copies, (source, header), request, partition, hash)
-            }
-            Destination::OtherNode(partition, _) => Err(copies.ground.not_an_owner(partition)),
-            Destination::Done => Ok(()),
-        }
-    }
-
-    pub(super) fn accept_hint(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let request = HintRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        let hash = KeyHash::of(&request.address, copies.ground.view.layout.parameters().hash_seed);
-        let partition = partition_of(hash, copies.ground.view.layout.partition_bits());
-        let Some(frame) = copies.ground.place_here(source, partition, frame)? else { return Ok(()) };
-        if copies.ground.refuse_stale(source, &frame.header, partition) {
-            return Ok(());
-        }
-        if copies.ground.owns(partition) {
-            let text = format!("this node owns partition {partition} itself: it keeps copies of it, not hints");
-            return Err(Failure::new(FailureCode::Stale, text));
-        }
-        self.serve_hint(copies, (source, frame.header), request, partition, hash)
-    }
-
     /// Answers a peer that coordinates a write.
     pub(super) fn accept_consult(
         &mut self,
@@ -347,19 +292,11 @@ impl Serving {
         if let Err(failure) = copies.ground.refuse_expired(copies.now, source, &header) {
             return copies.ground.reply_failure(source, header.correlation, &failure);
         }
-        // Others may own the partition by now, and may have been compared with this copy already: what is joined to it
-        // now must not count among those of before.
-        if matches!(served, Served::Merge { .. }) && copies.ground.refuse_stale(source, &header, partition) {
-            return;
-        }
         match served {
             Served::Read { extent, .. } => {
                 Self::send_copy(copies, (source, header.correlation), partition, key, copy, &extent);
             }
             Served::Inspect { .. } => Self::tell_copy(copies, (source, header.correlation), partition, key, copy),
-            Served::Merge { address, held, .. } => {
-                Self::merge(copies, (source, header), &address, partition, key, held, copy);
-            }
         }
     }
 
@@ -384,93 +321,6 @@ impl Serving {
             None => Frame::build(header(Kind::ReadReply), reply.body_bytes(), |out| reply.encode(out)),
         };
         copies.reply_when_durable(source, key, bytes);
-    }
-
-    fn serve_merge(
-        &mut self,
-        copies: &mut Copies<'_>,
-        (source, header): (Source, Header),
-        request: MergeRequest,
-        partition: PartitionId,
-        hash: KeyHash,
-    ) -> Result<(), Failure> {
-        copies.ground.counters.replica_merges += 1;
-        let MergeRequest { address, record } = request;
-        // Verified before it is stored (rule 5): a copy that is damaged where it comes from goes no further.
-        let item = open_copy(&address, &record)
-            .map_err(|error| Failure::new(FailureCode::BadInput, format!("the item to join is damaged: {error}")))?;
-        let key = ItemKey::new(&address, hash);
-        self.merge_into(copies, (source, header), (partition, &key, &address), Held { item, record })
-    }
-
-    /// Looks at this node's copy, or at a hint, and joins a peer's item into it.
-    fn merge_into(
-        &mut self,
-        copies: &mut Copies<'_>,
-        (source, header): (Source, Header),
-        (partition, key, address): (PartitionId, &ItemKey, &Address),
-        held: Held,
-    ) -> Result<(), Failure> {
-        let ticket = Ticket::Serving(self.served.next());
-        match copies.look((partition, key, address), ticket) {
-            Looked::Now(copy) => Self::merge(copies, (source, header), address, partition, key, held, copy),
-            Looked::Later => self.served.keep(Served::Merge { source, header, address: address.clone(), held }),
-            Looked::Full => return Err(overloaded()),
-        }
-        Ok(())
-    }
-
-    /// Joins a peer's item into this node's copy, or into a hint. A copy never refuses or truncates; hints have a
-    /// bound.
-    fn merge(
-        copies: &mut Copies<'_>,
-        (source, header): (Source, Header),
-        address: &Address,
-        partition: PartitionId,
-        key: &ItemKey,
-        theirs: Held,
-        copy: LocalCopy,
-    ) {
-        let ours = match copy {
-            Ok(ours) => ours,
-            Err(unreadable) => {
-                // Joining into an empty copy would turn "unknown" into "absent" for all other versions.
-                let text = format!("this node's copy is unreadable, so nothing is joined to it: {unreadable}");
-                copies.ground.reply_failure(source, header.correlation, &Failure::new(FailureCode::Unreadable, text));
-                return;
-            }
-        };
-        let before = ours.as_ref().map_or(0, |held| held.record.len());
-        copies.note_overtaken(partition, key, ours.as_ref(), &theirs.item);
-        let contested = header.is_contested();
-        let (theirs, retired) = match contested {
-            true => (theirs, Retired::default()),
-            false => copies.without_obsolete((partition, key), ours.as_ref(), theirs),
-        };
-        copies.ground.counters.taken_back += u64::from(contested);
-        if let Some(joined) = copies.joined((partition, key, address), ours.as_ref(), theirs) {
-            let after = joined.record.len();
-            if let Err(failure) = copies.check_hint_room(key, before, after) {
-                copies.ground.counters.hints_refused += 1;
-                return copies.ground.reply_failure(source, header.correlation, &failure);
-            }
-            if let Err(failure) = copies.check_room_for_merge(before, after) {
-                return copies.ground.reply_failure(source, header.correlation, &failure);
-            }
-            copies.store(partition, key, ours.as_ref(), joined);
-        }
-        let fsynced = copies.held.release.fsyncs() || header.wants_fsync();
-        let (kind, refused) = match key.is_hint() {
-            true => (Kind::HintReply, Refused::default()),
-            false => (Kind::MergeReply, retired.into()),
-        };
-        let reply = MergeReply { fsynced, refused };
-        let answer = copies.ground.answer(kind, header.correlation);
-        let bytes = Frame::build(answer, MergeReply::BODY_BYTES, |out| reply.encode(out));
-        match header.wants_fsync() {
-            true => copies.reply_when_fsynced(source, key, bytes),
-            false => copies.reply_when_durable(source, key, bytes),
-        }
     }
 }
 
