@@ -1,7 +1,7 @@
 # Two commands: `make run` starts three nodes in one process, `make test` is everything that must pass.
 #
-# ONE cargo profile, release, for the program, clippy, the docs, the tests and the benches: RocksDB's C++ takes 11
-# minutes on two cores, belongs to a profile, and is compiled once.
+# ONE cargo profile, release, for the program, clippy, the docs, the tests and the benches: RocksDB's C++ takes
+# minutes, belongs to a profile, and is compiled once.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -23,7 +23,8 @@ export QUORATE_CACHE_USED
 export CARGO_TARGET_DIR := $(QUORATE_CACHE_USED)/target
 export PATH := $(QUORATE_CACHE_USED)/tools/bin:$(PATH)
 endif
-export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
+# With a C++ compiler in front that takes RocksDB's files in batches.
+export PATH := $(CURDIR)/.cargo/unity:$(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 # The cache is emptied above this size: first of what is ours, and only then of RocksDB.
 CACHE_GIB_MAX ?= 12
