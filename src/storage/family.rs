@@ -1,7 +1,7 @@
 //! Column families: their names, and the format that each says it is written in.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use crate::protocol::types::PartitionId;
 
@@ -48,11 +48,13 @@ pub(super) struct Family {
     text: String,
     /// The flusher's tick at the first write since the last flush; 0 when there was none.
     first_unflushed: AtomicU32,
+    /// Entries of memtables that listings have sorted since a flush was last asked for.
+    sorted: AtomicU64,
 }
 
 impl Family {
     pub(super) fn new(name: FamilyName) -> Self {
-        Self { name, text: name.to_string(), first_unflushed: AtomicU32::new(0) }
+        Self { name, text: name.to_string(), first_unflushed: AtomicU32::new(0), sorted: AtomicU64::new(0) }
     }
 
     pub(super) fn name(&self) -> FamilyName {
@@ -79,8 +81,14 @@ impl Family {
         (tick > 0).then_some(tick)
     }
 
+    /// A listing sorts so many entries. How many that makes in all.
+    pub(super) fn note_sorted(&self, entries: u64) -> u64 {
+        self.sorted.fetch_add(entries, Ordering::Relaxed) + entries
+    }
+
     /// Forgets the mark. Called BEFORE the flush begins, so that a write during it marks the family again.
     pub(super) fn unmark(&self) {
+        self.sorted.store(0, Ordering::Relaxed);
         self.first_unflushed.store(0, Ordering::Release);
     }
 }

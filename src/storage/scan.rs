@@ -118,8 +118,11 @@ fn listing(database: &Database, partition: PartitionId, options: ReadOptions) ->
     let family = database.family(FamilyName::Partition(partition)).ok_or_else(|| missing(partition))?;
     let handle = database.handle(family.name()).ok_or_else(|| missing(partition))?;
     let entries = database.number(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE);
+    // An exchange lists leaf by leaf: what is cheap once is sorted hundreds of times.
+    let is_dear =
+        entries > LISTED_ENTRIES_MAX || entries > LISTED_ENTRIES_FREE && family.note_sorted(entries) > SORTED_MAX;
     // While one waits to be written, a listing that goes on would add a small one every few pages.
-    if entries > LISTED_ENTRIES_MAX && database.number(family.name(), NUM_IMMUTABLE_MEM_TABLE) == 0 {
+    if is_dear && database.number(family.name(), NUM_IMMUTABLE_MEM_TABLE) == 0 {
         flusher::flush(database, &family, false);
     }
     Ok(database.rows(&handle, options))
@@ -166,6 +169,10 @@ pub(super) fn page_of_items(database: &Database, range: &ItemRange) -> Result<It
 /// What a memtable has at most when it is listed and stays: some 1,500 records, each with its part of the change log
 /// and of the clock. Their size does not matter, for it is pointers that are sorted.
 pub(super) const LISTED_ENTRIES_MAX: u64 = 4000;
+/// Up to here it costs less to sort them than to go through the memtable's buckets, which no flush spares.
+const LISTED_ENTRIES_FREE: u64 = 250;
+/// Entries that listings sort in all before their memtable is flushed.
+pub(super) const SORTED_MAX: u64 = 3 * LISTED_ENTRIES_MAX;
 /// Bytes of records that one page of items reads, about: a few milliseconds of a disk.
 const ITEM_PAGE_BYTES: usize = 4 * 1024 * 1024;
 

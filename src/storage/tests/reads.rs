@@ -11,7 +11,7 @@ use crate::protocol::replica::{Lookup, PartitionImage, ReadError, ReadId, ScanPa
 use crate::storage::family::FamilyName;
 use crate::storage::flusher;
 use crate::storage::pool::JOBS_MAX;
-use crate::storage::scan::{LISTED_ENTRIES_MAX, PAGE_KEYS_MAX, SKIPPED_MAX};
+use crate::storage::scan::{LISTED_ENTRIES_MAX, PAGE_KEYS_MAX, SKIPPED_MAX, SORTED_MAX};
 use crate::storage::{Rebuilt, ShardStorage};
 
 const ZERO: PartitionId = PartitionId::new(0);
@@ -254,6 +254,24 @@ fn memtable_with_many_entries_is_flushed_when_it_is_listed_and_one_with_large_on
     assert_eq!(u64::try_from(keys).unwrap(), 3 + LISTED_ENTRIES_MAX, "whether it is flushed or not");
     assert_eq!(unflushed(), 0);
     assert_eq!(scan(&mut storage, &events, all()).keys.len(), keys);
+}
+
+/// A partition that had just come was sorted anew for each leaf of its first exchanges.
+#[test]
+fn memtable_that_is_listed_again_and_again_is_flushed() {
+    let home = tempfile::tempdir().unwrap();
+    let store = open(home.path(), Durability::Os);
+    let (callbacks, events) = callbacks();
+    let seat = store.shard_seat(callbacks);
+    let mut storage = seat.storage();
+    let unflushed = || store.database.number(FamilyName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
+    storage.commit(&batch((0..1_000).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())).unwrap();
+    let entries = unflushed();
+    for _ in 0..=SORTED_MAX / entries {
+        assert_eq!(unflushed(), entries);
+        scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: 1 });
+    }
+    assert_eq!(unflushed(), 0);
 }
 
 /// Pages that come faster than the disk writes would each leave a small memtable, and from the third on writes are
