@@ -28,7 +28,7 @@ const FILLS_MAX: usize = 2;
 const PACE: Duration = Duration::from_millis(2);
 /// An owner that does not answer within so long is not waited for.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Owners that are asked in vain before the rest is left to exchanges.
+/// Owners that are asked in vain for one page before the rest is left to exchanges.
 const TRIES_MAX: usize = 4;
 /// How soon to look again whether somebody can be asked.
 const AGAIN: Duration = Duration::from_millis(500);
@@ -78,8 +78,8 @@ impl Filling {
     pub(super) fn handle_moved(&mut self, now: Instant, partition: PartitionId) {
         if let Some(fill) = self.fills.get_mut(&partition) {
             (fill.asked, fill.tries, fill.until) = (None, 0, now);
-            self.look_at = Some(now);
         }
+        self.look_at = Some(now);
     }
 
     /// Whether an answer is to a question of these.
@@ -111,6 +111,10 @@ impl Filling {
         for (partition, after) in wanted {
             if copies.ground.stopping || self.fills.len() >= copies.ground.throttle.of(FILLS_MAX) {
                 break;
+            }
+            let others = copies.ground.other_owners(partition);
+            if !others.is_empty() && !others.iter().any(|peer| copies.ground.peers.is_up(PeerIndex::new(*peer))) {
+                continue;
             }
             // Each partition begins with another owner, so that all of them give.
             let whom = partition.as_index();
@@ -149,11 +153,15 @@ impl Filling {
         }
         let up = |peer: &&u16| copies.ground.peers.is_up(PeerIndex::new(**peer));
         let Some(peer) = others.iter().cycle().skip(fill.whom % others.len()).take(others.len()).find(up) else {
-            fill.until = copies.now.instant.after(AGAIN);
-            return;
+            // Its place is for one whose owners answer.
+            copies.held.unfilled.insert(partition, fill.after.clone());
+            self.fills.remove(&partition);
+            return self.look_by(copies.now.instant);
         };
         let (pair, request) = (Pair { partition, peer: *peer }, PageRequest { partition, after: fill.after.clone() });
         let question = copies.ground.ask(copies.now, pair, Kind::Page, request.body_bytes(), |out| request.encode(out));
+        // A late answer to an earlier question would bring one page twice, and the second would be taken for the end.
+        self.asked.retain(|_, of| *of != partition);
         self.asked.insert(question, partition);
         (fill.asked, fill.until) = (Some(PeerIndex::new(*peer)), copies.now.instant.after(PATIENCE));
     }
@@ -173,6 +181,7 @@ impl Filling {
             (fill.whom, fill.tries, fill.until) = (fill.whom + 1, fill.tries + 1, now.after(AGAIN));
             return self.look_by(now.after(AGAIN));
         };
+        fill.tries = 0;
         // A page that does not rise would never end.
         let rises = reply.items.first().is_none_or(|(key, _)| *key > fill.after)
             && reply.items.windows(2).all(|pair| matches!(pair, [a, b] if a.0 < b.0));

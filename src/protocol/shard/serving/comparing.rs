@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use crate::protocol::merkle::{FANOUT, LEAVES, Listed, running_hash};
+use crate::protocol::merkle::{FANOUT, LEAVES, Listed, Tree, running_hash};
 use crate::protocol::replica::{ItemPage, ItemRange, KeyKind, PartitionClock, ReadError, ReadId};
 use crate::protocol::shard::copies::{Copies, PAGE_ITEMS};
 use crate::protocol::shard::ground::{Broken, RETRY_AFTER, Source, refusal};
@@ -67,7 +67,10 @@ impl Comparing {
             return Err(Failure::new(FailureCode::BadInput, text));
         }
         let unverified = copies.doubts(request.partition);
-        let reply = match copies.held.trees.get(request.partition).filter(|tree| tree.is_ready()) {
+        // What is coming in pages is not to be given item by item as well, at many times the price.
+        let is_filling = copies.held.unfilled.contains_key(&request.partition);
+        let is_ready = |tree: &&Tree| tree.is_ready() && (!is_filling || tree.root() == request.root);
+        let reply = match copies.held.trees.get(request.partition).filter(is_ready) {
             None => {
                 copies.held.trees.want(request.partition);
                 CompareReply { ready: false, unverified, life: 0, clock: Bytes::new(), sums: Vec::new() }

@@ -6,6 +6,7 @@ mod exchanges;
 mod expiring;
 mod failures;
 mod field;
+mod filling;
 mod heads;
 mod inspecting;
 mod late;
