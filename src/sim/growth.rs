@@ -5,11 +5,13 @@
 //! nodes       copies  charter  holdings  frames/s  gossip/s   time
 //!  10 -> 11     1117     24 K     103 K   39,074 B     260 B   31 s
 //! 100 -> 101     121     28 K     103 K    3,209 B      72 B    5 s
+//! 100 -> 200    6100     36 K     104 K   38,128 B      74 B    6 s
 //! ```
 //!
-//! (4,096 partitions, 3 copies, 2026-12-20; `cargo test --release --test sim -- --ignored --nocapture large_clusters`.)
+//! (4,096 partitions, 3 copies, 2026-12-25; `cargo test --release --test sim -- --ignored --nocapture large_clusters`.)
 //! What a node sends and keeps does not grow with the cluster: partitions are agreed among their own owners, and the
-//! rest is one charter. With a tenth of the nodes each has ten times the partitions, and says ten times as much.
+//! rest is one charter. With a tenth of the nodes each has ten times the partitions, and says ten times as much; so
+//! does each one when half of all copies move.
 
 use super::options::{Fault, Options, Overrides};
 use super::run::Run;
