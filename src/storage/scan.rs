@@ -170,7 +170,7 @@ pub(super) fn page_of_items(database: &Database, range: &ItemRange) -> Result<It
 /// and of the clock. Their size does not matter, for it is pointers that are sorted.
 pub(super) const LISTED_ENTRIES_MAX: u64 = 4000;
 /// Up to here it costs less to sort them than to go through the memtable's buckets, which no flush spares.
-const LISTED_ENTRIES_FREE: u64 = 250;
+const LISTED_ENTRIES_FREE: u64 = 100;
 /// Entries that listings sort in all before their memtable is flushed.
 pub(super) const SORTED_MAX: u64 = 3 * LISTED_ENTRIES_MAX;
 /// Bytes of records that one page of items reads, about: a few milliseconds of a disk.

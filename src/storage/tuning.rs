@@ -10,8 +10,8 @@
 //! between column families comes from the log).
 
 use rocksdb::{
-    BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, DataBlockIndexType, LogLevel, MemtableFactory,
-    Options, SliceTransform, WriteBufferManager,
+    BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, DataBlockIndexType, LogLevel, Options, SliceTransform,
+    WriteBufferManager,
 };
 
 use super::family::FamilyName;
@@ -81,9 +81,8 @@ impl Tuning {
 
     /// Settings of the column families.
     pub(super) fn families(&self) -> FamilyOptions {
-        let others = self.family();
-        let mut partitions = self.family();
-        set_hashed(&mut partitions, self.memtable_bytes());
+        let others = self.family(Options::default());
+        let mut partitions = self.family(hashed(self.memtable_bytes()));
         // With RocksDB's four, 64 MiB of new objects rewrite the whole last level. Eight full memtables are the 128 MiB
         // at which level 0 is merged for its size anyway, and far from the 20 files that slow writes down. A lookup
         // pays with the filters of four more files.
@@ -97,8 +96,7 @@ impl Tuning {
     }
 
     /// Settings of every column family.
-    fn family(&self) -> Options {
-        let mut options = Options::default();
+    fn family(&self, mut options: Options) -> Options {
         options.set_write_buffer_size(self.memtable_bytes());
         // One being written, three being flushed: with RocksDB's two, one slow flush stalls the writer.
         options.set_max_write_buffer_number(i32::from(MEMTABLES_MAX));
@@ -141,10 +139,15 @@ impl Tuning {
 /// order: an iterator copies and sorts the memtable first. So a listing has a large memtable flushed (`scan`), and all
 /// iterators come through [`super::database::Database::rows`]: one that does not ask for the total order would see one
 /// bucket only, in silence.
-fn set_hashed(options: &mut Options, memtable_bytes: usize) {
+fn hashed(memtable_bytes: usize) -> Options {
+    // As text, for only so it can be told not to make a histogram of its buckets and write that to the text log, for
+    // every iterator: a quarter of all CPU while owners were made equal after a cut.
+    let buckets = memtable_bytes / BUCKET_PER_BYTES;
+    let memtable = format!("memtable_factory={{id=hash_linkedlist;bucket_count={buckets};log_when_flash=false}}");
+    let mut options = Options::default().get_options_from_string(memtable).expect("RocksDB knows these settings");
     // The table files' filters take in these beginnings beside the whole keys: twenty bits an item instead of ten.
     options.set_prefix_extractor(SliceTransform::create("quorate.kind-and-hash", kind_and_hash, None));
-    options.set_memtable_factory(MemtableFactory::HashLinkList { bucket_count: memtable_bytes / BUCKET_PER_BYTES });
+    options
 }
 
 /// The beginning of a storage key that all items of one key share.

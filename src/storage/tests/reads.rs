@@ -274,6 +274,19 @@ fn memtable_that_is_listed_again_and_again_is_flushed() {
     assert_eq!(unflushed(), 0);
 }
 
+/// The settings of memtables are text, which no compiler checks.
+#[test]
+fn memtables_of_partitions_are_hashed_and_make_no_histogram() {
+    let home = tempfile::tempdir().unwrap();
+    drop(open(home.path(), Durability::Os));
+    let files = std::fs::read_dir(home.path().join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
+    let newest = files.filter(|path| path.to_string_lossy().contains("/OPTIONS-")).max().unwrap();
+    let settings = std::fs::read_to_string(newest).unwrap();
+    let memtable = settings.lines().find(|line| line.contains("id=HashLinkListRepFactory")).unwrap();
+    // RocksDB's own number of buckets is 50,000.
+    assert!(memtable.contains("log_when_flash=false") && !memtable.contains("bucket_count=50000"), "{memtable}");
+}
+
 /// Pages that come faster than the disk writes would each leave a small memtable, and from the third on writes are
 /// slowed down for them.
 #[test]
