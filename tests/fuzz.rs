@@ -24,12 +24,12 @@ use quorate::protocol::version::{
     ConflictPolicy, Context, Dot, Head, Mark, Siblings, TokenKey, TokenKeys, Version, checksum,
 };
 use quorate::protocol::wire::{
-    Absent, CompareReply, CompareRequest, ConsultReply, ConsultRequest, Creation, Cursor, Failure, FailureCode, Frame,
-    FrameDecoder, GetReply, GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, Inspected,
-    KeysReply, KeysRequest, Kind, LaidItems, Life, MergeReply, MergeRequest, NodeCounts, NodeState, NodeStatus,
-    PutReply, PutRequest, RangeReply, RangeRequest, Reach, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest,
-    ShardCounts, Stored, StoredCopy, StretchReply, StretchRequest, TableRecord, VerbCounts, ViewReply, Vouch, Vouched,
-    Want, buckets_of, decode_control, decode_with_layout, encode_control, encode_with_layout,
+    Absent, Body, CompareReply, CompareRequest, ConsultReply, ConsultRequest, Creation, Cursor, Failure, FailureCode,
+    Frame, FrameDecoder, GetReply, GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, Inspected,
+    KeysReply, KeysRequest, Kind, LaidItems, LaidPage, Life, MergeReply, MergeRequest, NodeCounts, NodeState,
+    NodeStatus, PutReply, PutRequest, RangeReply, RangeRequest, Reach, ReadReply, ReadRequest, ReadResult, ScanReply,
+    ScanRequest, ShardCounts, Stored, StoredCopy, StretchReply, StretchRequest, TableRecord, VerbCounts, ViewReply,
+    Vouch, Vouched, Want, buckets_of, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -270,7 +270,7 @@ fn ranges() {
     let (mut laid, mut page) = (LaidItems::default(), Vec::new());
     laid.push(b"a", Some(&got));
     laid.push(b"b", None);
-    laid.encode(false, b"b", &mut page);
+    LaidPage { end: false, reach: Bytes::from_static(b"b"), items: laid }.encode(&mut page);
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone();
     let (from, until) = (key.clone(), ItemKey::end_of(&address(), KeyHash::from_bits(5)));
     let stretch = StretchRequest { partition: PartitionId::new(3), from, until, reverse: false, hash: 9 };

@@ -32,7 +32,7 @@ use super::node::PATIENCE;
 use super::shared::Shared;
 use crate::protocol::types::{Address, PartitionId, WriteId, backoff};
 use crate::protocol::version::Dot;
-use crate::protocol::wire::{Failure, FailureCode, Kind, WireError};
+use crate::protocol::wire::{Body, Failure, FailureCode, Kind, WireError};
 use crate::transport::CallError;
 
 /// The wait after the first round in vain, before jitter.
@@ -55,10 +55,8 @@ impl From<WireError> for Useless {
 }
 
 /// A request's body and how to read its answer.
-pub(super) struct Message<L, R> {
-    pub(super) body_bytes: usize,
-    /// Lays the body.
-    pub(super) lay: L,
+pub(super) struct Message<'a, B, R> {
+    pub(super) body: &'a B,
     pub(super) reply: Kind,
     /// Reads the answer's body.
     pub(super) read: R,
@@ -114,9 +112,9 @@ impl<'a> Errand<'a> {
     }
 
     /// Runs the errand.
-    pub(super) async fn run<T, L, R>(mut self, message: Message<L, R>) -> Result<T, ClientError>
+    pub(super) async fn run<T, B, R>(mut self, message: Message<'_, B, R>) -> Result<T, ClientError>
     where
-        L: Fn(&mut Vec<u8>),
+        B: Body,
         R: Fn(Bytes) -> Result<T, Useless>,
     {
         loop {
@@ -166,14 +164,14 @@ impl<'a> Errand<'a> {
     }
 
     /// Sends the request to somebody.
-    async fn begin<T, L, R>(
+    async fn begin<T, B, R>(
         &mut self,
         map: &Map,
         candidate: Candidate,
-        message: &Message<L, R>,
+        message: &Message<'_, B, R>,
     ) -> Result<(), ClientError>
     where
-        L: Fn(&mut Vec<u8>),
+        B: Body,
         R: Fn(Bytes) -> Result<T, Useless>,
     {
         self.attempts += 1;
@@ -181,7 +179,7 @@ impl<'a> Errand<'a> {
         let left = self.deadline.saturating_duration_since(now);
         let until = if map.untried(&self.tried, self.whom()) <= 1 { self.deadline } else { now + left / 2 };
         self.tried.add(&candidate);
-        match candidate.line.ask(self.asked, map.layout(), message.body_bytes, &message.lay, until) {
+        match candidate.line.ask(self.asked, map.layout(), message.body, until) {
             Ok(sent) => {
                 self.in_flight.begin(candidate, sent);
                 Ok(())

@@ -183,8 +183,7 @@ async fn ask(
     deadline: Instant,
 ) -> Result<Account, String> {
     let line = up(node, changed, partition, deadline).await?;
-    let lay = |out: &mut Vec<u8>| request.encode(out);
-    let frame = line.call(Kind::Inspect, map.layout(), request.body_bytes(), lay, deadline).await;
+    let frame = line.call(Kind::Inspect, map.layout(), request, deadline).await;
     let frame = frame.map_err(|error| error.to_string())?;
     let malformed = |error: &dyn std::fmt::Display| format!("its answer cannot be understood: {error}");
     if frame.kind() != Some(Kind::InspectReply) {

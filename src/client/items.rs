@@ -59,8 +59,7 @@ impl Items for ClientItems {
     async fn get(&self, request: GetRequest) -> Result<GetReply, ClientError> {
         let errand = Errand::new(&self.shared, &request.address, Kind::Get, None, self.left());
         let message = Message {
-            body_bytes: request.body_bytes(),
-            lay: |out: &mut Vec<u8>| request.encode(out),
+            body: &request,
             reply: Kind::GetReply,
             read: |body: Bytes| checked(GetReply::decode(body)?, &request.address),
         };
@@ -93,12 +92,8 @@ impl Items for ClientItems {
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, ClientError> {
         let errand = Errand::new(&self.shared, &request.first, Kind::Range, None, self.left());
-        let message = Message {
-            body_bytes: request.body_bytes(),
-            lay: |out: &mut Vec<u8>| request.encode(out),
-            reply: Kind::RangeReply,
-            read: |body: Bytes| Ok(RangeReply::decode(body)?),
-        };
+        let message =
+            Message { body: &request, reply: Kind::RangeReply, read: |body: Bytes| Ok(RangeReply::decode(body)?) };
         let mut reply = errand.run(message).await?;
         leave_out_damaged(&request, &mut reply);
         Ok(reply)

@@ -20,7 +20,7 @@ use crate::pki::Expected;
 use crate::protocol::ring::LayoutId;
 use crate::protocol::types::NodeId;
 use crate::protocol::types::limits::{BUDGET_MS_MAX, BULK_FRAME_BYTES};
-use crate::protocol::wire::{Frame, HEADER_BYTES, Header, Hello, Kind};
+use crate::protocol::wire::{Body, Frame, Header, Hello, Kind};
 use crate::transport::{Call, CallError, Calls, Class, Link, LinkOwner, LinkTerms, Outfit, Purpose, Terms};
 
 /// How long a node is not the first choice after it left a call unanswered although it was heard.
@@ -156,7 +156,7 @@ impl Line {
     /// Sends something that has to be acknowledged. Whatever is answered is nobody's answer.
     pub(super) fn prod(&self) {
         let header = Header::new(Kind::Ping, NOBODY, 0, LayoutId::default());
-        if let Err(error) = self.link.send(Class::Normal, Frame::build(header, 0, |_| {})) {
+        if let Err(error) = self.link.send(Class::Normal, Frame::new(header, Bytes::new()).to_bytes()) {
             tracing::trace!(%error, "a line is down, or so full that it needs no prodding");
         }
     }
@@ -185,13 +185,12 @@ impl Line {
         self.link.status().last_error.unwrap_or_else(|| "it is being connected".to_owned())
     }
 
-    /// Asks, to be answered until then. `lay` lays a body of `body_bytes` behind the header.
+    /// Asks, to be answered until then.
     pub(super) fn ask(
         &self,
         asked: Asked,
         layout: LayoutId,
-        body_bytes: usize,
-        lay: impl FnOnce(&mut Vec<u8>),
+        body: &impl Body,
         until: Instant,
     ) -> Result<Sent, CallError> {
         let call = self.calls.begin()?;
@@ -201,8 +200,9 @@ impl Line {
         let granted = budget.saturating_sub((budget / 10).min(GRACE));
         let header = Header::new(asked.kind, call.correlation(), budget_ms(granted), layout);
         let header = if asked.by_model { header.as_by_model() } else { header };
-        let class = if HEADER_BYTES + body_bytes > BULK_FRAME_BYTES { Class::Bulk } else { Class::Normal };
-        self.send(class, Frame::build(header, body_bytes, lay))?;
+        let frame = Frame::of(header, body);
+        let class = if frame.len() > BULK_FRAME_BYTES { Class::Bulk } else { Class::Normal };
+        self.send(class, frame)?;
         Ok(Sent { call, until, budget, heard })
     }
 
@@ -211,11 +211,10 @@ impl Line {
         &self,
         kind: Kind,
         layout: LayoutId,
-        body_bytes: usize,
-        lay: impl FnOnce(&mut Vec<u8>),
+        body: &impl Body,
         until: Instant,
     ) -> Result<Frame, CallError> {
-        let Sent { call, budget, .. } = self.ask(kind.into(), layout, body_bytes, lay, until)?;
+        let Sent { call, budget, .. } = self.ask(kind.into(), layout, body, until)?;
         if let Ok(answer) = tokio::time::timeout_at(until, call).await {
             return answer;
         }

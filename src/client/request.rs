@@ -14,7 +14,7 @@ use super::wall::wall_now;
 use crate::protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
 use crate::protocol::types::{Address, Expiry, ExpiryError, Strictness, WallTime, WriteId};
 use crate::protocol::version::{Version, checksum};
-use crate::protocol::wire::{GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, Want};
+use crate::protocol::wire::{Body, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, Want};
 
 /// A read that is not sent yet.
 #[must_use = "a request does nothing until it is sent"]
@@ -61,8 +61,7 @@ impl<'a> Get<'a> {
         let Self { shared, request, timeout } = self;
         let errand = Errand::new(shared, &request.address, Kind::Get, None, timeout);
         let message = Message {
-            body_bytes: request.body_bytes(),
-            lay: |out: &mut Vec<u8>| request.encode(out),
+            body: &request,
             reply: Kind::GetReply,
             read: |body: Bytes| take(GetReply::decode(body)?, &request.address),
         };
@@ -259,18 +258,12 @@ pub(super) async fn write(
     by_model: bool,
     timeout: Duration,
 ) -> Result<PutReply, ClientError> {
-    let body_bytes = request.body_bytes();
-    let (found, limit) = (HEADER_BYTES + body_bytes, CLIENT_FRAME_BYTES_MAX);
+    let (found, limit) = (HEADER_BYTES + request.body_bytes(), CLIENT_FRAME_BYTES_MAX);
     if found > limit {
         return Err(ClientError::TooLarge { found, limit });
     }
     let asked = Asked { kind: Kind::Put, by_model };
     let errand = Errand::new(shared, &request.address, asked, Some(request.write_id), timeout);
-    let message = Message {
-        body_bytes,
-        lay: |out: &mut Vec<u8>| request.encode(out),
-        reply: Kind::PutReply,
-        read: |body: Bytes| Ok(PutReply::decode(body)?),
-    };
+    let message = Message { body: request, reply: Kind::PutReply, read: |body: Bytes| Ok(PutReply::decode(body)?) };
     errand.run(message).await
 }

@@ -198,7 +198,7 @@ async fn ask(
     // Half of the time: another owner may have to be asked instead.
     let now = Instant::now();
     let until = now + deadline.saturating_duration_since(now) / 2;
-    let called = line.call(Kind::Scan, map.layout(), request.body_bytes(), |out| request.encode(out), until).await;
+    let called = line.call(Kind::Scan, map.layout(), &request, until).await;
     let frame = called.map_err(|error| Trouble::Call(name(), error))?;
     if frame.kind() != Some(Kind::ScanReply) {
         let found = u64::from(frame.header.kind);

@@ -13,7 +13,7 @@ use crate::model::items::{Items, leave_out_damaged};
 use crate::pki::Role;
 use crate::protocol::types::{Address, WallTime};
 use crate::protocol::wire::{
-    Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest, WireError,
+    Body, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest, WireError,
     decode_control,
 };
 
@@ -89,8 +89,7 @@ impl Items for NodeItems {
     type Error = Failure;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
-        let mut body = Vec::with_capacity(request.body_bytes());
-        request.encode(&mut body);
+        let body = request.to_body();
         let read = |body| {
             let reply = GetReply::decode(body)?;
             if is_intact(&reply, &request.address) { Ok(reply) } else { Err(DAMAGED) }
@@ -103,9 +102,8 @@ impl Items for NodeItems {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {
-        let mut body = Vec::with_capacity(request.body_bytes());
-        request.encode(&mut body);
-        let mut reply = self.ask((Kind::Range, Kind::RangeReply), body.into(), RangeReply::decode).await?;
+        let body = request.to_body();
+        let mut reply = self.ask((Kind::Range, Kind::RangeReply), body, RangeReply::decode).await?;
         leave_out_damaged(&request, &mut reply);
         Ok(reply)
     }
@@ -130,11 +128,10 @@ impl Items for NodeItems {
 
 /// A write as a shard takes it.
 fn laid_out(request: PutRequest) -> Bytes {
-    let mut body = Vec::with_capacity(request.body_bytes());
-    request.encode(&mut body);
+    let body = request.to_body();
     // A chunk of an object would be there twice until the answer.
     drop(request);
-    body.into()
+    body
 }
 
 /// A version does not match its checksum.

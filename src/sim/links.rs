@@ -277,7 +277,7 @@ fn mutate(world: &mut World, flight: &mut Flight) -> bool {
     };
     if let Some(changed) = changed {
         let request = MergeRequest { address: request.address, record: changed.to_record() };
-        flight.bytes = Frame::build(frame.header, request.body_bytes(), |out| request.encode(out));
+        flight.bytes = Frame::of(frame.header, &request);
         return false;
     }
     confirm(world, flight, &frame, Kind::MergeReply);
@@ -289,7 +289,7 @@ fn confirm(world: &mut World, flight: &Flight, frame: &Frame, kind: Kind) {
     let header = Header { kind: kind.as_u8(), ..frame.header };
     let fsynced = world.options.durability == Durability::Sync;
     let reply = MergeReply { fsynced, refused: Refused::default() };
-    let bytes = Frame::build(header, MergeReply::BODY_BYTES, |out| reply.encode(out));
+    let bytes = Frame::of(header, &reply);
     world.heap.push(
         world.now + MS,
         Event::Deliver(Flight {

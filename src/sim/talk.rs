@@ -12,7 +12,7 @@ use super::world::{Phase, World};
 use crate::protocol::ring::{KeyHash, partition_of};
 use crate::protocol::types::{Address, Expiry, Instant, PartitionId, Strictness, WriteId};
 use crate::protocol::version::{ConflictPolicy, Context, VersionVector, checksum};
-use crate::protocol::wire::{Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, Want};
+use crate::protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, Want};
 
 /// How much longer than its budget a client waits.
 const PATIENCE_NS: u64 = 200 * MS;

@@ -15,7 +15,9 @@ use quorate::protocol::replica::ItemKey;
 use quorate::protocol::ring::{Layout, LayoutId};
 use quorate::protocol::types::{NodeId, PartitionId};
 use quorate::protocol::version::Siblings;
-use quorate::protocol::wire::{Frame, Header, Hello, Kind, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest};
+use quorate::protocol::wire::{
+    Body, Frame, Header, Hello, Kind, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest,
+};
 use tokio::runtime::Runtime;
 
 use super::fleet::{Fleet, NAMES};

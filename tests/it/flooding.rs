@@ -9,7 +9,7 @@ use quorate::protocol::ring::LayoutId;
 use quorate::protocol::types::{Address, Expiry, Strictness, WriteId};
 use quorate::protocol::version::checksum;
 use quorate::protocol::wire::{
-    Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, Want, decode_control,
+    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, Want, decode_control,
 };
 use tokio::runtime::Runtime;
 

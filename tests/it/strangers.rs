@@ -8,7 +8,9 @@ use quorate::pki::authority::random_node;
 use quorate::pki::{Authority, CredentialFiles, Credentials, Moment, Role};
 use quorate::protocol::types::limits::{CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, FRAME_BYTES_MAX};
 use quorate::protocol::types::{Address, ClusterId, Strictness};
-use quorate::protocol::wire::{FailureCode, Frame, GetReply, GetRequest, HEADER_BYTES, Hello, Kind, encode_control};
+use quorate::protocol::wire::{
+    Body, FailureCode, Frame, GetReply, GetRequest, HEADER_BYTES, Hello, Kind, encode_control,
+};
 
 use super::cluster::{Cluster, NAMES, Shape, make_certificates, runtime};
 use super::door::item;

@@ -387,10 +387,10 @@ impl Fake {
         if frame.header.layout_number != 0 && !frame.header.names(layout) && mood == Mood::Well && kind == Kind::Put {
             return refuse(FailureCode::Stale).unwrap();
         }
-        let answer = |kind, bytes, lay: &dyn Fn(&mut Vec<u8>)| {
+        let answer = |kind, body| {
             let header = Header::new(kind, frame.header.correlation, 0, layout);
             let header = if mood == Mood::Relays { header.as_forwarded() } else { header };
-            Frame::build(header, bytes, |out| lay(out))
+            Frame::new(header, body).to_bytes()
         };
         let bytes = match put {
             Some(put) => {
@@ -399,20 +399,20 @@ impl Fake {
                     node.feel(Mood::Well);
                     return peer.close(CloseCode::Done, "lost for a test");
                 }
-                answer(Kind::PutReply, reply.body_bytes(), &|out| reply.encode(out))
+                answer(Kind::PutReply, reply.to_body())
             }
             None if kind == Kind::Get => {
                 let request = GetRequest::decode(frame.body.clone()).unwrap();
                 let reply = self.read(node, &request.address, &mood);
-                answer(Kind::GetReply, reply.body_bytes(), &|out| reply.encode(out))
+                answer(Kind::GetReply, reply.to_body())
             }
             None if kind == Kind::Inspect => {
                 let reply = inspect(node, &InspectRequest::decode(frame.body.clone()).unwrap());
-                answer(Kind::InspectReply, reply.body_bytes(), &|out| reply.encode(out))
+                answer(Kind::InspectReply, reply.to_body())
             }
             None => {
                 let reply = list(node, &ScanRequest::decode(frame.body.clone()).unwrap());
-                answer(Kind::ScanReply, reply.body_bytes(), &|out| reply.encode(out))
+                answer(Kind::ScanReply, reply.to_body())
             }
         };
         // A full lane loses the answer, as a node would.

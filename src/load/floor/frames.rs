@@ -11,8 +11,8 @@ use crate::protocol::replica::ReadError;
 use crate::protocol::types::{ActorId, Address, Expiry, Hlc, NodeId, Strictness, WallTime, WriteId};
 use crate::protocol::version::{ConflictPolicy, Context, Dot, Head, Siblings, TokenKey, TokenKeys, Version, checksum};
 use crate::protocol::wire::{
-    GetReply, GetRequest, Kind, MergeReply, MergeRequest, PutReply, PutRequest, ReadReply, ReadRequest, ReadResult,
-    Stored, StoredCopy, Want,
+    Body, GetReply, GetRequest, Kind, MergeReply, MergeRequest, PutReply, PutRequest, ReadReply, ReadRequest,
+    ReadResult, Stored, StoredCopy, Want,
 };
 
 /// One request and what answers it.
@@ -93,12 +93,6 @@ pub(super) fn noise(bytes: usize) -> Bytes {
     (0..bytes).map(next).collect()
 }
 
-fn encoded(bytes: usize, encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {
-    let mut out = Vec::with_capacity(bytes);
-    encode(&mut out);
-    out.into()
-}
-
 fn put(address: &Address, version: &Version, token: &Bytes) -> Leg {
     let request = PutRequest {
         address: address.clone(),
@@ -119,28 +113,19 @@ fn put(address: &Address, version: &Version, token: &Bytes) -> Leg {
         token: token.clone(),
         stored: Stored { copies: vec![copy(1), copy(2)] },
     };
-    Leg {
-        asked: (Kind::Put, encoded(request.body_bytes(), |out| request.encode(out))),
-        answered: (Kind::PutReply, encoded(reply.body_bytes(), |out| reply.encode(out))),
-    }
+    Leg { asked: (Kind::Put, request.to_body()), answered: (Kind::PutReply, reply.to_body()) }
 }
 
 fn merge(address: &Address, record: &Bytes) -> Leg {
     let request = MergeRequest { address: address.clone(), record: record.clone() };
     let reply = MergeReply { fsynced: false, refused: crate::protocol::wire::Refused::default() };
-    Leg {
-        asked: (Kind::Merge, encoded(request.body_bytes(), |out| request.encode(out))),
-        answered: (Kind::MergeReply, encoded(MergeReply::BODY_BYTES, |out| reply.encode(out))),
-    }
+    Leg { asked: (Kind::Merge, request.to_body()), answered: (Kind::MergeReply, reply.to_body()) }
 }
 
 fn get(address: &Address, version: &Version, token: &Bytes) -> Leg {
     let request = GetRequest { address: address.clone(), r: 0, strictness: Strictness::Sloppy };
     let reply = GetReply { token: token.clone(), versions: vec![version.clone()] };
-    Leg {
-        asked: (Kind::Get, encoded(request.body_bytes(), |out| request.encode(out))),
-        answered: (Kind::GetReply, encoded(reply.body_bytes(), |out| reply.encode(out))),
-    }
+    Leg { asked: (Kind::Get, request.to_body()), answered: (Kind::GetReply, reply.to_body()) }
 }
 
 /// The second answer of a get is the head of the record: its values are here already.
@@ -148,10 +133,7 @@ fn read(address: &Address, record: &Bytes) -> Result<Leg, FloorError> {
     let request = ReadRequest { address: address.clone(), wanted: Vec::new() };
     let head = Head::of(record).map_err(|error| FloorError::Read(ReadError(error.to_string()).to_string()))?;
     let reply = ReadReply { result: ReadResult::Head(head), unverified: false };
-    Ok(Leg {
-        asked: (Kind::Read, encoded(request.body_bytes(), |out| request.encode(out))),
-        answered: (Kind::ReadReply, encoded(reply.body_bytes(), |out| reply.encode(out))),
-    })
+    Ok(Leg { asked: (Kind::Read, request.to_body()), answered: (Kind::ReadReply, reply.to_body()) })
 }
 
 #[cfg(test)]

@@ -307,9 +307,7 @@ impl Exchanges {
                     let root = copies.held.trees.get(pair.partition).map_or(0, Tree::root);
                     let request = CompareRequest { partition: pair.partition, clock, root, inner };
                     let asked = Asked::Compare { exchange: number };
-                    let question = copies
-                        .ground
-                        .ask(copies.now, pair, Kind::Compare, request.body_bytes(), |out| request.encode(out));
+                    let question = copies.ground.ask(copies.now, pair, Kind::Compare, &request);
                     self.asked.insert(question, asked);
                 }
                 Step::Pause => {
@@ -326,9 +324,7 @@ impl Exchanges {
                 Step::Match(Stretch { leaf, after, until, hash }) => {
                     let request = KeysRequest { partition: pair.partition, leaf, after, until, hash };
                     let asked = Asked::Keys { exchange: number };
-                    let question = copies
-                        .ground
-                        .ask(copies.now, pair, Kind::Keys, request.body_bytes(), |out| request.encode(out));
+                    let question = copies.ground.ask(copies.now, pair, Kind::Keys, &request);
                     self.asked.insert(question, asked);
                 }
                 Step::Move(difference) => self.move_item(copies, number, pair, difference),
@@ -349,8 +345,7 @@ impl Exchanges {
         if difference.theirs {
             let request = ReadRequest { address, wanted: Vec::new() };
             let asked = Asked::Fetch { exchange: number, key };
-            let question =
-                copies.ground.ask(copies.now, pair, Kind::Read, request.body_bytes(), |out| request.encode(out));
+            let question = copies.ground.ask(copies.now, pair, Kind::Read, &request);
             self.asked.insert(question, asked);
             return;
         }
@@ -434,8 +429,7 @@ impl Exchanges {
         let request = MergeRequest { address: address.clone(), record: held.record };
         let asked = Asked::Give { exchange: number, key: key.clone() };
         copies.ground.counters.items_given += 1;
-        let question =
-            copies.ground.ask(copies.now, pair, Kind::Merge, request.body_bytes(), |out| request.encode(out));
+        let question = copies.ground.ask(copies.now, pair, Kind::Merge, &request);
         self.asked.insert(question, asked);
     }
 
@@ -627,8 +621,7 @@ impl Exchanges {
         let request = SettleRequest { partition: pair.partition, life, clock: clocks.ours.to_record(0) };
         let until = copies.now.instant.after(SETTLED_WITHIN);
         let asked = Asked::Settle { pair, life: clocks.our_life, clock: theirs, until };
-        let question =
-            copies.ground.ask(copies.now, pair, Kind::Settle, request.body_bytes(), |out| request.encode(out));
+        let question = copies.ground.ask(copies.now, pair, Kind::Settle, &request);
         self.asked.insert(question, asked);
     }
 }

@@ -159,7 +159,7 @@ impl Filling {
             return self.look_by(copies.now.instant);
         };
         let (pair, request) = (Pair { partition, peer: *peer }, PageRequest { partition, after: fill.after.clone() });
-        let question = copies.ground.ask(copies.now, pair, Kind::Page, request.body_bytes(), |out| request.encode(out));
+        let question = copies.ground.ask(copies.now, pair, Kind::Page, &request);
         // A late answer to an earlier question would bring one page twice, and the second would be taken for the end.
         self.asked.retain(|_, of| *of != partition);
         self.asked.insert(question, partition);

@@ -171,7 +171,7 @@ impl Handoff {
         let patience = u32::try_from(PATIENCE.as_millis()).unwrap_or(u32::MAX);
         let header = copies.ground.question(Kind::Merge, correlation, patience, partition).with_fsync();
         let request = MergeRequest { address, record: record.clone() };
-        let bytes = Frame::build(header, request.body_bytes(), |out| request.encode(out));
+        let bytes = Frame::of(header, &request);
         if let Some(home) = copies.held.hints.homes.get_mut(&peer) {
             home.sent.insert(errand, (key, record.len()));
             home.wake = Some(copies.now.instant.after(PATIENCE));

@@ -231,10 +231,8 @@ impl Moving {
         }
         let holding = copies.ground.holding(partition).clone();
         let request = HoldRequest { partition, from: copies.ground.view.me, claim, holding };
-        let mut body = Vec::new();
-        request.encode(&mut body);
         let pair = Pair { partition, peer: peer.as_u16() };
-        copies.ground.ask(copies.now, pair, Kind::Hold, body.len(), |out| out.extend_from_slice(&body));
+        copies.ground.ask(copies.now, pair, Kind::Hold, &request);
     }
 
     fn look_by(&mut self, at: Instant) {
@@ -461,7 +459,7 @@ impl Moving {
             return self.take_part(copies, pair, name);
         }
         let request = LogRequest { partition: pair.partition };
-        let question = copies.ground.ask(copies.now, pair, Kind::Log, 2, |out| request.encode(out));
+        let question = copies.ground.ask(copies.now, pair, Kind::Log, &request);
         self.logs.insert(question, (pair, name, copies.now.instant.after(LOG_WITHIN)));
     }
 
@@ -501,10 +499,8 @@ impl Moving {
         let LogRequest { partition } = LogRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
         let Some(header) = copies.ground.place_partition_question(source, partition, frame)? else { return Ok(()) };
         let uses = copies.held.partitions.get(&partition).map(|state| state.uses().collect()).unwrap_or_default();
-        let mut body = Vec::new();
-        LogReply { uses }.encode(&mut body);
         let answer = copies.ground.answer(Kind::LogReply, header.correlation);
-        copies.ground.reply(source, Frame::new(answer, body.into()).to_bytes());
+        copies.ground.reply(source, Frame::of(answer, &LogReply { uses }));
         Ok(())
     }
 

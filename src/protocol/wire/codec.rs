@@ -1,6 +1,6 @@
 //! Reading bodies without trusting them.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 
 use crate::protocol::ring::HoldingError;
 use crate::protocol::types::{Address, AddressError};
@@ -136,25 +136,4 @@ impl Reader {
     pub(super) fn finish(self) -> Result<(), WireError> {
         if self.rest.is_empty() { Ok(()) } else { Err(WireError::Trailing(self.rest.len())) }
     }
-}
-
-pub(super) fn address_bytes(address: &Address) -> usize {
-    5 + address.table().as_bytes().len() + address.key().len() + address.sort().len()
-}
-
-pub(super) fn put_address(out: &mut impl BufMut, address: &Address) {
-    out.put_u8(u8::try_from(address.table().as_bytes().len()).unwrap_or(u8::MAX));
-    out.put_slice(address.table().as_bytes());
-    put_bytes_u16(out, address.key());
-    put_bytes_u16(out, address.sort());
-}
-
-pub(super) fn put_bytes_u16(out: &mut impl BufMut, bytes: &[u8]) {
-    out.put_u16(u16::try_from(bytes.len()).expect("what is sent with a u16 length was bounded by 1 KiB when made"));
-    out.put_slice(bytes);
-}
-
-pub(super) fn put_bytes_u32(out: &mut impl BufMut, bytes: &[u8]) {
-    out.put_u32(u32::try_from(bytes.len()).expect("what is sent is bounded by the frame limit of 64 MiB"));
-    out.put_slice(bytes);
 }

@@ -9,9 +9,10 @@
 //! attempt and written over it. The versions alone cannot tell, for the first attempt is in none of them any more. So
 //! each replica says beside its copy what it knows the write's id from, out of its change log.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 use super::WireError;
+use super::body::{Body, Sink};
 use super::codec::Reader;
 use super::frame::{Frame, Header};
 use super::replication::{ReadReply, ReadRequest};
@@ -40,19 +41,14 @@ pub struct ConsultReply {
     pub read: Bytes,
 }
 
-impl ConsultRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        16 + self.read.body_bytes()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for ConsultRequest {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u128(self.write_id.as_u128());
         self.read.encode(out);
     }
+}
 
+impl ConsultRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -65,15 +61,7 @@ impl ConsultReply {
     /// The whole frame. Uses beyond [`USES_MAX`] are left out.
     #[must_use]
     pub fn frame_of(header: Header, uses: &[(Dot, Mark)], read: &ReadReply) -> Bytes {
-        let uses = uses.get(..USES_MAX).unwrap_or(uses);
-        Frame::build(header, 2 + uses.len() * USE_BYTES + read.body_bytes(), |out| {
-            out.put_u16(u16::try_from(uses.len()).expect("at most 64"));
-            for (dot, mark) in uses {
-                out.put_u128(dot.to_bits());
-                out.put_u64(mark.to_bits());
-            }
-            read.encode(out);
-        })
+        Frame::of(header, &Consulted { uses: uses.get(..USES_MAX).unwrap_or(uses), read })
     }
 
     /// Reads the body.
@@ -89,5 +77,22 @@ impl ConsultReply {
             uses.push((dot, Mark::from_bits(reader.u64("mark")?)));
         }
         Ok(Self { uses, read: reader.rest() })
+    }
+}
+
+/// A [`ConsultReply`] as its sender has it.
+struct Consulted<'a> {
+    uses: &'a [(Dot, Mark)],
+    read: &'a ReadReply,
+}
+
+impl Body for Consulted<'_> {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u16(u16::try_from(self.uses.len()).expect("at most 64"));
+        for (dot, mark) in self.uses {
+            out.put_u128(dot.to_bits());
+            out.put_u64(mark.to_bits());
+        }
+        self.read.encode(out);
     }
 }

@@ -14,10 +14,11 @@
 //! A `Compare` without a node asks for the sums of the inner nodes themselves, which are left out when the roots are
 //! equal; its answer brings the answerer's clock, as it was when the sums were read, unless it is the asker's too.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 use super::WireError;
-use super::codec::{Reader, put_bytes_u16, put_bytes_u32};
+use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
+use super::codec::Reader;
 use crate::protocol::types::PartitionId;
 
 /// Asks a replica for sums of its hash tree.
@@ -113,22 +114,17 @@ pub struct SettleRequest {
     pub clock: Bytes,
 }
 
-impl CompareRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        19 + self.inner.len()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for CompareRequest {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
         out.put_u64(self.clock);
         out.put_u64(self.root);
         out.put_u8(u8::try_from(self.inner.len()).expect("a tree has 64 inner nodes"));
         out.put_slice(&self.inner);
     }
+}
 
+impl CompareRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -145,15 +141,8 @@ impl CompareRequest {
     }
 }
 
-impl CompareReply {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        15 + self.clock.len() + self.sums.len() * 8
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for CompareReply {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u8(u8::from(self.ready) * (1 + 2 * u8::from(self.unverified)));
         out.put_u64(self.life);
         put_bytes_u32(out, &self.clock);
@@ -162,7 +151,9 @@ impl CompareReply {
             out.put_u64(*sum);
         }
     }
+}
 
+impl CompareReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -179,22 +170,17 @@ impl CompareReply {
     }
 }
 
-impl KeysRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        16 + self.after.len() + self.until.len()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for KeysRequest {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
         out.put_u16(self.leaf);
         put_bytes_u16(out, &self.after);
         put_bytes_u16(out, &self.until);
         out.put_u64(self.hash);
     }
+}
 
+impl KeysRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -206,15 +192,8 @@ impl KeysRequest {
     }
 }
 
-impl KeysReply {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        3 + self.items.iter().map(|(key, _)| 10 + key.len()).sum::<usize>()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for KeysReply {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u8(self.reach as u8);
         out.put_u16(u16::try_from(self.items.len()).expect("a page is bounded by 1,024 items"));
         for (key, hash) in &self.items {
@@ -222,7 +201,9 @@ impl KeysReply {
             out.put_u64(*hash);
         }
     }
+}
 
+impl KeysReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -242,19 +223,14 @@ impl KeysReply {
     }
 }
 
-impl PageRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        4 + self.after.len()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for PageRequest {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
         put_bytes_u16(out, &self.after);
     }
+}
 
+impl PageRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -264,15 +240,8 @@ impl PageRequest {
     }
 }
 
-impl PageReply {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        3 + self.items.iter().map(|(key, record)| 6 + key.len() + record.len()).sum::<usize>()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for PageReply {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u8(u8::from(self.more));
         out.put_u16(u16::try_from(self.items.len()).expect("a page is bounded by 1,024 items"));
         for (key, record) in &self.items {
@@ -280,7 +249,9 @@ impl PageReply {
             put_bytes_u32(out, record);
         }
     }
+}
 
+impl PageReply {
     /// Reads the body; the records are still to be opened.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -295,20 +266,15 @@ impl PageReply {
     }
 }
 
-impl SettleRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        10 + self.clock.len()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for SettleRequest {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
         out.put_u64(self.life);
         out.put_slice(&self.clock);
     }
+}
 
+impl SettleRequest {
     /// Reads the body; the clock is still to be decoded.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);

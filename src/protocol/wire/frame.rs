@@ -3,6 +3,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::WireError;
+use super::body::Body;
 use super::codec::PROTOCOL_VERSION;
 use super::kind::Kind;
 use crate::protocol::ring::LayoutId;
@@ -213,8 +214,13 @@ impl Frame {
         out.freeze()
     }
 
-    /// Encodes a message of known length straight behind its header.
-    pub fn build(header: Header, body_bytes: usize, lay: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    /// A message straight behind its header.
+    pub fn of(header: Header, body: &impl Body) -> Bytes {
+        Self::build(header, body.body_bytes(), |out| body.encode(out))
+    }
+
+    /// The same of a body that is laid from parts.
+    pub(super) fn build(header: Header, body_bytes: usize, lay: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         let mut out = Vec::with_capacity(HEADER_BYTES + body_bytes);
         header.encode(body_bytes, &mut out);
         lay(&mut out);

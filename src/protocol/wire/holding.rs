@@ -10,9 +10,10 @@
 //! `Held` is also the answer to any question about a partition that names another holding than the answerer's: then
 //! nothing was applied.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 use super::WireError;
+use super::body::{Body, Sink};
 use super::codec::Reader;
 use crate::protocol::ring::{Claim, Holding};
 use crate::protocol::types::{NodeId, PartitionId, WriteId};
@@ -54,12 +55,13 @@ pub struct LogReply {
     pub uses: Vec<WriteUse>,
 }
 
-impl LogRequest {
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for LogRequest {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
     }
+}
 
+impl LogRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -69,9 +71,8 @@ impl LogRequest {
     }
 }
 
-impl LogReply {
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for LogReply {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u32(u32::try_from(self.uses.len()).expect("a log of a mebibyte has thousands of writes"));
         for WriteUse { write_id, dot, mark, key } in &self.uses {
             out.put_u128(write_id.as_u128());
@@ -80,7 +81,9 @@ impl LogReply {
             out.put_u64(*key);
         }
     }
+}
 
+impl LogReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -97,9 +100,8 @@ impl LogReply {
     }
 }
 
-impl HoldRequest {
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for HoldRequest {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
         out.put_u128(self.from.as_u128());
         out.put_u8(match self.claim {
@@ -109,7 +111,9 @@ impl HoldRequest {
         });
         out.put_slice(&self.holding.to_record());
     }
+}
 
+impl HoldRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -125,13 +129,14 @@ impl HoldRequest {
     }
 }
 
-impl HeldReply {
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for HeldReply {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
         out.put_slice(&self.holding.to_record());
     }
+}
 
+impl HeldReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);

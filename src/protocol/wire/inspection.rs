@@ -10,10 +10,11 @@
 //! it were verified when it was read, so that a damaged copy says "unreadable" here too. The kinds are apart from those
 //! of replicas: who may inspect may not ask for copies, and is sent none.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 use super::WireError;
-use super::codec::{Reader, address_bytes, put_address};
+use super::body::{Body, Sink};
+use super::codec::Reader;
 use crate::protocol::types::Address;
 
 const FLAG_UNVERIFIED: u8 = 1;
@@ -51,18 +52,13 @@ pub struct InspectReply {
     pub hinted: bool,
 }
 
+impl Body for InspectRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        self.address.encode(out);
+    }
+}
+
 impl InspectRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        address_bytes(&self.address)
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
-        put_address(out, &self.address);
-    }
-
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -72,13 +68,20 @@ impl InspectRequest {
     }
 }
 
-impl InspectReply {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        2 + self.rest().len()
+impl Body for InspectReply {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u8(match self.found {
+            Inspected::Head(_) => 0,
+            Inspected::Absent => 1,
+            Inspected::Unreadable(_) => 2,
+        });
+        out.put_u8((u8::from(self.unverified) * FLAG_UNVERIFIED) | (u8::from(self.hinted) * FLAG_HINTED));
+        out.put_slice(self.rest());
     }
+}
 
+impl InspectReply {
+    /// A longer reason than fits is cut.
     fn rest(&self) -> &[u8] {
         match &self.found {
             Inspected::Head(head) => head,
@@ -88,17 +91,6 @@ impl InspectReply {
                 (0..=longest).rev().find_map(|end| reason.get(..end)).unwrap_or_default().as_bytes()
             }
         }
-    }
-
-    /// Appends the body. A longer reason than fits is cut.
-    pub fn encode(&self, out: &mut impl BufMut) {
-        out.put_u8(match self.found {
-            Inspected::Head(_) => 0,
-            Inspected::Absent => 1,
-            Inspected::Unreadable(_) => 2,
-        });
-        out.put_u8((u8::from(self.unverified) * FLAG_UNVERIFIED) | (u8::from(self.hinted) * FLAG_HINTED));
-        out.put_slice(self.rest());
     }
 
     /// Reads the body; the head is still to be decoded.

@@ -12,6 +12,7 @@
 //! it allocates, refuses trailing bytes, and never panics: the fuzz targets under `tests/fuzz` try each family.
 
 mod access;
+mod body;
 mod codec;
 mod consultation;
 mod control;
@@ -28,6 +29,7 @@ mod replication;
 mod request;
 
 pub use access::{ACCESS_KEYS_MAX, AccessKey, AccessKeys, AccessKeysRequest, AccessSecret};
+pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, WireError};
 pub use consultation::{ConsultReply, ConsultRequest, USES_MAX};
 pub use control::{
@@ -45,7 +47,7 @@ pub use holding::{HeldReply, HoldRequest, LogReply, LogRequest};
 pub use inspection::{InspectReply, InspectRequest, Inspected};
 pub use kind::{Kind, Sender};
 pub use range::{
-    Cursor, CursorError, LaidItems, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeReply, RangeRequest, StretchReply,
+    Cursor, CursorError, LaidItems, LaidPage, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeReply, RangeRequest, StretchReply,
     StretchRequest,
 };
 pub use reaping::{ConfirmReply, ConfirmRequest, Confirmed, REAPING_ITEMS_MAX, ReapRequest, Reapable, Reaped};
@@ -80,6 +82,10 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         CompareReply::decode(body.clone()).is_ok(),
         KeysRequest::decode(body.clone()).is_ok(),
         KeysReply::decode(body.clone()).is_ok(),
+        PageRequest::decode(body.clone()).is_ok(),
+        PageReply::decode(body.clone()).is_ok(),
+        LogRequest::decode(body.clone()).is_ok(),
+        LogReply::decode(body.clone()).is_ok(),
         SettleRequest::decode(body.clone()).is_ok(),
         ConfirmRequest::decode(body.clone()).is_ok(),
         ConfirmReply::decode(body.clone()).is_ok(),

@@ -21,10 +21,11 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 use super::WireError;
-use super::codec::{Reader, address_bytes, put_address, put_bytes_u16};
+use super::body::{Body, Sink, put_bytes_u16};
+use super::codec::Reader;
 use super::exchange::KeysReply;
 use super::request::{GetReply, strictness, strictness_u8};
 use crate::protocol::types::limits::SORT_KEY_BYTES_MAX;
@@ -83,6 +84,17 @@ pub struct RangeReply {
 pub struct LaidItems {
     bytes: Vec<u8>,
     count: u16,
+}
+
+/// A [`RangeReply`] as its sender has it.
+#[derive(Debug)]
+pub struct LaidPage {
+    /// There is nothing behind the page.
+    pub end: bool,
+    /// The sort key that was looked at last.
+    pub reach: Bytes,
+    /// What it shows.
+    pub items: LaidItems,
 }
 
 /// Asks a replica whether it has the same items in a stretch of one key.
@@ -157,6 +169,20 @@ impl FromStr for Cursor {
     }
 }
 
+impl Body for RangeRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        self.first.encode(out);
+        put_bytes_u16(out, &self.until);
+        let flags =
+            [(self.after_first, FLAG_AFTER), (self.reverse, FLAG_REVERSE), (self.without_values, FLAG_NO_VALUES)];
+        out.put_u8(flags.iter().map(|(set, flag)| u8::from(*set) * flag).sum());
+        out.put_u16(self.limit);
+        out.put_u32(self.bytes);
+        out.put_u8(self.r);
+        out.put_u8(strictness_u8(self.strictness));
+    }
+}
+
 impl RangeRequest {
     /// The items of a key from this one on.
     #[must_use]
@@ -198,25 +224,6 @@ impl RangeRequest {
         self.first = Address::new(table, key, reach.clone()).map_err(|_| CursorError::Outside)?;
         self.after_first = true;
         Ok(self)
-    }
-
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        address_bytes(&self.first) + 2 + self.until.len() + 1 + 2 + 4 + 2
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
-        put_address(out, &self.first);
-        put_bytes_u16(out, &self.until);
-        let flags =
-            [(self.after_first, FLAG_AFTER), (self.reverse, FLAG_REVERSE), (self.without_values, FLAG_NO_VALUES)];
-        out.put_u8(flags.iter().map(|(set, flag)| u8::from(*set) * flag).sum());
-        out.put_u16(self.limit);
-        out.put_u32(self.bytes);
-        out.put_u8(self.r);
-        out.put_u8(strictness_u8(self.strictness));
     }
 
     /// Reads the body.
@@ -311,38 +318,28 @@ impl LaidItems {
         put_bytes_u16(&mut self.bytes, sort);
         self.bytes.put_u8(u8::from(is_to_be_read));
     }
+}
 
-    /// Bytes of the body of the page.
-    #[must_use]
-    pub fn body_bytes(&self, reach: &[u8]) -> usize {
-        5 + reach.len() + self.bytes.len()
-    }
-
-    /// Appends the body of the page: whether there is nothing behind it, and the sort key that was looked at last.
-    pub fn encode(&self, end: bool, reach: &[u8], out: &mut Vec<u8>) {
-        out.put_u8(u8::from(end));
-        put_bytes_u16(out, reach);
-        out.put_u16(self.count);
-        out.put_slice(&self.bytes);
+impl Body for LaidPage {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u8(u8::from(self.end));
+        put_bytes_u16(out, &self.reach);
+        out.put_u16(self.items.count);
+        out.put_slice(&self.items.bytes);
     }
 }
 
-impl StretchRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        2 + 2 + self.from.len() + 2 + self.until.len() + 1 + 8
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for StretchRequest {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
         put_bytes_u16(out, &self.from);
         put_bytes_u16(out, &self.until);
         out.put_u8(u8::from(self.reverse));
         out.put_u64(self.hash);
     }
+}
 
+impl StretchRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -358,19 +355,14 @@ impl StretchRequest {
     }
 }
 
-impl StretchReply {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        1 + self.keys.body_bytes()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for StretchReply {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u8(u8::from(self.unverified));
         self.keys.encode(out);
     }
+}
 
+impl StretchReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);

@@ -10,10 +10,11 @@
 //!
 //! A member that is no owner is asked about its hints and its actor alone: a `Confirm` without items.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 use super::WireError;
-use super::codec::{Reader, put_bytes_u16};
+use super::body::{Body, Sink, put_bytes_u16};
+use super::codec::Reader;
 use crate::protocol::types::{ActorId, PartitionId};
 use crate::protocol::version::VersionVector;
 
@@ -89,11 +90,7 @@ pub struct ReapRequest {
     pub items: Vec<Reaped>,
 }
 
-fn vector_bytes(vector: &VersionVector) -> usize {
-    2 + vector.len() * 16
-}
-
-fn put_vector(out: &mut impl BufMut, vector: &VersionVector) {
+fn put_vector(out: &mut impl Sink, vector: &VersionVector) {
     out.put_u16(
         u16::try_from(vector.len()).expect("a past has an entry for each of 4,096 entries and versions at most"),
     );
@@ -132,7 +129,7 @@ fn read_items<T>(
 }
 
 fn put_items<'a>(
-    out: &mut impl BufMut,
+    out: &mut impl Sink,
     partition: PartitionId,
     items: impl ExactSizeIterator<Item = (&'a Bytes, u64, &'a VersionVector)>,
 ) {
@@ -145,18 +142,13 @@ fn put_items<'a>(
     }
 }
 
-impl ConfirmRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        4 + self.items.iter().map(|item| 10 + item.key.len() + vector_bytes(&item.past)).sum::<usize>()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for ConfirmRequest {
+    fn encode(&self, out: &mut impl Sink) {
         put_items(out, self.partition, self.items.iter().map(|item| (&item.key, item.hash, &item.past)));
     }
+}
 
+impl ConfirmRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let (partition, items) = read_items(body, |key, hash, past| Reapable { key, hash, past })?;
@@ -172,15 +164,8 @@ impl Confirmed {
     }
 }
 
-impl ConfirmReply {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        19 + self.answers.len()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for ConfirmReply {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u64(self.hints);
         out.put_u8(u8::from(self.actor.is_some()));
         out.put_u64(self.actor.map_or(0, ActorId::as_u64));
@@ -189,7 +174,9 @@ impl ConfirmReply {
             out.put_u8(*answer as u8);
         }
     }
+}
 
+impl ConfirmReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -208,18 +195,13 @@ impl ConfirmReply {
     }
 }
 
-impl ReapRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        4 + self.items.iter().map(|item| 10 + item.key.len() + vector_bytes(&item.stripped)).sum::<usize>()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for ReapRequest {
+    fn encode(&self, out: &mut impl Sink) {
         put_items(out, self.partition, self.items.iter().map(|item| (&item.key, item.hash, &item.stripped)));
     }
+}
 
+impl ReapRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let (partition, items) = read_items(body, |key, hash, stripped| Reaped { key, hash, stripped })?;

@@ -16,10 +16,11 @@
 //! missing are asked for by dot; the answer has these versions only, a part, or the whole item when the replica holds
 //! just these, or lacks one of them by now.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 use super::WireError;
-use super::codec::{Reader, address_bytes, put_address};
+use super::body::{Body, Sink};
+use super::codec::Reader;
 use super::frame::{Frame, Header};
 use crate::protocol::types::limits::MERGED_VERSIONS_MAX;
 use crate::protocol::types::{Address, NodeId};
@@ -112,17 +113,9 @@ impl From<Retired> for Refused {
     }
 }
 
-impl ReadRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        let wanted = if self.wanted.is_empty() { 0 } else { 2 + self.wanted.len() * DOT_BYTES };
-        address_bytes(&self.address) + wanted
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
-        put_address(out, &self.address);
+impl Body for ReadRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        self.address.encode(out);
         if self.wanted.is_empty() {
             return;
         }
@@ -131,7 +124,9 @@ impl ReadRequest {
             out.put_u128(dot.to_bits());
         }
     }
+}
 
+impl ReadRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -151,18 +146,8 @@ impl ReadRequest {
     }
 }
 
-impl ReadReply {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        2 + match &self.result {
-            ReadResult::Found(record) | ReadResult::Head(record) | ReadResult::Part(record) => record.len(),
-            ReadResult::Absent | ReadResult::Unreadable => 0,
-        }
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for ReadReply {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u8(match self.result {
             ReadResult::Found(_) => 0,
             ReadResult::Absent => 1,
@@ -176,7 +161,9 @@ impl ReadReply {
             ReadResult::Absent | ReadResult::Unreadable => {}
         }
     }
+}
 
+impl ReadReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -195,26 +182,21 @@ impl ReadReply {
     }
 }
 
+impl Body for MergeRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        self.address.encode(out);
+        out.put_slice(&self.record);
+    }
+}
+
 impl MergeRequest {
     /// The whole frame for an item, its record encoded straight into it, as its end.
     #[must_use]
     pub fn frame_of(header: Header, address: &Address, item: &Siblings) -> Bytes {
-        Frame::build(header, address_bytes(address) + item.record_bytes(), |out| {
-            put_address(out, address);
+        Frame::build(header, address.body_bytes() + item.record_bytes(), |out| {
+            address.encode(out);
             item.encode(out);
         })
-    }
-
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        address_bytes(&self.address) + self.record.len()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
-        put_address(out, &self.address);
-        out.put_slice(&self.record);
     }
 
     /// Reads the body; the record is still to be decoded.
@@ -225,17 +207,15 @@ impl MergeRequest {
     }
 }
 
-impl HintRequest {
-    /// The whole frame.
-    #[must_use]
-    pub fn frame_of(header: Header, home: NodeId, address: &Address, record: &Bytes) -> Bytes {
-        Frame::build(header, 16 + address_bytes(address) + record.len(), |out| {
-            out.put_u128(home.as_u128());
-            put_address(out, address);
-            out.put_slice(record);
-        })
+impl Body for HintRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u128(self.home.as_u128());
+        self.address.encode(out);
+        out.put_slice(&self.record);
     }
+}
 
+impl HintRequest {
     /// Reads the body; the record is still to be decoded.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -245,12 +225,8 @@ impl HintRequest {
     }
 }
 
-impl MergeReply {
-    /// Bytes of the body.
-    pub const BODY_BYTES: usize = 1;
-
-    /// Appends the body.
-    pub fn encode(self, out: &mut impl BufMut) {
+impl Body for MergeReply {
+    fn encode(&self, out: &mut impl Sink) {
         let flags = [
             (self.fsynced, FLAG_FSYNCED),
             (self.refused.any, FLAG_OBSOLETE),
@@ -259,7 +235,9 @@ impl MergeReply {
         ];
         out.put_u8(flags.iter().map(|(set, flag)| u8::from(*set) * flag).sum());
     }
+}
 
+impl MergeReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);

@@ -15,11 +15,12 @@
 //! An expiry is in wall milliseconds. Programs of version 0.1 know none: what has none reads there as it always did, a
 //! put with one is refused, and a `Get` says in its header whether its asker reads them.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
-use super::codec::{Reader, address_bytes, put_address, put_bytes_u16, put_bytes_u32};
+use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
+use super::codec::Reader;
 use crate::protocol::types::{Address, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::protocol::version::{Dot, Lone, Mint, Version};
 
@@ -202,20 +203,15 @@ fn end(reader: &mut Reader) -> Result<Expiry, WireError> {
     }
 }
 
-impl GetRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        address_bytes(&self.address) + 2
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
-        put_address(out, &self.address);
+impl Body for GetRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        self.address.encode(out);
         out.put_u8(self.r);
         out.put_u8(strictness_u8(self.strictness));
     }
+}
 
+impl GetRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -229,7 +225,7 @@ impl GetRequest {
 const SHOWN_BYTES: usize = 16 + 8 + 16 + 8 + 4;
 pub(super) const EXPIRY_BYTES: usize = 8;
 
-fn put_shown(out: &mut impl BufMut, version: &Version, value: &[u8]) {
+fn put_shown(out: &mut impl Sink, version: &Version, value: &[u8]) {
     out.put_u128(version.dot.to_bits());
     out.put_u64(version.hlc.to_bits());
     out.put_u128(version.write_id.as_u128());
@@ -237,15 +233,20 @@ fn put_shown(out: &mut impl BufMut, version: &Version, value: &[u8]) {
     put_bytes_u32(out, value);
 }
 
-impl GetReply {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        let expiries = if self.has_expiries() { self.versions.len() * EXPIRY_BYTES } else { 0 };
-        let versions = self.versions.iter().map(|version| SHOWN_BYTES + version.value.len()).sum::<usize>();
-        6 + self.token.len() + versions + expiries
+impl Body for GetReply {
+    fn encode(&self, out: &mut impl Sink) {
+        put_bytes_u32(out, &self.token);
+        out.put_u16(u16::try_from(self.versions.len()).expect("an item's versions are bounded by 4,096"));
+        for version in &self.versions {
+            put_shown(out, version, &version.value);
+        }
+        if self.has_expiries() {
+            self.versions.iter().for_each(|version| out.put_u64(version.expires_at.as_millis()));
+        }
     }
+}
 
+impl GetReply {
     fn has_expiries(&self) -> bool {
         self.versions.iter().any(|version| version.expires_at != Expiry::NEVER)
     }
@@ -255,18 +256,6 @@ impl GetReply {
     pub fn without_expiries(mut self) -> Self {
         self.versions.iter_mut().for_each(|version| version.expires_at = Expiry::NEVER);
         self
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
-        put_bytes_u32(out, &self.token);
-        out.put_u16(u16::try_from(self.versions.len()).expect("an item's versions are bounded by 4,096"));
-        for version in &self.versions {
-            put_shown(out, version, &version.value);
-        }
-        if self.has_expiries() {
-            self.versions.iter().for_each(|version| out.put_u64(version.expires_at.as_millis()));
-        }
     }
 
     /// Appends the body that shows this, with the token for whoever is shown it.
@@ -308,17 +297,9 @@ impl GetReply {
     }
 }
 
-impl PutRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        let expiry = if self.expires_at == Expiry::NEVER { 0 } else { EXPIRY_BYTES };
-        address_bytes(&self.address) + 16 + 3 + 4 + self.token.len() + 8 + 4 + self.value.len() + expiry
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
-        put_address(out, &self.address);
+impl Body for PutRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        self.address.encode(out);
         out.put_u128(self.write_id.as_u128());
         out.put_u8(match self.want {
             Want::Value => 0,
@@ -335,7 +316,9 @@ impl PutRequest {
             out.put_u64(self.expires_at.as_millis());
         }
     }
+}
 
+impl PutRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -371,15 +354,8 @@ const COPY_BYTES: usize = 17;
 const COPY_PRIMARY: u8 = 1;
 const COPY_FSYNCED: u8 = 2;
 
-impl PutReply {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        16 + 16 + 2 + 4 + self.token.len() + 2 + self.stored.copies.len() * COPY_BYTES
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for PutReply {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u128(self.dot.to_bits());
         out.put_u128(self.write_id.as_u128());
         out.put_u16(self.versions);
@@ -390,7 +366,9 @@ impl PutReply {
             out.put_u8((u8::from(copy.primary) * COPY_PRIMARY) | (u8::from(copy.fsynced) * COPY_FSYNCED));
         }
     }
+}
 
+impl PutReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -411,15 +389,8 @@ impl PutReply {
     }
 }
 
-impl ScanRequest {
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        8 + self.table.len() + self.after.len() + usize::from(self.owner > 0)
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
+impl Body for ScanRequest {
+    fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
         out.put_u16(self.limit);
         put_bytes_u16(out, &self.table);
@@ -428,7 +399,9 @@ impl ScanRequest {
             out.put_u8(self.owner);
         }
     }
+}
 
+impl ScanRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -444,6 +417,16 @@ impl ScanRequest {
     }
 }
 
+impl Body for ScanReply {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u8(u8::from(self.more));
+        out.put_u16(u16::try_from(self.keys.len()).expect("a page is bounded by its request's u16 limit"));
+        for key in &self.keys {
+            put_bytes_u16(out, key);
+        }
+    }
+}
+
 impl ScanReply {
     /// Whether the keys rise, from behind the one that was named: an owner that does not go on would be asked for the
     /// same page for ever.
@@ -452,21 +435,6 @@ impl ScanReply {
         match goes_on && self.keys.windows(2).all(|pair| matches!(pair, [a, b] if a < b)) {
             true => Ok(()),
             false => Err(WireError::Field { what: "order of keys", found: 0 }),
-        }
-    }
-
-    /// Bytes of the body.
-    #[must_use]
-    pub fn body_bytes(&self) -> usize {
-        3 + self.keys.iter().map(|key| 2 + key.len()).sum::<usize>()
-    }
-
-    /// Appends the body.
-    pub fn encode(&self, out: &mut impl BufMut) {
-        out.put_u8(u8::from(self.more));
-        out.put_u16(u16::try_from(self.keys.len()).expect("a page is bounded by its request's u16 limit"));
-        for key in &self.keys {
-            put_bytes_u16(out, key);
         }
     }
 

@@ -89,16 +89,6 @@ fn any_put_reply() -> impl Strategy<Value = PutReply> {
     )
 }
 
-/// Encodes a body and checks that its announced length is its length.
-macro_rules! body_of {
-    ($message:expr) => {{
-        let mut out = Vec::new();
-        $message.encode(&mut out);
-        prop_assert_eq!(out.len(), $message.body_bytes());
-        Bytes::from(out)
-    }};
-}
-
 proptest! {
     #[test]
     fn requests_come_back_as_they_went(
@@ -106,21 +96,21 @@ proptest! {
         reply in any_get_reply(), put_reply in any_put_reply(), after in any_bytes(0..300),
         keys in prop::collection::vec(any_bytes(0..50), 0..9), record in any_bytes(0..99), unverified in any::<bool>(),
     ) {
-        prop_assert_eq!(PutRequest::decode(body_of!(put)).unwrap(), put.clone());
+        prop_assert_eq!(PutRequest::decode(put.to_body()).unwrap(), put.clone());
         let get = GetRequest { address: get_address.clone(), r, strictness };
-        prop_assert_eq!(GetRequest::decode(body_of!(get)).unwrap(), get);
-        prop_assert_eq!(GetReply::decode(body_of!(reply)).unwrap(), reply.clone());
-        prop_assert_eq!(PutReply::decode(body_of!(put_reply)).unwrap(), put_reply);
+        prop_assert_eq!(GetRequest::decode(get.to_body()).unwrap(), get);
+        prop_assert_eq!(GetReply::decode(reply.to_body()).unwrap(), reply.clone());
+        prop_assert_eq!(PutReply::decode(put_reply.to_body()).unwrap(), put_reply);
         let (partition, table) = (PartitionId::new(9), Bytes::from_static(b"t"));
         let scan = ScanRequest { partition, limit: 7, table, after, owner: r };
-        prop_assert_eq!(ScanRequest::decode(body_of!(scan)).unwrap(), scan.clone());
+        prop_assert_eq!(ScanRequest::decode(scan.to_body()).unwrap(), scan.clone());
         let scanned = ScanReply { more: true, keys: keys.clone() };
-        prop_assert_eq!(ScanReply::decode(body_of!(scanned)).unwrap(), scanned);
+        prop_assert_eq!(ScanReply::decode(scanned.to_body()).unwrap(), scanned);
         for wanted in [Vec::new(), vec![Dot::new(ActorId::new(7), 5)], vec![Dot::new(ActorId::new(7), 5); 4096]] {
             let read = ReadRequest { address: get_address.clone(), wanted };
-            prop_assert_eq!(ReadRequest::decode(body_of!(read)).unwrap(), read.clone());
+            prop_assert_eq!(ReadRequest::decode(read.to_body()).unwrap(), read.clone());
             let consult = ConsultRequest { write_id: put.write_id, read };
-            prop_assert_eq!(ConsultRequest::decode(body_of!(consult)).unwrap(), consult);
+            prop_assert_eq!(ConsultRequest::decode(consult.to_body()).unwrap(), consult);
         }
         for result in [
             ReadResult::Found(record.clone()),
@@ -133,8 +123,8 @@ proptest! {
             let uses = vec![(Dot::new(ActorId::new(7), 5), Mark::from_bits(put.checksum)); usize::from(r) % USES_MAX];
             let header = Header::new(Kind::Consulted, 1, 0, LayoutId::default());
             let told = ConsultReply::frame_of(header, &uses, &found).slice(HEADER_BYTES..);
-            prop_assert_eq!(ConsultReply::decode(told).unwrap(), ConsultReply { uses, read: body_of!(found) });
-            prop_assert_eq!(ReadReply::decode(body_of!(found)).unwrap(), found);
+            prop_assert_eq!(ConsultReply::decode(told).unwrap(), ConsultReply { uses, read: found.to_body() });
+            prop_assert_eq!(ReadReply::decode(found.to_body()).unwrap(), found);
         }
         for flag in [false, true] {
             let range = RangeRequest {
@@ -145,33 +135,32 @@ proptest! {
                 r,
                 ..RangeRequest::from(get_address.clone())
             };
-            prop_assert_eq!(RangeRequest::decode(body_of!(range)).unwrap(), range);
+            prop_assert_eq!(RangeRequest::decode(range.to_body()).unwrap(), range);
         }
         let items = keys.iter().cloned().zip([Some(reply.clone()), None].into_iter().cycle()).collect();
         let page = RangeReply { end: unverified, reach: record.clone(), items };
-        let (mut laid, mut body) = (LaidItems::default(), Vec::new());
+        let mut laid = LaidItems::default();
         page.items.iter().for_each(|(sort, got)| laid.push(sort, got.as_ref()));
-        laid.encode(page.end, &page.reach, &mut body);
-        prop_assert_eq!(body.len(), laid.body_bytes(&page.reach));
-        prop_assert_eq!(RangeReply::decode(body.into()).unwrap(), page);
+        let body = LaidPage { end: page.end, reach: page.reach.clone(), items: laid }.to_body();
+        prop_assert_eq!(RangeReply::decode(body).unwrap(), page);
         let (from, until) = (record.clone(), scan.after.clone());
         let stretch = StretchRequest { partition: scan.partition, from, until, reverse: unverified, hash: 7 };
-        prop_assert_eq!(StretchRequest::decode(body_of!(stretch)).unwrap(), stretch);
+        prop_assert_eq!(StretchRequest::decode(stretch.to_body()).unwrap(), stretch);
         let listed = KeysReply { reach: Reach::More, items: keys.iter().map(|key| (key.clone(), 5)).collect() };
         let told = StretchReply { unverified, keys: listed };
-        prop_assert_eq!(StretchReply::decode(body_of!(told)).unwrap(), told);
+        prop_assert_eq!(StretchReply::decode(told.to_body()).unwrap(), told);
         let inspect = InspectRequest { address: get_address.clone() };
-        prop_assert_eq!(InspectRequest::decode(body_of!(inspect)).unwrap(), inspect);
+        prop_assert_eq!(InspectRequest::decode(inspect.to_body()).unwrap(), inspect);
         for found in [
             Inspected::Head(record.clone()),
             Inspected::Absent,
             Inspected::Unreadable("the record is cut short".to_owned()),
         ] {
             let told = InspectReply { found, unverified, hinted: !unverified };
-            prop_assert_eq!(InspectReply::decode(body_of!(told)).unwrap(), told);
+            prop_assert_eq!(InspectReply::decode(told.to_body()).unwrap(), told);
         }
         let merge = MergeRequest { address: get_address, record };
-        prop_assert_eq!(MergeRequest::decode(body_of!(merge)).unwrap(), merge);
+        prop_assert_eq!(MergeRequest::decode(merge.to_body()).unwrap(), merge);
     }
 
     #[test]
@@ -183,18 +172,18 @@ proptest! {
         let partition = PartitionId::new(9);
         let items = keys.iter().cloned().map(|(key, hash, past)| Reapable { key, hash, past }).collect();
         let confirm = ConfirmRequest { partition, items };
-        prop_assert_eq!(ConfirmRequest::decode(body_of!(confirm)).unwrap(), confirm.clone());
+        prop_assert_eq!(ConfirmRequest::decode(confirm.to_body()).unwrap(), confirm.clone());
         let items = keys.into_iter().map(|(key, hash, stripped)| Reaped { key, hash, stripped }).collect();
         let reap = ReapRequest { partition, items };
-        prop_assert_eq!(ReapRequest::decode(body_of!(reap)).unwrap(), reap);
+        prop_assert_eq!(ReapRequest::decode(reap.to_body()).unwrap(), reap);
         let known = [
             Confirmed::Same, Confirmed::Obsolete, Confirmed::SameUncovered, Confirmed::AbsentUncovered,
             Confirmed::Different, Confirmed::Unsure,
         ];
         let answers = answers.into_iter().map(|at| known[usize::from(at)]).collect();
         let reply = ConfirmReply { hints, actor: actor.map(ActorId::new), answers };
-        prop_assert_eq!(ConfirmReply::decode(body_of!(reply)).unwrap(), reply);
-        let body = body_of!(confirm);
+        prop_assert_eq!(ConfirmReply::decode(reply.to_body()).unwrap(), reply);
+        let body = confirm.to_body();
         prop_assert!(ConfirmRequest::decode(body.slice(..cut.index(body.len()))).is_err());
     }
 
@@ -207,22 +196,22 @@ proptest! {
     ) {
         let partition = PartitionId::new(leaf);
         let compare = CompareRequest { partition, clock, root, inner };
-        prop_assert_eq!(CompareRequest::decode(body_of!(compare)).unwrap(), compare);
+        prop_assert_eq!(CompareRequest::decode(compare.to_body()).unwrap(), compare);
         let compared = CompareReply { ready: more, unverified: false, life: root, clock: record.clone(), sums };
-        prop_assert_eq!(CompareReply::decode(body_of!(compared)).unwrap(), compared);
+        prop_assert_eq!(CompareReply::decode(compared.to_body()).unwrap(), compared);
         let keys = KeysRequest { partition, leaf, after, until, hash };
-        prop_assert_eq!(KeysRequest::decode(body_of!(keys)).unwrap(), keys);
+        prop_assert_eq!(KeysRequest::decode(keys.to_body()).unwrap(), keys);
         for reach in [Reach::All, Reach::More, Reach::Same] {
             let listed = KeysReply { reach, items: items.clone() };
-            prop_assert_eq!(KeysReply::decode(body_of!(listed)).unwrap(), listed);
+            prop_assert_eq!(KeysReply::decode(listed.to_body()).unwrap(), listed);
         }
         let settle = SettleRequest { partition, life: clock, clock: record };
-        prop_assert_eq!(SettleRequest::decode(body_of!(settle)).unwrap(), settle);
+        prop_assert_eq!(SettleRequest::decode(settle.to_body()).unwrap(), settle);
     }
 
     #[test]
     fn every_truncation_of_a_request_is_refused(put in any_put(), cut in any::<prop::sample::Index>()) {
-        let body = body_of!(put);
+        let body = put.to_body();
         let cut = cut.index(body.len());
         // Cut off right before its end it is a put without one. Frames say how long they are, so none comes like this.
         let is_whole = put.expires_at != Expiry::NEVER && cut == body.len() - super::request::EXPIRY_BYTES;
@@ -241,7 +230,7 @@ proptest! {
         at in any::<prop::sample::Index>(),
         bit in 0_u8..8,
     ) {
-        for body in [body_of!(put), body_of!(reply)] {
+        for body in [put.to_body(), reply.to_body()] {
             let mut damaged = body.to_vec();
             let at = at.index(damaged.len());
             damaged[at] ^= 1 << bit;

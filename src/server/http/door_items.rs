@@ -14,7 +14,9 @@ use super::reply::shown_bytes;
 use super::{Door, Visitor, body};
 use crate::model::items::{Items, TimedItems, leave_out_damaged};
 use crate::protocol::types::WallTime;
-use crate::protocol::wire::{FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest};
+use crate::protocol::wire::{
+    Body, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
+};
 use crate::server::clock::wall;
 use crate::server::entropy::random;
 
@@ -98,9 +100,8 @@ impl<D: Door> Items for DoorItems<D> {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, Refusal> {
-        let mut message = Vec::with_capacity(request.body_bytes());
-        request.encode(&mut message);
-        let answer = ask(&self.desk, &self.who, (Kind::Range, Kind::RangeReply), message.into(), self.left()).await?;
+        let message = request.to_body();
+        let answer = ask(&self.desk, &self.who, (Kind::Range, Kind::RangeReply), message, self.left()).await?;
         let mut reply = RangeReply::decode(answer).map_err(senseless)?;
         leave_out_damaged(&request, &mut reply);
         reply.items.iter().filter_map(|(_, got)| got.as_ref()).try_for_each(|got| self.pay(got))?;

@@ -30,7 +30,8 @@ use super::{Door, Visitor, body, path, reply};
 use crate::protocol::types::{Expiry, WriteId};
 use crate::protocol::version::checksum;
 use crate::protocol::wire::{
-    Failure, FailureCode, Frame, GetReply, GetRequest, Kind, PutReply, PutRequest, Want, WireError, decode_control,
+    Body as _, Failure, FailureCode, Frame, GetReply, GetRequest, Kind, PutReply, PutRequest, Want, WireError,
+    decode_control,
 };
 use crate::server::clock::wall;
 
@@ -72,9 +73,8 @@ pub(super) async fn get<D: Door>(
     request: &GetRequest,
     budget: Duration,
 ) -> Result<GetReply, Refusal> {
-    let mut message = Vec::with_capacity(request.body_bytes());
-    request.encode(&mut message);
-    let answer = ask(desk, who, (Kind::Get, Kind::GetReply), message.into(), budget).await?;
+    let message = request.to_body();
+    let answer = ask(desk, who, (Kind::Get, Kind::GetReply), message, budget).await?;
     let answer = GetReply::decode(answer).map_err(senseless)?;
     let address = &request.address;
     if let Some(damaged) = answer.versions.iter().find(|version| !version.is_intact(address)) {
@@ -157,9 +157,8 @@ pub(super) async fn put<D: Door>(
     request: &PutRequest,
     budget: Duration,
 ) -> Result<PutReply, Refusal> {
-    let mut message = Vec::with_capacity(request.body_bytes());
-    request.encode(&mut message);
-    let answer = ask(desk, who, (Kind::Put, Kind::PutReply), message.into(), budget).await?;
+    let message = request.to_body();
+    let answer = ask(desk, who, (Kind::Put, Kind::PutReply), message, budget).await?;
     PutReply::decode(answer).map_err(senseless)
 }
 

@@ -40,7 +40,7 @@ use crate::protocol::replica::{ItemKey, KeysCursor, Listing, Wanted};
 use crate::protocol::ring::{KeyHash, partition_of};
 use crate::protocol::shard::View;
 use crate::protocol::types::{Address, PartitionId, TableName};
-use crate::protocol::wire::{Cursor, FailureCode, Kind, RangeRequest, ScanReply, ScanRequest};
+use crate::protocol::wire::{Body as _, Cursor, FailureCode, Kind, RangeRequest, ScanReply, ScanRequest};
 
 /// Keys of a page when nothing is said.
 const KEYS_DEFAULT: u16 = 100;
@@ -233,11 +233,10 @@ impl<D: Door> Tour<'_, D> {
     async fn ask_owner(&self, partition: PartitionId, owner: usize, after: &Bytes) -> Result<ScanReply, Refusal> {
         let (table, owner) = (self.table.as_bytes().clone(), u8::try_from(owner).unwrap_or(u8::MAX));
         let request = ScanRequest { partition, limit: LISTED_MAX, table, after: after.clone(), owner };
-        let mut message = Vec::with_capacity(request.body_bytes());
-        request.encode(&mut message);
+        let message = request.to_body();
         // Half of the time: another owner may have to be asked instead.
         let budget = (self.until.saturating_duration_since(Instant::now()) / 2).max(Duration::from_millis(1));
-        let answer = ask(self.desk, self.who, (Kind::Scan, Kind::ScanReply), message.into(), budget).await?;
+        let answer = ask(self.desk, self.who, (Kind::Scan, Kind::ScanReply), message, budget).await?;
         let page = ScanReply::decode(answer).map_err(senseless)?;
         page.check_order(after).map_err(senseless)?;
         Ok(page)

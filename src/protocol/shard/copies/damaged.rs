@@ -86,7 +86,7 @@ impl Damages {
         for peer in &damaged.waiting {
             let request = ReadRequest { address: address.clone(), wanted: Vec::new() };
             let pair = Pair { partition, peer: *peer };
-            let question = ground.ask(now, pair, Kind::Read, request.body_bytes(), |out| request.encode(out));
+            let question = ground.ask(now, pair, Kind::Read, &request);
             self.asked.insert(question, key.clone());
         }
         self.items.insert(key.clone(), damaged);

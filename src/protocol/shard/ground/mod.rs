@@ -38,7 +38,7 @@ use crate::protocol::anti_entropy::Pair;
 use crate::protocol::coordinator::Quorums;
 use crate::protocol::ring::{Holding, KeyHash, LayoutId, Part, partition_of};
 use crate::protocol::types::{Address, ConflictPolicy, Durability, NodeId, PartitionId, Quorum, TableName};
-use crate::protocol::wire::{Failure, FailureCode, Frame, Header, HeldReply, Kind, WireError, encode_control};
+use crate::protocol::wire::{Body, Failure, FailureCode, Frame, Header, HeldReply, Kind, WireError, encode_control};
 
 /// Another owner that is asked something in the background answers within this time, or not at all.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
@@ -179,9 +179,7 @@ impl Ground {
     pub(super) fn tell_holding(&mut self, source: Source, correlation: u64, partition: PartitionId) {
         self.counters.holdings_told += 1;
         let reply = HeldReply { partition, holding: self.ring.holding(partition).clone() };
-        let mut body = Vec::new();
-        reply.encode(&mut body);
-        let bytes = Frame::new(self.answer(Kind::Held, correlation), body.into()).to_bytes();
+        let bytes = Frame::of(self.answer(Kind::Held, correlation), &reply);
         self.reply(source, bytes);
     }
 
@@ -344,19 +342,12 @@ impl Ground {
     }
 
     /// Asks another owner of a partition. Returns the number by which its answer is known.
-    pub(super) fn ask(
-        &mut self,
-        now: Now,
-        pair: Pair,
-        kind: Kind,
-        body_bytes: usize,
-        encode: impl FnOnce(&mut Vec<u8>),
-    ) -> u64 {
+    pub(super) fn ask(&mut self, now: Now, pair: Pair, kind: Kind, body: &impl Body) -> u64 {
         self.questions += 1;
         let number = self.questions;
         let correlation = Correlation::question(number);
         let budget = u32::try_from(ANSWERED_WITHIN.as_millis()).unwrap_or(u32::MAX);
-        let bytes = Frame::build(self.question(kind, correlation, budget, pair.partition), body_bytes, encode);
+        let bytes = Frame::of(self.question(kind, correlation, budget, pair.partition), body);
         let (peer, partition) = (PeerIndex::new(pair.peer), pair.partition);
         self.counters.exchange_bytes += bytes.len() as u64;
         self.peers.asked(peer, now.instant);

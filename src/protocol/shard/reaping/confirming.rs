@@ -225,7 +225,7 @@ impl Confirms {
         let state = copies.held.partitions.get(&partition).or_else(|| copies.held.stand_ins.get(&partition));
         let reply = ConfirmReply { hints, actor: state.and_then(Partition::actor), answers };
         let header = copies.ground.answer(Kind::ConfirmReply, correlation);
-        let bytes = Frame::build(header, reply.body_bytes(), |out| reply.encode(out));
+        let bytes = Frame::of(header, &reply);
         // What is said of the items must survive a power loss here before anybody acts on it.
         match (keys.first(), copies.newest_unsafe(&keys)) {
             (None, _) => copies.ground.reply(source, bytes),

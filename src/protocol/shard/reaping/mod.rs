@@ -428,8 +428,7 @@ impl Reaping {
         let request = ConfirmRequest { partition, items };
         for peer in peers {
             let pair = Pair { partition, peer };
-            let question =
-                copies.ground.ask(copies.now, pair, Kind::Confirm, request.body_bytes(), |out| request.encode(out));
+            let question = copies.ground.ask(copies.now, pair, Kind::Confirm, &request);
             self.asked.insert(question, number);
         }
     }
@@ -583,7 +582,7 @@ impl Reaping {
         let correlation = Correlation::errand(0);
         let budget = u32::try_from(PATIENCE.as_millis()).unwrap_or(u32::MAX);
         let header = copies.ground.question(Kind::Merge, correlation, budget, partition).as_contested();
-        let bytes = Frame::build(header, request.body_bytes(), |out| request.encode(out));
+        let bytes = Frame::of(header, &request);
         let peer = PeerIndex::new(peer);
         copies.ground.peers.asked(peer, copies.now.instant);
         copies.ground.said.push(Output::Send { peer, partition, correlation, bytes });
@@ -624,7 +623,7 @@ impl Reaping {
             if !request.items.is_empty() {
                 let pair = Pair { partition, peer };
                 // Whether it was done the next round tells.
-                copies.ground.ask(copies.now, pair, Kind::Reap, request.body_bytes(), |out| request.encode(out));
+                copies.ground.ask(copies.now, pair, Kind::Reap, &request);
             }
         }
         for (reaped, end, _) in items {

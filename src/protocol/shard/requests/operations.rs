@@ -16,7 +16,7 @@ use super::operation::{Operation, Relay, Request, Stage};
 use super::timers::{Timer, Timers};
 use crate::protocol::shard::ground::{PeerIndex, RELAY, RETRY_AFTER};
 use crate::protocol::types::{Instant, PartitionId};
-use crate::protocol::wire::Failure;
+use crate::protocol::wire::{Body, Failure};
 
 /// Requests of one shard at once; more are refused as overloaded. Each holds a few hundred bytes beside those that are
 /// counted.

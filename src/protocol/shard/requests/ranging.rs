@@ -30,8 +30,8 @@ use crate::protocol::shard::ground::{
 use crate::protocol::types::{Address, Instant, PartitionId, SortKey, WallTime};
 use crate::protocol::version::{Lone, Mint, Siblings};
 use crate::protocol::wire::{
-    Failure, FailureCode, Frame, GetReply, KeysReply, Kind, LaidItems, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeRequest,
-    Reach, StretchReply, StretchRequest,
+    Failure, FailureCode, Frame, GetReply, KeysReply, Kind, LaidItems, LaidPage, RANGE_BYTES_MAX, RANGE_ITEMS_MAX,
+    RangeRequest, Reach, StretchReply, StretchRequest,
 };
 
 /// Ranges of one shard at once, its own and those that it reads for peers: each holds a page.
@@ -174,7 +174,7 @@ impl Ranges {
                 copies.ground.counters.stretch_rows += page.len() as u64;
                 let reply = StretchReply { unverified: copies.doubts(partition), keys: keys_of(&page, hash) };
                 let header = copies.ground.answer(Kind::StretchReply, correlation);
-                let bytes = Frame::build(header, reply.body_bytes(), |out| reply.encode(out));
+                let bytes = Frame::of(header, &reply);
                 copies.ground.reply(source, bytes);
             }
             (Some(Reader::Own(number)), Err(error)) => self.range_elsewhere(copies, number, &error),
@@ -229,7 +229,7 @@ impl Ranges {
                 ranged.range.partition,
             );
             let question = question.get_or_insert_with(|| stretch_of(&ranged.range, &ranged.page));
-            let bytes = Frame::build(header, question.body_bytes(), |out| question.encode(out));
+            let bytes = Frame::of(header, question);
             let partition = ranged.range.partition;
             ranged.look_at = copies.now.instant.after(copies.ground.peers.silent_after(peer, 1, copies.now.instant));
             copies.ground.peers.asked(peer, copies.now.instant);
@@ -355,7 +355,7 @@ impl Ranges {
         counters.range_asks += asks as u64;
         *(if asks == 0 { &mut counters.ranges_alike } else { &mut counters.ranges_differing }) += 1;
         let header = copies.ground.answer(Kind::RangeReply, ranged.frame.header.correlation);
-        let bytes = Frame::build(header, items.body_bytes(&reach), |out| items.encode(end, &reach, out));
+        let bytes = Frame::of(header, &LaidPage { end, reach, items });
         copies.ground.reply(ranged.source, bytes);
     }
 

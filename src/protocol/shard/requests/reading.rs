@@ -410,7 +410,7 @@ impl Reads {
             copies.ground.counters.values_fetched += wanted.len() as u64;
             let request = ReadRequest { address: operation.address.clone(), wanted };
             let header = operation.question(copies, Kind::Read);
-            operation.send(copies, peer, Frame::build(header, request.body_bytes(), |out| request.encode(out)));
+            operation.send(copies, peer, Frame::of(header, &request));
             let after = copies.ground.peers.hedge_after(copies.now.instant, [peer].into_iter());
             ledger.operations.arm(copies.now.instant.after(after), id, Timer::Hedge);
         }

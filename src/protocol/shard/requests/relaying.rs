@@ -12,7 +12,7 @@ use super::timers::Timer;
 use crate::protocol::shard::copies::Copies;
 use crate::protocol::shard::ground::{Output, PeerIndex, Source, View, deadline_of};
 use crate::protocol::types::{PartitionId, Strictness};
-use crate::protocol::wire::{Failure, FailureCode, Frame, Header, Kind, PutRequest, Want, decode_control};
+use crate::protocol::wire::{Body, Failure, FailureCode, Frame, Header, Kind, PutRequest, Want, decode_control};
 
 /// A relayed request takes a quorum of its own: an owner is silent after so many times as long as for a copy.
 const RELAY_PATIENCE: u32 = 4;
@@ -91,14 +91,13 @@ impl Relaying {
             ledger.disappoint(copies, Verb::Put, operation.source, operation.correlation, &failure);
             return;
         }
-        let mut body = Vec::with_capacity(work.request.body_bytes());
-        PutRequest::encode(&work.request, &mut body);
+        let body = work.request.to_body();
         let candidates = candidates(copies, operation.partition);
         let mut relay = Relay::new(
             operation.source,
             operation.correlation,
             Kind::Put,
-            body.into(),
+            body,
             operation.partition,
             candidates,
             operation.deadline,
@@ -244,9 +243,8 @@ fn body_of_before(relay: &Relay, answer: &Frame) -> Option<Bytes> {
     }
     decode_control::<Failure>(&answer.body, "error").ok().filter(|failure| failure.code == FailureCode::BadInput)?;
     let request = PutRequest::decode(relay.body.clone()).ok().filter(|request| request.want == Want::Replace)?;
-    let mut body = Vec::with_capacity(request.body_bytes());
-    PutRequest { want: Want::Value, ..request }.encode(&mut body);
-    Some(body.into())
+    let body = PutRequest { want: Want::Value, ..request }.to_body();
+    Some(body)
 }
 
 /// Why an owner of version 0.1 does not coordinate a write whose value is to be over some time. It keeps the time with

@@ -21,7 +21,7 @@ use crate::protocol::ring::KeyHash;
 use crate::protocol::shard::copies::Copies;
 use crate::protocol::shard::ground::Broken;
 use crate::protocol::types::PartitionId;
-use crate::protocol::wire::{GetRequest, Kind};
+use crate::protocol::wire::{Body, GetRequest, Kind};
 
 /// Requests, to be begun again.
 pub(crate) struct Renewal<'a>(pub(crate) &'a mut Requests);
@@ -104,12 +104,10 @@ impl Renewal<'_> {
         let Some(operation) = ledger.operations.remove(id) else { return };
         let Request::Get { r, expiries, .. } = operation.request else { return };
         let request = GetRequest { address: operation.address, r, strictness: operation.strictness };
-        let mut body = Vec::new();
-        request.encode(&mut body);
+        let body = request.to_body();
         let (source, correlation, partition) = (operation.source, operation.correlation, operation.partition);
         let candidates = candidates(copies, partition);
-        let mut relay =
-            Relay::new(source, correlation, Kind::Get, body.into(), partition, candidates, operation.deadline);
+        let mut relay = Relay::new(source, correlation, Kind::Get, body, partition, candidates, operation.deadline);
         (relay.strictness, relay.expiries) = (request.strictness, expiries);
         if let Err(failure) = relaying.start_relay(ledger, copies, relay) {
             ledger.disappoint(copies, Verb::Get, source, correlation, &failure);

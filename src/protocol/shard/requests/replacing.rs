@@ -66,9 +66,9 @@ pub(super) fn question(purpose: Purpose, request: &Request, header: Header, read
         (Purpose::Replace, Request::Put(work)) => {
             let header = Header { kind: Kind::Consult.as_u8(), ..header };
             let consult = ConsultRequest { write_id: work.request.write_id, read };
-            Frame::build(header, consult.body_bytes(), |out| consult.encode(out))
+            Frame::of(header, &consult)
         }
-        _ => Frame::build(header, read.body_bytes(), |out| read.encode(out)),
+        _ => Frame::of(header, &read),
     }
 }
 

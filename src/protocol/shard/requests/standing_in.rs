@@ -41,7 +41,8 @@ pub(super) fn stand_in(copies: &mut Copies<'_>, operation: &mut Operation, slot:
     let (Some(peer), Some(home)) = (fallback, home) else { return writing.exhaust_stand_ins(slot) };
     writing.ask_stand_in(slot, u16::try_from(peer.as_index()).unwrap_or(u16::MAX));
     let header = operation.question(copies, Kind::Hint);
-    let bytes = HintRequest::frame_of(header, home, &operation.address, &operation.record);
+    let hint = HintRequest { home, address: operation.address.clone(), record: operation.record.clone() };
+    let bytes = Frame::of(header, &hint);
     copies.ground.counters.stand_ins += 1;
     operation.send(copies, peer, bytes);
 }
@@ -61,7 +62,7 @@ pub(super) fn ask_fallback(copies: &mut Copies<'_>, operation: &mut Operation) -
     reading.get.expect_stand_ins(true);
     let request = ReadRequest { address: operation.address.clone(), wanted: Vec::new() };
     let header = operation.question(copies, Kind::Read);
-    let bytes = Frame::build(header, request.body_bytes(), |out| request.encode(out));
+    let bytes = Frame::of(header, &request);
     operation.send(copies, peer, bytes);
     true
 }

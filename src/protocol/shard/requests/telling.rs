@@ -19,7 +19,7 @@ pub(super) fn show(copies: &mut Copies<'_>, operation: &Operation) -> Option<usi
         _ => reply,
     };
     let header = copies.ground.answer(Kind::GetReply, operation.correlation);
-    let bytes = Frame::build(header, reply.body_bytes(), |out| reply.encode(out));
+    let bytes = Frame::of(header, &reply);
     copies.ground.reply(operation.source, bytes);
     Some(versions)
 }
@@ -38,7 +38,7 @@ pub(super) fn confirm(copies: &mut Copies<'_>, operation: &Operation) {
         stored: Stored { copies: stored_copies(operation, &copies.ground.view, &held) },
     };
     let header = copies.ground.answer(Kind::PutReply, operation.correlation);
-    copies.ground.reply(operation.source, Frame::build(header, reply.body_bytes(), |out| reply.encode(out)));
+    copies.ground.reply(operation.source, Frame::of(header, &reply));
 }
 
 /// Owners that did not confirm a write, and for whom nobody keeps it, may lack it: they are compared soon.

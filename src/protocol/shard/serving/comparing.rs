@@ -94,7 +94,7 @@ impl Comparing {
             }
         };
         let header = copies.ground.answer(Kind::CompareReply, header.correlation);
-        let bytes = Frame::build(header, reply.body_bytes(), |out| reply.encode(out));
+        let bytes = Frame::of(header, &reply);
         copies.ground.reply(source, bytes);
         Ok(())
     }
@@ -183,14 +183,14 @@ impl Comparing {
                 let keys = page.items.into_iter().map(|listed| listed.key);
                 let reply = PageReply { more: page.more, items: keys.zip(page.records).collect() };
                 let header = copies.ground.answer(Kind::PageReply, correlation);
-                let bytes = Frame::build(header, reply.body_bytes(), |out| reply.encode(out));
+                let bytes = Frame::of(header, &reply);
                 copies.ground.reply(source, bytes);
             }
             (Ok(page), Wants::Keys(hash)) => {
                 let reply = keys_reply(page, hash);
                 copies.ground.counters.pages_matched += u64::from(reply.reach == Reach::Same);
                 let header = copies.ground.answer(Kind::KeysReply, correlation);
-                let bytes = Frame::build(header, reply.body_bytes(), |out| reply.encode(out));
+                let bytes = Frame::of(header, &reply);
                 copies.ground.reply(source, bytes);
             }
         }

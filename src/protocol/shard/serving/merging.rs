@@ -178,7 +178,7 @@ impl Merging {
         };
         let reply = MergeReply { fsynced, refused };
         let answer = copies.ground.answer(kind, header.correlation);
-        let bytes = Frame::build(answer, MergeReply::BODY_BYTES, |out| reply.encode(out));
+        let bytes = Frame::of(answer, &reply);
         match header.wants_fsync() {
             true => copies.reply_when_fsynced(source, key, bytes),
             false => copies.reply_when_durable(source, key, bytes),

@@ -148,7 +148,7 @@ impl Serving {
     ) {
         let reply = ReadReply { result, unverified: false };
         let header = copies.ground.answer(Kind::ReadReply, correlation);
-        let bytes = Frame::build(header, reply.body_bytes(), |out| reply.encode(out));
+        let bytes = Frame::of(header, &reply);
         match copies.newest_unsafe(keys) {
             Some(key) => copies.reply_when_durable(source, &key, bytes),
             None => copies.ground.reply(source, bytes),
@@ -215,7 +215,7 @@ impl Serving {
 
     fn inspection(copies: &Copies<'_>, correlation: u64, reply: &InspectReply) -> bytes::Bytes {
         let header = copies.ground.answer(Kind::InspectReply, correlation);
-        Frame::build(header, reply.body_bytes(), |out| reply.encode(out))
+        Frame::of(header, reply)
     }
 
     pub(super) fn accept_read(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
@@ -318,7 +318,7 @@ impl Serving {
         let header = |kind| copies.ground.answer(kind, correlation);
         let bytes = match uses {
             Some(uses) => ConsultReply::frame_of(header(Kind::Consulted), &uses, &reply),
-            None => Frame::build(header(Kind::ReadReply), reply.body_bytes(), |out| reply.encode(out)),
+            None => Frame::of(header(Kind::ReadReply), &reply),
         };
         copies.reply_when_durable(source, key, bytes);
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::protocol::replica::{ItemKey, ReadError, ReadId, ScanPage, ScanRange};
 use crate::protocol::shard::copies::{Copies, Note};
 use crate::protocol::shard::ground::{Ground, RETRY_AFTER, Source, refusal};
-use crate::protocol::wire::{Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest};
+use crate::protocol::wire::{Body, Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest};
 
 /// Keys of one page at most: about 64 KiB of ordinary keys, and a bounded piece of work for the read pool.
 const SCAN_KEYS_MAX: usize = 1_024;
@@ -85,9 +85,8 @@ impl Scans {
         if owner == copies.ground.view.my_number() {
             return self.serve_scan(copies, source, frame.header.correlation, request);
         }
-        let mut body = Vec::with_capacity(request.body_bytes());
-        ScanRequest { owner: 0, ..request }.encode(&mut body);
-        let (frame, owner) = (Frame::new(frame.header, body.into()), Some(owner));
+        let body = ScanRequest { owner: 0, ..request }.to_body();
+        let (frame, owner) = (Frame::new(frame.header, body), Some(owner));
         copies.held.notes.push(Note::Elsewhere { source, frame, partition, owner });
         Ok(())
     }
@@ -103,7 +102,7 @@ impl Scans {
             Ok(page) => {
                 let reply = ScanReply { more: page.more, keys: page.keys };
                 let header = ground.answer(Kind::ScanReply, correlation);
-                let bytes = Frame::build(header, reply.body_bytes(), |out| reply.encode(out));
+                let bytes = Frame::of(header, &reply);
                 ground.reply(source, bytes);
             }
         }

@@ -9,7 +9,7 @@ use super::exchanges::{assert_equal, exchange, place, put, shard, three};
 use super::reaping::{counters, delete, exchange_for_long, is_stored};
 use crate::protocol::replica::ItemKey;
 use crate::protocol::types::{Address, Durability, Strictness, WallTime};
-use crate::protocol::wire::{GetRequest, Kind, PutRequest};
+use crate::protocol::wire::{Body, GetRequest, Kind, PutRequest};
 
 #[test]
 fn rule_8_an_old_backup_does_not_bring_back_what_was_deleted_and_reaped() {

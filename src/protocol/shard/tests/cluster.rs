@@ -22,8 +22,8 @@ use crate::protocol::types::{
 };
 use crate::protocol::version::{ConflictPolicy, Siblings, checksum, first_expiry, is_reapable, shows_nothing};
 use crate::protocol::wire::{
-    Creation, Failure, Frame, FrameDecoder, GetReply, GetRequest, Header, InspectReply, InspectRequest, Kind, PutReply,
-    PutRequest, RangeReply, TableRecord, Want, decode_control,
+    Body, Creation, Failure, Frame, FrameDecoder, GetReply, GetRequest, Header, InspectReply, InspectRequest, Kind,
+    PutReply, PutRequest, RangeReply, TableRecord, Want, decode_control,
 };
 
 /// An ordered map per partition.

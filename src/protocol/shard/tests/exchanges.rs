@@ -11,7 +11,7 @@ use crate::protocol::ring::{KeyHash, partition_of};
 use crate::protocol::shard::Shard;
 use crate::protocol::types::{Address, Durability, PartitionId};
 use crate::protocol::version::Dot;
-use crate::protocol::wire::{Frame, Header, Kind, PutRequest, SettleRequest};
+use crate::protocol::wire::{Body, Frame, Header, Kind, PutRequest, SettleRequest};
 
 /// Three nodes that all own everything, with trees and clocks that agree.
 pub(super) fn three(durability: Durability) -> Cluster {

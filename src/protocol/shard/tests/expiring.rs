@@ -13,7 +13,7 @@ use crate::protocol::types::limits::{HLC_AHEAD_MAX, TTL_MAX};
 use crate::protocol::types::{Address, Durability, Expiry, NodeId, WallTime};
 use crate::protocol::version::Context;
 use crate::protocol::wire::{
-    Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, Want, WireError, encode_control,
+    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, Want, WireError, encode_control,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use super::cluster::{Cluster, HINT_BYTES_MAX, Told, address, put_of, values};
 use crate::protocol::ring::{KeyHash, PreferenceList, partition_of};
 use crate::protocol::types::{Address, Durability, Strictness};
 use crate::protocol::version::Siblings;
-use crate::protocol::wire::{FailureCode, GetRequest, Kind, PutRequest};
+use crate::protocol::wire::{Body, FailureCode, GetRequest, Kind, PutRequest};
 
 /// Five nodes, three copies, and where `k` belongs.
 pub(super) struct Place {
@@ -348,7 +348,7 @@ fn hint_for_somebody_who_owns_nothing_of_it_is_refused() {
     ];
     for (to, home, why) in cases {
         let mut decoder = FrameDecoder::new(usize::MAX);
-        decoder.extend(&HintRequest::frame_of(header, home, &k, &record));
+        decoder.extend(&Frame::of(header, &HintRequest { home, address: k.clone(), record: record.clone() }));
         let frame: Frame = decoder.next_frame().unwrap().unwrap();
         let node = &mut cluster.nodes[to];
         let id = SourceId::new(u64::try_from(owners[2]).unwrap());

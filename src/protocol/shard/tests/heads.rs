@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::cluster::{Cluster, Flight, Told, address, put_of, table_address, values};
 use crate::protocol::types::{Address, Durability, Strictness};
-use crate::protocol::wire::{GetRequest, Kind};
+use crate::protocol::wire::{Body, GetRequest, Kind};
 
 const LARGE: usize = 10_000;
 /// The result of a `ReadReply` that is a head, and of one that is a part.

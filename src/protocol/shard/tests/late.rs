@@ -14,7 +14,7 @@ use super::field::turn_clocks;
 use crate::protocol::replica::ReadError;
 use crate::protocol::types::{Address, Durability, Strictness, WriteId};
 use crate::protocol::version::{Context, checksum};
-use crate::protocol::wire::{FailureCode, GetRequest, Kind, PutRequest, Want};
+use crate::protocol::wire::{Body, FailureCode, GetRequest, Kind, PutRequest, Want};
 
 fn none() -> Bytes {
     Bytes::new()

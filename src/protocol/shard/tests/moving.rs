@@ -16,7 +16,7 @@ use crate::protocol::ring::{Holding, Layout, Part, Seat};
 use crate::protocol::shard::ground::Broken;
 use crate::protocol::types::{Address, Durability, NodeId, PartitionId};
 use crate::protocol::version::Dot;
-use crate::protocol::wire::{Frame, Header, Kind, MergeRequest, PageRequest, PutRequest, SettleRequest};
+use crate::protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PageRequest, PutRequest, SettleRequest};
 
 /// Every member hears that these nodes are to own everything.
 pub(super) fn want(cluster: &mut Cluster, nodes: &[u16]) {

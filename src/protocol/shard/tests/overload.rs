@@ -10,7 +10,7 @@ use crate::protocol::shard::requests::{OPERATIONS_MAX, Operations};
 use crate::protocol::shard::{Room, Shard, Source, SourceId, Space};
 use crate::protocol::types::{Address, Durability, Instant, PartitionId, Strictness};
 use crate::protocol::version::Siblings;
-use crate::protocol::wire::{FailureCode, Frame, GetRequest, Header, Kind, PageRequest, PutRequest, Want};
+use crate::protocol::wire::{Body, FailureCode, Frame, GetRequest, Header, Kind, PageRequest, PutRequest, Want};
 
 fn three() -> Cluster {
     Cluster::new(3, 3, Durability::Os)

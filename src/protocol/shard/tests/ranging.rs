@@ -8,7 +8,7 @@ use super::cluster::{Cluster, Disk, Told, put_of, values};
 use super::failures::{Place, five};
 use crate::protocol::types::{Address, Durability, WriteId};
 use crate::protocol::version::checksum;
-use crate::protocol::wire::{Cursor, FailureCode, Kind, PutRequest, RangeReply, RangeRequest, Want};
+use crate::protocol::wire::{Body, Cursor, FailureCode, Kind, PutRequest, RangeReply, RangeRequest, Want};
 
 fn at(sort: &str) -> Address {
     Address::new("t".into(), "k".into(), Bytes::copy_from_slice(sort.as_bytes())).unwrap()

@@ -10,7 +10,7 @@ use crate::protocol::merkle::item_hash;
 use crate::protocol::shard::{Broken, Counters};
 use crate::protocol::types::{ActorId, Address, Durability, Expiry, Hlc, Strictness, WriteId};
 use crate::protocol::version::{Dot, Siblings, Version, VersionVector, checksum};
-use crate::protocol::wire::{Frame, Header, Kind, MergeRequest, PutReply, PutRequest, ReapRequest, Reaped, Want};
+use crate::protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PutReply, PutRequest, ReapRequest, Reaped, Want};
 
 pub(super) fn delete_of(address: &Address, id: u128, token: &Bytes) -> PutRequest {
     let checksum = checksum(address, WriteId::new(id), true, &[]);

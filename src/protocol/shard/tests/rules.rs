@@ -8,7 +8,7 @@ use super::cluster::{Cluster, Disk, address, put_of, table_address, values};
 use crate::protocol::membership::{WallBounds, Walls};
 use crate::protocol::types::{Address, Durability, NodeId, WallTime, WriteId};
 use crate::protocol::version::checksum;
-use crate::protocol::wire::{FailureCode, Kind, PutRequest, Want};
+use crate::protocol::wire::{Body, FailureCode, Kind, PutRequest, Want};
 
 fn three() -> Cluster {
     Cluster::new(3, 3, Durability::Os)

@@ -9,7 +9,7 @@ use super::cluster::{Cluster, Flight, address, put_of, values};
 use crate::protocol::ring::LayoutId;
 use crate::protocol::types::limits::VERSIONS_MAX;
 use crate::protocol::types::{Durability, PartitionId};
-use crate::protocol::wire::{FailureCode, Frame, Header, Kind, PutRequest, ScanRequest};
+use crate::protocol::wire::{Body, FailureCode, Frame, Header, Kind, PutRequest, ScanRequest};
 
 fn three() -> Cluster {
     Cluster::new(3, 3, Durability::Os)

@@ -12,7 +12,7 @@ use crate::protocol::shard::View;
 use crate::protocol::types::{ActorId, Address, BootGeneration, ClusterId, Hlc, NodeId, Quorum, Strictness, WallTime};
 use crate::protocol::version::{ConflictPolicy, Context, Dot, Siblings, Version, checksum};
 use crate::protocol::wire::{
-    Creation, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind, NodeStatus, PeerStatus, PutReply,
+    Body, Creation, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind, NodeStatus, PeerStatus, PutReply,
     PutRequest, Stored, StoredCopy, Want, encode_control,
 };
 use crate::server::clock::wall;

@@ -1,0 +1,92 @@
+//! Laying bodies. A message says once what it is made of: its length is what that comes to when it is only counted.
+
+use bytes::Bytes;
+
+use crate::protocol::types::Address;
+
+/// A message that is laid by hand.
+pub trait Body {
+    /// Appends the body.
+    fn encode(&self, out: &mut impl Sink);
+
+    /// Bytes of the body. Nothing is copied for it.
+    fn body_bytes(&self) -> usize {
+        let mut length = Length(0);
+        self.encode(&mut length);
+        length.0
+    }
+
+    /// The body, in a buffer of its size.
+    fn to_body(&self) -> Bytes {
+        let mut out = Vec::with_capacity(self.body_bytes());
+        self.encode(&mut out);
+        out.into()
+    }
+}
+
+/// Where a body is laid. Numbers are big-endian. Not `bytes::BufMut`, which no type can be without `unsafe`.
+pub trait Sink {
+    /// Appends bytes as they are.
+    fn put_slice(&mut self, bytes: &[u8]);
+
+    /// Appends one byte.
+    fn put_u8(&mut self, number: u8) {
+        self.put_slice(&number.to_be_bytes());
+    }
+
+    /// Appends two bytes.
+    fn put_u16(&mut self, number: u16) {
+        self.put_slice(&number.to_be_bytes());
+    }
+
+    /// Appends four bytes.
+    fn put_u32(&mut self, number: u32) {
+        self.put_slice(&number.to_be_bytes());
+    }
+
+    /// Appends eight bytes.
+    fn put_u64(&mut self, number: u64) {
+        self.put_slice(&number.to_be_bytes());
+    }
+
+    /// Appends sixteen bytes.
+    fn put_u128(&mut self, number: u128) {
+        self.put_slice(&number.to_be_bytes());
+    }
+}
+
+impl Sink for Vec<u8> {
+    #[inline]
+    fn put_slice(&mut self, bytes: &[u8]) {
+        self.extend_from_slice(bytes);
+    }
+}
+
+/// Counts bytes, and keeps none.
+struct Length(usize);
+
+impl Sink for Length {
+    #[inline]
+    fn put_slice(&mut self, bytes: &[u8]) {
+        self.0 += bytes.len();
+    }
+}
+
+impl Body for Address {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u8(u8::try_from(self.table().as_bytes().len()).unwrap_or(u8::MAX));
+        out.put_slice(self.table().as_bytes());
+        put_bytes_u16(out, self.key());
+        put_bytes_u16(out, self.sort());
+    }
+}
+
+pub(super) fn put_bytes_u16(out: &mut impl Sink, bytes: &[u8]) {
+    out.put_u16(u16::try_from(bytes.len()).expect("what is sent with a u16 length was bounded by 1 KiB when made"));
+    out.put_slice(bytes);
+}
+
+pub(super) fn put_bytes_u32(out: &mut impl Sink, bytes: &[u8]) {
+    out.put_u32(u32::try_from(bytes.len()).expect("what is sent is bounded by the frame limit of 64 MiB"));
+    out.put_slice(bytes);
+}
