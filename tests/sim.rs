@@ -57,6 +57,7 @@ const FOUND: &[(u64, &str)] = &[
     (5_810_000_162, "the checker took questions about what may be reaped to be shorter than they are"),
     (7_000_000_150, "an owner that alone had a value and those who were taking over waited for each other for ever"),
     (569_593_763_303_445, "the checker of deletes asked one that became an owner after the round of reaping"),
+    (5_400_000_560, "a damaged copy waited for an owner that was gone, and a move for the copy"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.
@@ -170,16 +171,6 @@ fn seeds_that_found_something_find_nothing_now() {
         println!("seed {seed}: {what}");
         passes(*seed);
     }
-}
-
-/// An open finding: with rot beside an owner that burned down, the last partition settles so late that hints are not
-/// home within the checker's 90 s. A damaged copy is restored only while all other owners are up, those that are gone
-/// too (`Damages::meet`), which may be why. Before seeds drew newcomers this was another world, whose defect
-/// `hint_for_one_that_never_became_an_owner_goes_to_those_who_are` keeps.
-#[test]
-#[ignore = "fails: not mended yet"]
-fn move_ends_in_time_beside_rot_and_an_owner_that_burned_down() {
-    passes(5_400_000_560);
 }
 
 /// What an entry that was stripped long ago can do shows late.

@@ -34,10 +34,7 @@ pub(super) fn look_into_stores(world: &mut World) {
         let mut together = VersionVector::new();
         for owner in &item.owners {
             let node = &world.nodes[usize::from(*owner)];
-            let Some(record) = node.disk.held(item.partition, item.key.as_bytes()) else { continue };
-            // A damaged copy says nothing.
-            let Ok(held) = open_copy(&item.address, record) else { continue };
-            together.join(&held.context());
+            together.join(&item.past_of(node.disk.held(item.partition, item.key.as_bytes())).unwrap_or_default());
         }
         let damaged = |node: u16| world.nodes[usize::from(node)].damaged;
         if let Some((write, dot)) = world.oracle.lost(at, &together, usize::from(world.options.w), &damaged) {
@@ -90,15 +87,19 @@ pub(super) fn check_hint_stocks(world: &mut World) {
         }
     }
     for (node, number) in world.nodes.iter().zip(1..) {
+        let most = world.options.hint_bytes_max * node.seats.len() as u64;
+        // What was kept for nodes that own a partition no more is kept for those who do, and never refused.
+        let most = if world.options.moves() { most * u64::from(world.options.nodes) } else { most };
+        // Mostly all of them together are within it, and no key has to be taken apart.
+        if node.disk.stored_hints().map(|(_, record)| record.len() as u64).sum::<u64>() <= most {
+            continue;
+        }
         let mut homes: BTreeMap<NodeId, u64> = BTreeMap::new();
         for (key, record) in node.disk.stored_hints() {
             let parts = ItemKey::from_hint_bytes(key.clone()).and_then(|key| key.hint_parts());
             let Some((home, _, _)) = parts else { continue };
             *homes.entry(home).or_default() += record.len() as u64;
         }
-        let most = world.options.hint_bytes_max * node.seats.len() as u64;
-        // What was kept for nodes that own a partition no more is kept for those who do, and never refused.
-        let most = if world.options.moves() { most * u64::from(world.options.nodes) } else { most };
         if let Some((home, bytes)) = homes.into_iter().find(|(_, bytes)| *bytes > most) {
             let text = format!("n{number} keeps {bytes} bytes of hints for {home}; {most} are the limit");
             world.find(Checker::Bounds, text);

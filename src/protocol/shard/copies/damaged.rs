@@ -2,7 +2,8 @@
 //! `restoring` hears them.
 //!
 //! Until all of them have said what they have, the damaged copy stays where it is and answers "unreadable": nothing is
-//! joined to it, it coordinates nothing, and it repairs nobody.
+//! joined to it, it coordinates nothing, and it repairs nobody. An owner that is gone for ever is not waited for: the
+//! move that replaces it waits for this copy.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +70,7 @@ impl Damages {
             damaged.confirmed = damaged.waiting.is_empty();
             return;
         }
-        let others = ground.other_owners(partition);
+        let others: BTreeSet<u16> = ground.witnesses(partition).collect();
         let all_up = others.iter().all(|peer| ground.peers.is_up(PeerIndex::new(*peer)));
         if self.items.len() >= RESTORING_MAX || others.is_empty() || !all_up {
             return;
@@ -78,7 +79,7 @@ impl Damages {
             partition,
             address: address.clone(),
             record,
-            waiting: others.iter().copied().collect(),
+            waiting: others,
             merged: Siblings::default(),
             confirmed: false,
             deadline: now.instant.after(PATIENCE),

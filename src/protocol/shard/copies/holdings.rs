@@ -159,7 +159,7 @@ impl Holdings {
         }
         // Whoever is in doubt is compared with all that own it now.
         if let Some(waiting) = self.unverified.get_mut(&partition) {
-            *waiting = witnesses(ground, partition).collect();
+            *waiting = ground.witnesses(partition).collect();
         }
         if self.partitions.contains_key(&partition) {
             self.reapable.miss(partition);
@@ -194,7 +194,7 @@ impl Holdings {
 
     /// A partition's copies are not believed until they were compared with all other owners'.
     pub(crate) fn doubt(&mut self, ground: &Ground, partition: PartitionId) {
-        self.unverified.entry(partition).or_default().extend(witnesses(ground, partition));
+        self.unverified.entry(partition).or_default().extend(ground.witnesses(partition));
     }
 
     /// This node owns a partition, and did not know it.
@@ -250,11 +250,6 @@ impl Holdings {
 /// Up to which item key a partition is here.
 pub(crate) fn filled(partition: PartitionId, after: Bytes) -> Mutation {
     Mutation { partition, key: Bytes::from_static(&[KeyKind::Filled as u8]), value: Some(after) }
-}
-
-/// The other owners who can tell whether something is missing here.
-fn witnesses(ground: &Ground, partition: PartitionId) -> impl Iterator<Item = u16> {
-    ground.other_owners(partition).into_iter().filter(|peer| !ground.is_gone(PeerIndex::new(*peer)))
 }
 
 /// A partition with each of its other owners.

@@ -5,6 +5,7 @@
 mod broken;
 mod correlation;
 mod expiry;
+mod flow;
 mod output;
 mod owners;
 mod peers;
@@ -358,6 +359,11 @@ impl Ground {
     pub(super) fn other_owners(&self, partition: PartitionId) -> Vec<u16> {
         let me = self.view.my_number();
         self.owners(partition).peers().filter(|peer| *peer != me).map(PeerIndex::as_u16).collect()
+    }
+
+    /// The other owners who can tell whether something is missing here: those that are gone never will.
+    pub(super) fn witnesses(&self, partition: PartitionId) -> impl Iterator<Item = u16> {
+        self.other_owners(partition).into_iter().filter(|peer| !self.is_gone(PeerIndex::new(*peer)))
     }
 
     /// Why nobody can be asked about a partition for now.

@@ -21,6 +21,7 @@
 
 use core::time::Duration;
 
+use super::flow::Flow;
 use crate::protocol::types::Instant;
 
 /// Background work gives way when the slowest hundredth of client requests takes longer than this. Dynamo's example is
@@ -53,11 +54,20 @@ pub(crate) struct Throttle {
     ends: Instant,
     counts: [u32; BUCKETS],
     samples: u32,
+    /// The pace of pages, judged by the same seconds.
+    pub(crate) flow: Flow,
 }
 
 impl Default for Throttle {
     fn default() -> Self {
-        Self { share: WHOLE, usual: TARGET / 2, ends: Instant::from_nanos(0), counts: [0; BUCKETS], samples: 0 }
+        Self {
+            share: WHOLE,
+            usual: TARGET / 2,
+            ends: Instant::from_nanos(0),
+            counts: [0; BUCKETS],
+            samples: 0,
+            flow: Flow::default(),
+        }
     }
 }
 
@@ -78,6 +88,7 @@ impl Throttle {
             return;
         }
         let p99 = self.percentile();
+        self.flow.judge(p99);
         let limit = TARGET.max(self.usual * 2);
         self.share = match p99 {
             Some(p99) if p99 > limit => (self.share / 2).max(LEAST),

@@ -20,9 +20,9 @@ const SERVED_MAX: usize = 64;
 
 /// Bytes of records in a page of whole items, about: a shard joins them in a few milliseconds.
 const RECORD_BYTES: usize = 256 * 1024;
-/// Between two such pages, when background work has less than all of its share: down to 8 MiB a second, at which the
-/// last of all who may wait is served after 2 s, before it gives up.
-const PACE: Duration = Duration::from_millis(2);
+/// The pause after such a page is at most this, divided by those who wait: the last of 64 is served after 2.4 s, before
+/// it gives up.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// A peer that waits for a page of items.
 #[derive(Debug)]
@@ -47,6 +47,8 @@ pub(crate) struct Comparing {
     /// Pages of whole items that are not being read yet, and from when on the next one may be.
     paced: VecDeque<(ReadId, ItemRange)>,
     not_before: Instant,
+    /// The one whose size will say when that is, and when it was begun.
+    pacing: Option<(ReadId, Instant)>,
 }
 
 impl Comparing {
@@ -127,17 +129,16 @@ impl Comparing {
 
     /// When the next page of whole items is due.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.paced.front().map(|_| self.not_before)
+        self.paced.front().filter(|_| self.pacing.is_none()).map(|_| self.not_before)
     }
 
-    /// Has those read that are due. Who gives sets a pace of its own: a new node has no clients by whom it could tell.
+    /// Has those read that are due.
     pub(crate) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
-        while self.not_before <= copies.now.instant
+        while self.pacing.is_none()
+            && self.not_before <= copies.now.instant
             && let Some((id, range)) = self.paced.pop_front()
         {
-            if copies.ground.throttle.is_narrow() {
-                self.not_before = copies.now.instant.after(copies.ground.throttle.pause(PACE));
-            }
+            self.pacing = copies.ground.throttle.flow.is_limited().then_some((id, copies.now.instant));
             copies.storage.items(id, range);
         }
     }
@@ -174,6 +175,7 @@ impl Comparing {
     /// A leaf was listed for a peer.
     pub(crate) fn handle_page(&mut self, copies: &mut Copies<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
         let Some(Listing { source, correlation, wants }) = self.lists.remove(&id) else { return };
+        let began = self.pacing.take_if(|(pacing, _)| *pacing == id);
         match (page, wants) {
             (Err(error), _) => {
                 let failure = Failure::new(FailureCode::Unreadable, error.to_string());
@@ -184,6 +186,11 @@ impl Comparing {
                 let reply = PageReply { more: page.more, items: keys.zip(page.records).collect() };
                 let header = copies.ground.answer(Kind::PageReply, correlation);
                 let bytes = Frame::of(header, &reply);
+                let takes = copies.ground.throttle.flow.give(bytes.len());
+                if let Some((_, began)) = began {
+                    let waiting = u32::try_from(self.paced.len()).unwrap_or(u32::MAX).max(1);
+                    self.not_before = began.after(takes.min(PAUSE_MAX / waiting));
+                }
                 copies.ground.reply(source, bytes);
             }
             (Ok(page), Wants::Keys(hash)) => {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::cluster::{Cluster, Flight, Told, address, put_of, values};
+use super::exchanges::place;
 use crate::protocol::ring::{KeyHash, partition_of};
 use crate::protocol::shard::requests::{OPERATIONS_MAX, Operations};
 use crate::protocol::shard::{Room, Shard, Source, SourceId, Space};
@@ -370,11 +371,14 @@ fn background_work_gives_way_to_a_suffering_foreground_and_still_ends() {
 
 /// Only who took a partition was paced, by its own clients, and a new node has none.
 #[test]
-fn owner_whose_clients_suffer_gives_its_pages_slower() {
+fn owner_that_has_clients_gives_its_pages_slower() {
     let mut cluster = Cluster::new(3, 3, Durability::Sync);
+    let large = address("large");
+    cluster.put(0, &put_of(&large, 1, &"v".repeat(50_000), &Bytes::new())).put();
+    let (partition, _) = place(&cluster, &large);
     let pages_after = |cluster: &mut Cluster| {
         let mut body = Vec::new();
-        PageRequest { partition: PartitionId::new(0), after: Bytes::new() }.encode(&mut body);
+        PageRequest { partition, after: Bytes::new() }.encode(&mut body);
         let ids: Vec<u64> = (0..3).map(|_| cluster.request(0, Kind::Page, body.clone())).collect();
         [0, 40, 40].map(|millis| {
             cluster.pass(ms(millis));
@@ -383,6 +387,6 @@ fn owner_whose_clients_suffer_gives_its_pages_slower() {
         })
     };
     assert_eq!(pages_after(&mut cluster), [3, 3, 3]);
-    (0..6).for_each(|_| slow_second(&mut cluster));
+    (0..2).for_each(|_| slow_second(&mut cluster));
     assert_eq!(pages_after(&mut cluster), [1, 2, 3]);
 }

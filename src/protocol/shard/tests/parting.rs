@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::cluster::{Cluster, address, put_of, values};
-use super::exchanges::{place, shard};
+use super::exchanges::{place, rot, shard};
 use super::failures::{hints, quieten, sloppy};
 use super::moving::{owners, settle, three_of, want};
 use super::reaping::delete_of;
@@ -183,4 +183,19 @@ fn doubt_does_not_wait_for_who_is_gone() {
     part_with(&mut cluster, &[2], &Word::Admin("ann".to_owned()));
     quieten(&mut cluster);
     assert!(!shard(&cluster, 1).is_unverified());
+}
+
+/// Seed 5400000560: it stayed unreadable, and held up each stage of the move that replaces the owner.
+#[test]
+fn rotten_copy_is_restored_without_an_owner_that_is_gone() {
+    let mut cluster = three_of(4);
+    let k = address("k");
+    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+    quieten(&mut cluster);
+    cluster.crash(2);
+    part_with(&mut cluster, &[2], &Word::Admin("ann".to_owned()));
+    rot(&mut cluster, 1, &k);
+    drop(cluster.get(1, &k, 2));
+    cluster.settle();
+    assert_eq!(values(&cluster.get(1, &k, 2).got()), ["v"]);
 }

@@ -1,0 +1,95 @@
+//! How fast a shard gives whole partitions away while it has clients.
+//!
+//! ```text
+//!   a second without clients                     no limit
+//!   no page was given in it                      the least; its p99 says what is calm
+//!   pages were, and p99 > twice the calm one     half as fast, never below the least
+//!   otherwise                                    a quarter faster than it was
+//! ```
+//!
+//! The share of the throttle does not do for pages. It begins whole and gives way after a bad second, and one bad second
+//! is more than the slowest hundredth of most moves. So pages begin slowly, as TCP does, and are at 40 MiB/s after 14
+//! good seconds. Who gives sets the pace: a new node has no clients by whom it could tell.
+
+use core::time::Duration;
+
+/// Bytes a second that are given whatever clients notice: a move always ends.
+const RATE_MIN: u64 = 2 * 1024 * 1024;
+
+/// The controller.
+#[derive(Debug, Default)]
+pub(crate) struct Flow {
+    /// Bytes a second; none without clients.
+    rate: Option<u64>,
+    /// Bytes of pages in this second.
+    given: u64,
+    /// The clients' 99th percentile when pages are not to blame for it, a moving average.
+    calm: Option<Duration>,
+}
+
+impl Flow {
+    /// A second is over, with this 99th percentile if there were enough requests to have one.
+    pub(super) fn judge(&mut self, p99: Option<Duration>) {
+        let given = std::mem::take(&mut self.given);
+        let Some(p99) = p99 else { return self.rate = None };
+        // Clients that come in the middle of a move have not shown yet what they are used to.
+        let Some(rate) = self.rate else { return self.rate = Some(RATE_MIN) };
+        let calm = self.calm.get_or_insert(p99);
+        let next = if p99 > *calm * 2 { given / 2 } else { given + given / 4 };
+        // Slowly while the least is given: clients that suffer all the same do so of something else.
+        let weight = if given == 0 { Some(8) } else { (rate == RATE_MIN).then_some(64) };
+        if let Some(weight) = weight {
+            *calm = (*calm * (weight - 1) + p99) / weight;
+        }
+        self.rate = Some(next.max(RATE_MIN));
+    }
+
+    /// Whether pages have to wait for each other.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.rate.is_some()
+    }
+
+    /// A page was given: the time that it may take, from when it was begun to when the next one is.
+    pub(crate) fn give(&mut self, bytes: usize) -> Duration {
+        self.given += bytes as u64;
+        self.rate.map_or(Duration::ZERO, |rate| Duration::from_micros(bytes as u64 * 1_000_000 / rate))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Seconds in which all is given that may be, with these percentiles in milliseconds; MiB a second after each.
+    fn seconds(flow: &mut Flow, percentiles: &[u64]) -> Vec<u64> {
+        let second = |p99: &u64| {
+            flow.give(usize::try_from(flow.rate.unwrap()).unwrap());
+            flow.judge(Some(Duration::from_millis(*p99)));
+            flow.rate.unwrap() >> 20
+        };
+        percentiles.iter().map(second).collect()
+    }
+
+    fn calm_at(millis: u64) -> Flow {
+        let mut flow = Flow::default();
+        (0..10).for_each(|_| flow.judge(Some(Duration::from_millis(millis))));
+        flow
+    }
+
+    #[test]
+    fn pages_begin_slowly_speed_up_and_give_way() {
+        let mut flow = calm_at(2);
+        assert_eq!(seconds(&mut flow, &[3; 14]), [2, 3, 3, 4, 6, 7, 9, 11, 14, 18, 23, 29, 36, 45]);
+        assert_eq!(seconds(&mut flow, &[5; 6]), [22, 11, 5, 2, 2, 2], "never to nothing");
+        flow.judge(None);
+        assert_eq!(flow.give(1 << 30), Duration::ZERO, "nobody is left who could notice");
+    }
+
+    #[test]
+    fn what_pages_do_to_clients_never_becomes_calm_and_what_else_does_will() {
+        let mut flow = calm_at(10);
+        seconds(&mut flow, &[19; 30]);
+        assert!(flow.calm < Some(Duration::from_millis(11)), "{flow:?}");
+        assert!(seconds(&mut flow, &[30; 50]).last() > Some(&2), "{flow:?}");
+    }
+}
