@@ -169,9 +169,6 @@ const UNFINISHED: &[&str] = &[concat!("TO", "DO"), concat!("FIX", "ME"), concat!
 /// Names that say nothing about what is inside.
 const EMPTY_NAMES: &[&str] = &["util", "utils", "helper", "helpers", "common", "manager", "misc"];
 
-/// Names that two types of a floor have all the same. The list may only get shorter.
-const SHARED_NAMES: &[(&str, &str)] = &[];
-
 // The rules.
 
 /// The floor of a module: `protocol` has rooms, every other floor is one.
@@ -344,19 +341,14 @@ fn files_that_hide_a_noun(files: &[Source]) -> Vec<String> {
 
 /// A type that other files can name has its name to itself on its floor, a folder below `src`: a stranger's first tool
 /// is grep. Files of tests may call theirs what they like.
-fn names_given_twice(files: &[Source], shared: &[(&str, &str)]) -> Vec<String> {
+fn names_given_twice(files: &[Source]) -> Vec<String> {
     let mut known: BTreeMap<(&str, &str), &str> = BTreeMap::new();
-    let mut twice: BTreeSet<(&str, &str)> = BTreeSet::new();
     let mut violations = Vec::new();
     for file in files.iter().filter(|file| !file.path.contains("/tests")) {
         let Some((floor, _)) = file.path.strip_prefix("src/").and_then(|path| path.split_once('/')) else { continue };
         for (name, line) in types_for_others(&file.text) {
             let home = *known.entry((floor, name)).or_insert(&file.path);
-            if home == file.path {
-                continue;
-            }
-            twice.insert((floor, name));
-            if !shared.contains(&(floor, name)) {
+            if home != file.path {
                 violations.push(format!(
                     "{}:{line}: {home} has a `{name}` too; call one of them by what is its own",
                     file.path
@@ -364,12 +356,6 @@ fn names_given_twice(files: &[Source], shared: &[(&str, &str)]) -> Vec<String> {
             }
         }
     }
-    let mended = shared.iter().filter(|shared| !twice.contains(shared));
-    violations.extend(
-        mended.map(|(floor, name)| {
-            format!("tests/tidy.rs:1: `{name}` is given once in {floor}; take it off SHARED_NAMES")
-        }),
-    );
     violations
 }
 
@@ -571,7 +557,7 @@ fn a_file_is_one_noun_with_a_head() {
 
 #[test]
 fn a_type_has_its_name_to_itself_on_its_floor() {
-    assert_none(&names_given_twice(&source_files(), SHARED_NAMES));
+    assert_none(&names_given_twice(&source_files()));
 }
 
 #[test]

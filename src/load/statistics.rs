@@ -130,7 +130,8 @@ fn two_sided(t: f64, degrees: f64) -> f64 {
     incomplete_beta(degrees / (degrees + t * t), degrees / 2.0, 0.5).clamp(0.0, 1.0)
 }
 
-/// The regularised incomplete beta function (DLMF 8.17.22).
+/// The regularised incomplete beta function (DLMF 8.17.22). Not that of `statrs` 0.19, which would add 30,000 lines and
+/// two more crates to every first build for these 60.
 fn incomplete_beta(x: f64, a: f64, b: f64) -> f64 {
     if x <= 0.0 {
         return 0.0;

@@ -1,9 +1,10 @@
-//! Every metric of a node: name, type, unit, labels, help, and where its value is. ONE table.
+//! Every metric of a node: name, type, unit, labels, help, and where its value is.
+//!
+//! A plain count of the shards' machines is a metric by being declared ([`Counters`]). All others are ONE table:
 //!
 //! | constructor | for |
 //! |---|---|
-//! | `counted` | a count of the shards' machines |
-//! | `total` | anything else that only grows; its name ends with `_total` |
+//! | `total` | something that only grows; its name ends with `_total` |
 //! | `gauge` | something that goes up and down, and is always known |
 //! | `known` | the same, absent while it is not known |
 //! | `family` | everything else: with labels, or a histogram |
@@ -13,7 +14,7 @@
 use super::families::{answers, blocked, by_verb, expired, failures, round_trips, sum_of, tables};
 use super::numbers::{ItemCacheNumbers, NodeNumbers};
 use super::samples::{Kind, Samples};
-use crate::protocol::shard::Counters;
+use crate::protocol::shard::{Counters, PlainCount};
 
 /// What a metric counts in, as its name says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,10 +72,6 @@ impl Metric {
     }
 }
 
-const fn counted(name: &'static str, help: &'static str, read: fn(&Counters) -> u64) -> Metric {
-    Metric { name, kind: Kind::Counter, labels: &[], help, read: Read::Counted(read) }
-}
-
 const fn total(name: &'static str, help: &'static str, read: fn(&NodeNumbers) -> u64) -> Metric {
     Metric { name, kind: Kind::Counter, labels: &[], help, read: Read::Total(read) }
 }
@@ -100,7 +97,18 @@ const fn family(
 use Kind::{Counter, Gauge, Histogram as Distribution};
 
 /// Every metric of a node, in the order of the page.
-pub const CATALOGUE: &[Metric] = &[
+pub fn catalogue() -> impl Iterator<Item = Metric> {
+    let counted = |&(name, help, read): &PlainCount| Metric {
+        name,
+        kind: Counter,
+        labels: &[],
+        help: help.trim(),
+        read: Read::Counted(read),
+    };
+    TABLE.iter().copied().chain(Counters::PLAIN.iter().map(counted))
+}
+
+const TABLE: &[Metric] = &[
     // Requests of clients, and the quorums behind them.
     family("quorate_requests_total", Counter, &["operation"], "Client requests coordinated by this node.", |n, out| {
         out.put(&["get"], n.count(|c| c.gets) as f64);
@@ -169,11 +177,6 @@ pub const CATALOGUE: &[Metric] = &[
         },
     ),
     family("quorate_failures_total", Counter, &["code"], "Failures told to clients and peers.", failures),
-    counted(
-        "quorate_unread_replaces_total",
-        "Writes without a context for which no quorum said what they replace.",
-        |c| c.unread_replaces,
-    ),
     family(
         "quorate_ranges_total",
         Counter,
@@ -185,46 +188,12 @@ pub const CATALOGUE: &[Metric] = &[
             out.put(&["failed"], n.count(|c| c.ranges_failed) as f64);
         },
     ),
-    counted("quorate_range_rows_total", "Rows looked at for the ranges coordinated here.", |c| c.range_rows),
-    counted("quorate_range_peer_rows_total", "Rows looked at to tell peers whether they are alike.", |c| {
-        c.stretch_rows
-    }),
-    counted("quorate_range_items_total", "Items that ranges showed, or had asked for.", |c| c.range_items),
-    counted("quorate_range_asks_total", "Items of ranges that had to be read by themselves.", |c| c.range_asks),
-    counted("quorate_write_backs_total", "Reads whose answers differed and were stored first.", |c| c.write_backs),
-    counted("quorate_heads_sent_total", "Heads sent to other coordinators in place of large copies.", |c| c.heads_sent),
-    counted("quorate_values_fetched_total", "Values fetched by the dots that heads named.", |c| c.values_fetched),
-    counted("quorate_hedges_total", "Reads that asked one more replica because one was slow.", |c| c.hedges),
-    counted("quorate_fetches_total", "Writes that fetched what their context had seen.", |c| c.fetches),
-    counted("quorate_retries_recognised_total", "Writes whose id was known already.", |c| c.retries_recognised),
-    counted("quorate_relayed_total", "Requests passed on to an owner.", |c| c.relayed),
-    counted("quorate_forwarded_total", "Requests passed on to another shard.", |c| c.forwarded_to_shard),
-    counted("quorate_answers_ignored_total", "Late, duplicated or unasked answers.", |c| c.answers_ignored),
-    counted("quorate_versions_warned_total", "Items that reached 16 versions.", |c| c.versions_warned),
-    counted("quorate_vector_warned_total", "Items whose vector reached 64 entries.", |c| c.vector_warned),
     // What keeps copies equal.
     gauge(
         "quorate_background_share",
         "Part of its usual pace that background work has where it has least: 1/16 to 1.",
         |n| n.shards.iter().map(|shard| shard.background_share).fold(1.0, f64::min),
     ),
-    counted("quorate_read_repairs_total", "Replicas that a read found behind and sent the merge.", |c| c.read_repairs),
-    counted("quorate_exchanges_begun_total", "Exchanges begun here.", |c| c.exchanges_begun),
-    counted("quorate_exchanges_completed_total", "Exchanges that left both sides equal.", |c| c.exchanges_completed),
-    counted("quorate_exchanges_failed_total", "Exchanges that were broken off.", |c| c.exchanges_failed),
-    counted("quorate_exchange_differences_total", "Items that exchanges found to differ.", |c| c.differences),
-    counted("quorate_exchange_pages_matched_total", "Pages of items that were the same on both sides.", |c| {
-        c.pages_matched
-    }),
-    counted("quorate_exchange_items_fetched_total", "Items fetched by exchanges.", |c| c.items_fetched),
-    counted(
-        "quorate_filled_bytes_total",
-        "Bytes of items that came in pages, for partitions of which nothing was here: they move, or a disk was lost.",
-        |c| c.bytes_filled,
-    ),
-    counted("quorate_exchange_items_given_total", "Items given by exchanges.", |c| c.items_given),
-    counted("quorate_exchange_bytes_total", "Bytes sent by exchanges begun here.", |c| c.exchange_bytes),
-    counted("quorate_clocks_joined_total", "Partition clocks that learnt from another owner's.", |c| c.clocks_joined),
     known(
         "quorate_in_sync_age_seconds",
         "Time since everything here agreed with the other owners' copies; absent until it once did.",
@@ -242,13 +211,7 @@ pub const CATALOGUE: &[Metric] = &[
         "Partitions that this process has not compared with all their other owners yet.",
         |n| n.shards.iter().flat_map(|shard| &shard.in_sync_ages).filter(|(_, age)| age.is_none()).count() as f64,
     ),
-    counted("quorate_trees_taken_total", "Hash trees left by the process before.", |c| c.trees_taken),
-    counted("quorate_trees_built_total", "Hash trees built because there was none.", |c| c.trees_built),
-    counted("quorate_trees_verified_total", "Hash trees found to be those of the disk.", |c| c.trees_verified),
     // What goes by proof.
-    counted("quorate_reaping_rounds_total", "Rounds of reaping begun here.", |c| c.reaping_rounds),
-    counted("quorate_reaped_total", "Tombstones removed after all owners confirmed them.", |c| c.reaped),
-    counted("quorate_stripped_total", "Vector entries stripped after all owners confirmed.", |c| c.stripped),
     family(
         "quorate_reaping_blocked_total",
         Counter,
@@ -256,34 +219,15 @@ pub const CATALOGUE: &[Metric] = &[
         "Times that reaping had to wait, by what it waited for.",
         blocked,
     ),
-    counted("quorate_expiring_writes_total", "Values written that are over some time.", |c| c.expiring_writes),
-    counted("quorate_swept_total", "Values that were over and became tombstones.", |c| c.swept),
     gauge("quorate_expiring_items", "Items remembered here because something of them will be over.", |n| {
         n.sum(|s| s.expiring) as f64
     }),
-    counted("quorate_dropped_obsolete_total", "Items dropped because all other owners had reaped them.", |c| {
-        c.dropped_obsolete
-    }),
-    counted("quorate_refused_obsolete_total", "Versions refused as deleted long ago.", |c| c.refused_as_obsolete),
-    counted("quorate_contested_total", "Items sent back to an owner that had lost them.", |c| c.contested),
-    counted("quorate_taken_back_total", "Items taken back from other owners.", |c| c.taken_back),
-    counted("quorate_rot_found_total", "Partitions found to have changed without a write.", |c| c.rot_found),
-    counted("quorate_unreadable_total", "Own copies that could not be read.", |c| c.unreadable),
-    counted("quorate_copies_restored_total", "Damaged copies replaced by the other owners'.", |c| c.restored),
     // Writes kept for others.
     gauge("quorate_hints_pending", "Hints kept for other nodes.", |n| n.sum(|s| s.hints) as f64),
     gauge("quorate_hints_bytes", "Bytes of the hints kept for other nodes.", |n| n.sum(|s| s.hint_bytes) as f64),
     gauge("quorate_hints_oldest_seconds", "Age of the oldest hint, from when this process knew.", |n| {
         n.shards.iter().map(|shard| shard.oldest_hint).max().unwrap_or_default().as_secs_f64()
     }),
-    counted("quorate_hints_asked_total", "Hints that other nodes asked this one to keep.", |c| c.hints_asked),
-    counted("quorate_hints_stored_total", "Hints taken in for other nodes.", |c| c.hints_stored),
-    counted(
-        "quorate_hints_refused_total",
-        "Hints not taken in for want of room; one that was taken in is never dropped.",
-        |c| c.hints_refused,
-    ),
-    counted("quorate_hints_delivered_total", "Hints that their home nodes have fsynced.", |c| c.hints_delivered),
     family(
         "quorate_hints_astray_total",
         Counter,
@@ -294,8 +238,6 @@ pub const CATALOGUE: &[Metric] = &[
             out.put(&["homeless"], n.count(|c| c.hints_adopted) as f64);
         },
     ),
-    counted("quorate_stand_ins_total", "Fallbacks asked to stand in for an owner.", |c| c.stand_ins),
-    counted("quorate_stood_in_total", "Requests coordinated without owning the item.", |c| c.stood_in),
     // Members and the layout.
     family(
         "quorate_members",

@@ -3,7 +3,7 @@
 //! ```text
 //!   shard threads   plain integers --copied a few times a second--+
 //!   fsync thread    a histogram behind a lock of its own -----------+--> NodeNumbers --> page
-//!   flusher         RocksDB and the disk, sampled every 2 s --------+      CATALOGUE
+//!   flusher         RocksDB and the disk, sampled every 2 s --------+      catalogue
 //!   control thread  gossip, links -----------------------------------+
 //!   HTTP thread     requests over HTTP, the process -----------------+
 //! ```
@@ -23,7 +23,7 @@ mod numbers;
 mod page;
 mod samples;
 
-pub use catalogue::{CATALOGUE, Metric, Read, Unit};
+pub use catalogue::{Metric, Read, Unit, catalogue};
 pub use numbers::{
     DiskNumbers, HttpNumbers, ItemCacheNumbers, NodeNumbers, ObjectNumbers, ProcessNumbers, QuicNumbers, RouteNumbers,
     ShardNumbers, Standings, StorageNumbers, TurnNumbers,

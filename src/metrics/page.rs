@@ -6,7 +6,7 @@
 use prometheus::proto::{MetricFamily, MetricType};
 use prometheus::{Encoder, TextEncoder};
 
-use super::catalogue::{CATALOGUE, Metric, Read};
+use super::catalogue::{Metric, Read, catalogue};
 use super::numbers::NodeNumbers;
 use super::samples::{Kind, Samples};
 
@@ -16,7 +16,7 @@ use super::samples::{Kind, Samples};
 /// When a row of the catalogue contradicts itself, which the test of this module would have found.
 #[must_use]
 pub fn render(numbers: &NodeNumbers) -> String {
-    let families: Vec<MetricFamily> = CATALOGUE.iter().filter_map(|metric| family(metric, numbers)).collect();
+    let families: Vec<MetricFamily> = catalogue().filter_map(|metric| family(&metric, numbers)).collect();
     let mut text = Vec::new();
     let encoded = TextEncoder::new().encode(&families, &mut text);
     encoded.expect("text is written to memory, and every family has a sample");

@@ -120,7 +120,7 @@ fn numbers() -> NodeNumbers {
 #[test]
 fn every_name_is_one_in_base_units_and_says_its_type() {
     let mut names = BTreeSet::new();
-    for metric in CATALOGUE {
+    for metric in catalogue() {
         let name = metric.name;
         assert!(names.insert(name), "{name} is there twice");
         assert!(name.starts_with("quorate_") || name.starts_with("process_"), "{name} has no prefix");
@@ -143,7 +143,7 @@ fn every_name_is_one_in_base_units_and_says_its_type() {
 
 #[test]
 fn every_label_has_a_known_bound() {
-    for metric in CATALOGUE {
+    for metric in catalogue() {
         for label in metric.labels {
             let known = LABELS.iter().any(|(name, _)| name == label);
             assert!(known, "{}: the label {label} is not in LABELS; how many values can it have?", metric.name);
@@ -153,7 +153,7 @@ fn every_label_has_a_known_bound() {
 
 #[test]
 fn units_are_what_names_say() {
-    let unit = |name: &str| CATALOGUE.iter().find(|metric| metric.name == name).unwrap().unit();
+    let unit = |name: &str| catalogue().find(|metric| metric.name == name).unwrap().unit();
     assert_eq!(unit("quorate_fsync_seconds"), Unit::Seconds);
     assert_eq!(unit("process_cpu_seconds_total"), Unit::Seconds);
     assert_eq!(unit("quorate_exchange_bytes_total"), Unit::Bytes);

@@ -69,13 +69,15 @@ impl Flusher {
             let mut next_tick = Instant::now() + TICK;
             loop {
                 match asked.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
-                    Err(RecvTimeoutError::Timeout) => next_tick = Instant::now() + TICK,
+                    Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) | Ok(Errand::Stop) => return,
-                    Ok(errand) => {
-                        errand.run(&database);
-                        continue;
-                    }
+                    Ok(errand) => errand.run(&database),
                 }
+                // Also between errands: a node that is given a thousand partitions has them for minutes.
+                if Instant::now() < next_tick {
+                    continue;
+                }
+                next_tick = Instant::now() + TICK;
                 round = round.wrapping_add(1);
                 database.advance_tick();
                 flush_round(&database, round);

@@ -22,7 +22,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -31,6 +31,8 @@ use futures_util::{TryStreamExt as _, stream};
 use procfs::process::Process;
 use quorate::client::Client;
 use quorate::load::cluster::{LocalCluster, LocalOptions};
+use rand_core::{Rng as _, SeedableRng as _};
+use rand_xoshiro::Xoshiro256PlusPlus;
 use s3::{Door, Line};
 use tokio::task::JoinSet;
 
@@ -142,8 +144,10 @@ fn main() -> anyhow::Result<()> {
 }
 
 async fn bench(options: &Options) -> anyhow::Result<()> {
-    let content =
-        (0..options.mib.max(HELD_MIB) * MIB).map(|at| at.wrapping_mul(0x9e37_79b9).to_le_bytes()[2]).collect();
+    // Bytes that do not compress, as backups and pictures are.
+    let mut content = vec![0; options.mib.max(HELD_MIB) * MIB];
+    Xoshiro256PlusPlus::seed_from_u64(1).fill_bytes(&mut content);
+    let content = Bytes::from(content);
     let other = options.endpoint.zip(options.access_key.clone()).zip(options.secret_key.clone());
     let (cluster, stage) = if let Some(((address, access_key), secret_key)) = other {
         let door = Door { address, region: options.region.clone(), access_key, secret_key };
@@ -248,7 +252,10 @@ impl Stage {
                             read.try_fold(0, async |sum, piece| Ok(sum + piece.len())).await?
                         }
                         (Kind::DoorIn, _) => {
-                            line.ask("PUT", &other, &content.chunks(MIB).collect::<Vec<_>>()).await?;
+                            // No MiB is like one before: a server that stores by hash would write nothing.
+                            let mark = UNIX_EPOCH.elapsed()?.as_nanos().to_be_bytes();
+                            let pieces = content.chunks(MIB).flat_map(|chunk| [&mark[..], &chunk[mark.len()..]]);
+                            line.ask("PUT", &other, &pieces.collect::<Vec<_>>()).await?;
                             bytes
                         }
                         _ => line.ask("GET", &other, &[]).await?,

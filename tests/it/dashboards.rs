@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate::metrics::{CATALOGUE, Kind};
+use quorate::metrics::{Kind, catalogue};
 use serde_json::Value as Json;
 
 /// The dashboards, in the order in which they are read.
@@ -61,14 +61,14 @@ pub(crate) fn metrics_in(expression: &str) -> BTreeSet<&str> {
 
 /// The row of the catalogue that a name in an expression belongs to.
 fn row_of(name: &str) -> Option<&'static str> {
-    let of = |metric: &&quorate::metrics::Metric| {
+    let of = |metric: &quorate::metrics::Metric| {
         let part = |suffix| name.strip_suffix(suffix) == Some(metric.name);
         match metric.kind {
             Kind::Histogram => part("_bucket") || part("_sum") || part("_count"),
             Kind::Counter | Kind::Gauge => metric.name == name,
         }
     };
-    CATALOGUE.iter().find(of).map(|metric| metric.name)
+    catalogue().find(of).map(|metric| metric.name)
 }
 
 /// The lines of the rule files that are expressions or belong to one: everything but labels and annotations.
@@ -92,7 +92,7 @@ fn every_metric_is_on_a_dashboard_and_no_panel_shows_one_that_does_not_exist() {
             }
         }
     }
-    let unseen: Vec<_> = CATALOGUE.iter().map(|metric| metric.name).filter(|name| !shown.contains(name)).collect();
+    let unseen: Vec<_> = catalogue().map(|metric| metric.name).filter(|name| !shown.contains(name)).collect();
     assert!(unseen.is_empty(), "on no dashboard under grafana/dashboards/: {unseen:?}");
 }
 

@@ -16,6 +16,8 @@ use super::load::address;
 
 /// Between two requests, of which every other one writes.
 const EVERY: Duration = Duration::from_millis(2);
+/// Between two looks at the metrics. Without a pause, looking takes a processor from those who are looked at.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// For so long requests are timed while nothing moves.
 const CALM_FOR: Duration = Duration::from_secs(15);
 
@@ -32,6 +34,7 @@ fn watch(what: &str, cluster: &Cluster, node: usize) {
     let (mut bytes, mut first, mut last) = (0.0, began, began);
     loop {
         assert!(began.elapsed() < MOVED_WITHIN, "{what}: {}", cluster.status(node));
+        std::thread::sleep(LOOK_EVERY);
         let filled = door.metric("quorate_filled_bytes_total");
         if filled < 1.0 {
             first = Instant::now();

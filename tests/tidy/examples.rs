@@ -159,10 +159,7 @@ fn a_name_that_two_types_of_a_floor_have_is_found() {
         Source::new("src/load/a/tests.rs", "pub struct Plan;\n"),
         Source::new("src/cli/a.rs", "pub struct Plan;\npub use crate::load::Step;\n"),
     ];
-    assert_places(&names_given_twice(&files, &[]), &["src/load/b/c.rs:2", "src/load/b/c.rs:3"]);
-    let shared = [("load", "Plan"), ("load", "Step")];
-    assert!(names_given_twice(&files, &shared).is_empty());
-    assert_places(&names_given_twice(&files[..1], &shared), &["tests/tidy.rs:1", "tests/tidy.rs:1"]);
+    assert_places(&names_given_twice(&files), &["src/load/b/c.rs:2", "src/load/b/c.rs:3"]);
 }
 
 #[test]

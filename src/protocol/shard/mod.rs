@@ -34,7 +34,7 @@ mod serving;
 mod sweeping;
 
 pub use copies::{Room, SETTLING, Space, StrayHint, Why};
-pub use ground::{Broken, Counters, EXPIRING, Now, Output, PeerIndex, ShardConfig, Source, SourceId, View};
+pub use ground::{Broken, Counters, EXPIRING, Now, Output, PeerIndex, PlainCount, ShardConfig, Source, SourceId, View};
 pub use moving::{ABSENT_AFTER, Move};
 pub use requests::{Measures, PEERS_MAX, SlowPeer, SlowRequest, TABLES_MAX, TableMeasures, Verb, VerbMeasures};
 

@@ -4,6 +4,7 @@
 
 mod broken;
 mod correlation;
+mod counters;
 mod expiry;
 mod flow;
 mod output;
@@ -16,10 +17,11 @@ mod view;
 
 pub use broken::Broken;
 pub(super) use correlation::{Correlation, RELAY};
+pub use counters::{Counters, PlainCount};
 pub use expiry::EXPIRING;
 pub(super) use expiry::{BUDGET_MS_DEFAULT, RETRY_AFTER, deadline_of, remaining_ms};
 pub(super) use output::Weight;
-pub use output::{Counters, Now, Output, PeerIndex, Source, SourceId};
+pub use output::{Now, Output, PeerIndex, Source, SourceId};
 pub(super) use owners::Owners;
 pub(super) use throttle::Throttle;
 pub(super) use tickets::{Questions, Ticket};
