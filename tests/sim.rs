@@ -58,6 +58,7 @@ const FOUND: &[(u64, &str)] = &[
     (7_000_000_150, "an owner that alone had a value and those who were taking over waited for each other for ever"),
     (569_593_763_303_445, "the checker of deletes asked one that became an owner after the round of reaping"),
     (5_400_000_560, "a damaged copy waited for an owner that was gone, and a move for the copy"),
+    (9_200_000_887, "an owner that had missed a move settled the way back alone, on a node that had nothing"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.

@@ -180,8 +180,10 @@ impl Run {
                 world.phase = Phase::Dark;
                 if world.options.nemesis.power_loss_at_end {
                     nemesis::lose_all_power(world);
+                    SETTLE_NS
+                } else {
+                    MS
                 }
-                SETTLE_NS
             }
             Phase::Dark => {
                 world.phase = Phase::Check;

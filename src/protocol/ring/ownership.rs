@@ -22,6 +22,11 @@
 //! make no quorum under an earlier name. The checker in `tests/model.rs` runs these very values through every order of
 //! events, of small clusters.
 //!
+//! A crew without a new owner, such as the same ones in another order, waits until one of them was compared in this way.
+//! H6 as it was designed let it settle at once. But only those comparisons prove that the holding is not an old one: an
+//! owner that had missed a move took the way back for no move at all, settled it alone, and reads went to nodes that had
+//! given the partition away (seed 9200000887).
+//!
 //! *Caveats.* What becomes of deletes, hints and requests under way is not decided here.
 
 use std::collections::BTreeSet;
@@ -340,15 +345,23 @@ impl Ownership {
         self.holding.open().last().unwrap_or(self.holding.settled())
     }
 
-    /// Who of the newest open crew has to catch up: whoever is not in every live one. All of a crew that is smaller
-    /// than another: fewer of them make a quorum.
+    /// Who of the newest open crew is compared with all live ones: those who may lack something, or else all of it.
     fn newcomers(&self, others: Others<'_>) -> Vec<NodeId> {
-        let Some(newest) = self.holding.open().last() else { return Vec::new() };
-        let is_smaller = self.holding.live().any(|crew| crew.owners().len() > newest.owners().len());
-        let is_everywhere = |node: &NodeId| self.holding.live().all(|crew| crew.owners().contains(node));
-        let owners = newest.owners().iter().copied();
-        let here = owners.filter(|node| others.register.gone(*node).is_none());
-        here.filter(|node| is_smaller || !is_everywhere(node)).collect()
+        let lacking: Vec<NodeId> = self.heirs(others).filter(|node| self.may_lack(*node)).collect();
+        if lacking.is_empty() { self.heirs(others).collect() } else { lacking }
+    }
+
+    /// Those of the newest open crew who are not gone.
+    fn heirs(&self, others: Others<'_>) -> impl Iterator<Item = NodeId> {
+        let owners = self.holding.open().last().into_iter().flat_map(Crew::owners);
+        owners.copied().filter(move |node| others.register.gone(*node).is_none())
+    }
+
+    /// Whether one of them has to catch up: whoever is not in every live crew. All of a crew that is smaller than
+    /// another: fewer of them make a quorum.
+    fn may_lack(&self, node: NodeId) -> bool {
+        let size = self.newest().owners().len();
+        self.holding.live().any(|crew| crew.owners().len() > size || !crew.owners().contains(&node))
     }
 
     /// Whether this guest can be one of its crew once that is open. In doubt it does not count there: where too few
@@ -363,12 +376,13 @@ impl Ownership {
     }
 
     fn may_settle(&self, others: Others<'_>) -> bool {
-        let has_said = |node: &NodeId| self.ready.contains(node);
+        let has_said = |node: NodeId| self.ready.contains(&node);
         let is_left = |crew: &Crew| self.needed_of(crew, others).is_some();
-        // Who opened the crew may not have known that all of it are gone. Settled it would have nobody who could give
-        // the partition to others, and whoever has the data would drop it.
-        let has_heir = self.newest().owners().iter().any(|node| others.register.gone(*node).is_none());
-        has_heir && self.newcomers(others).iter().all(has_said) && self.holding.live().all(is_left)
+        // Also where nobody lacks anything: see the head. Nor does a crew settle of which all are gone, as its opener
+        // may not have known: whoever has the data would drop it.
+        self.heirs(others).any(has_said)
+            && self.heirs(others).filter(|node| self.may_lack(*node)).all(has_said)
+            && self.holding.live().all(is_left)
     }
 
     /// Whether so many of a crew took part, this node among them unless it is in doubt, that the others make no quorum.

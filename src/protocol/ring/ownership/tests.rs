@@ -265,6 +265,32 @@ fn last_copy_is_not_dropped_when_its_new_owner_is_gone() {
     assert_eq!((field.parts()[0], field.parts()[2]), (Stranger, Owner), "it has given what it had");
 }
 
+/// Seed 9200000887. To who has missed a move, the way back is only another order of the owners that it knows.
+#[test]
+fn owner_that_missed_a_move_does_not_settle_the_way_back_alone() {
+    let mut field = Field::new(4, &crew(1, &[1, 2, 3]));
+    (field.away, field.absent) = (BTreeSet::from([node(3)]), true);
+    field.want(&crew(2, &[1, 2, 4]));
+    field.settle();
+    field.away = BTreeSet::from([1, 2, 4].map(node));
+    field.want(&crew(3, &[2, 1, 3]));
+    field.settle();
+    assert_eq!(field.holding(3).settled(), &crew(1, &[1, 2, 3]), "what 2 and 4 confirmed is on neither 1 nor 3");
+    field.away.clear();
+    field.nodes.get_mut(&node(3)).unwrap().handle_holding(&Holding::new(crew(2, &[1, 2, 4])));
+    field.settle();
+    assert_eq!(field.holding(3), &Holding::new(crew(3, &[2, 1, 3])));
+}
+
+#[test]
+fn another_order_of_the_same_owners_does_not_wait_for_one_that_is_absent() {
+    let mut field = Field::new(3, &crew(1, &[1, 2, 3]));
+    (field.away, field.absent) = (BTreeSet::from([node(3)]), true);
+    field.want(&crew(2, &[2, 1, 3]));
+    field.settle();
+    assert_eq!(field.holding(1), &Holding::new(crew(2, &[2, 1, 3])));
+}
+
 proptest! {
     /// Whatever is wanted, by one administrator after the other and told at any time, it is had in the end, and nobody
     /// else keeps a copy.

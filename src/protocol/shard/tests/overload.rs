@@ -9,7 +9,7 @@ use super::exchanges::place;
 use crate::protocol::ring::{KeyHash, partition_of};
 use crate::protocol::shard::requests::{OPERATIONS_MAX, Operations};
 use crate::protocol::shard::{Room, Shard, Source, SourceId, Space};
-use crate::protocol::types::{Address, Durability, Instant, PartitionId, Strictness};
+use crate::protocol::types::{Address, Durability, Instant, Strictness};
 use crate::protocol::version::Siblings;
 use crate::protocol::wire::{Body, FailureCode, Frame, GetRequest, Header, Kind, PageRequest, PutRequest, Want};
 
@@ -374,13 +374,13 @@ fn background_work_gives_way_to_a_suffering_foreground_and_still_ends() {
 fn owner_that_has_clients_gives_its_pages_slower() {
     let mut cluster = Cluster::new(3, 3, Durability::Sync);
     let large = address("large");
-    cluster.put(0, &put_of(&large, 1, &"v".repeat(50_000), &Bytes::new())).put();
+    cluster.put(0, &put_of(&large, 1, &"v".repeat(10_000), &Bytes::new())).put();
     let (partition, _) = place(&cluster, &large);
     let pages_after = |cluster: &mut Cluster| {
         let mut body = Vec::new();
         PageRequest { partition, after: Bytes::new() }.encode(&mut body);
         let ids: Vec<u64> = (0..3).map(|_| cluster.request(0, Kind::Page, body.clone())).collect();
-        [0, 40, 40].map(|millis| {
+        [0, 9, 9].map(|millis| {
             cluster.pass(ms(millis));
             cluster.settle();
             ids.iter().filter(|id| matches!(cluster.told.get(id), Some(Told::Other(Kind::PageReply)))).count()
