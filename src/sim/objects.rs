@@ -382,7 +382,7 @@ async fn put_in_parts(
     number: u64,
 ) -> Result<(), ObjectError<Unanswered>> {
     let upload = objects.begin((bucket, name), Labels::default(), "").await?;
-    // The first attempt is left out, and goes at once.
+    // The first attempt is left out, and goes with the object.
     for attempt in [number ^ 1, number] {
         objects.put_part((bucket, name, upload), 1, content(attempt), || Ok(attempt.to_string())).await?;
     }

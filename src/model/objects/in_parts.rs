@@ -1,12 +1,14 @@
 //! Objects that come in parts: begun, sent part by part and in any order, and finished at once.
 //!
 //! Each attempt of a part has chunks of its own, so two at once cannot mix. What is finished is a list of parts,
-//! written before the manifest that names it.
+//! written before the manifest that names it. Attempts that it leaves out stay as long as the object: nobody can know
+//! that no other list has them, whose manifest is still on its way.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::chunking::{Chunks, Source};
 use super::error::ObjectError;
@@ -16,7 +18,10 @@ use super::names::{BucketName, ObjectName};
 use super::piece::{OBJECT_BYTES_MAX, Piece};
 use super::reading::{Info, manifest_at, names_upload};
 use super::store::{Failed, Objects, misplaced, newest};
-use super::upload::{FIRST_NAME, ListedPart, OBJECTS, Part, Upload, WholePart, list_at, part_at, part_of, upload_at};
+use super::upload::{
+    FIRST_NAME, FIRST_PART, ListedPart, OBJECTS, Part, Upload, WholePart, in_parts, list_at, part_at, part_of,
+    upload_at,
+};
 use super::writing::Claim;
 use crate::model::items::Items;
 use crate::protocol::types::{Address, WriteId};
@@ -125,48 +130,46 @@ impl<I: Items> Objects<I> {
         etag: impl FnOnce(&[ListedPart]) -> String + Send,
     ) -> Result<Info, Failed<I>> {
         let record = match self.find_upload(bucket, name, upload).await {
-            Err(ObjectError::NoSuchUpload) => return self.completed(bucket, name, upload).await,
-            found => found?,
+            Err(ObjectError::NoSuchUpload) => None,
+            found => Some(found?),
         };
         let attempts: Vec<ListedPart> = self.attempts(upload).await?.into_iter().filter_map(whole).collect();
-        let parts = choose(&attempts, chosen)?;
-        let left_out =
-            attempts.iter().map(|part| part.piece).filter(|piece| parts.iter().all(|part| part.piece != *piece));
-        let left_out: Vec<Piece> = left_out.collect();
+        let parts = choose(&attempts, chosen)
+            .map_err(|error| if record.is_some() { error } else { ObjectError::NoSuchUpload })?;
         let pieces: Vec<Piece> = parts.iter().map(|part| part.piece).collect();
         let size: u64 = pieces.iter().map(|piece| piece.size).sum();
         if size > OBJECT_BYTES_MAX {
             return Err(ObjectError::TooLarge);
         }
-        let list = list_at(upload);
-        let found = self.read(list.clone()).await?;
-        self.write(list, encode_pieces(&pieces), found.token).await?;
+        let listed = encode_pieces(&pieces);
+        let list = xxh3_128(&listed);
+        let content = Content::Listed { upload, list };
+        let Some(record) = record else { return self.completed(bucket, name, &content).await };
+        let at = list_at(upload, Some(list));
+        let found = self.read(at.clone()).await?;
+        self.write(at, listed, found.token).await?;
         let (etag, labels) = (etag(&parts), record.in_parts.unwrap_or_default());
         let at = upload_at(bucket, name, upload);
         match self.refresh(&at).await {
             // Somebody did the same, and is done.
-            Err(ObjectError::NoSuchUpload) => return self.completed(bucket, name, upload).await,
+            Err(ObjectError::NoSuchUpload) => return self.completed(bucket, name, &content).await,
             refreshed => refreshed?,
         }
-        let manifest = Manifest { size, etag, labels, content: Content::Parts(upload) };
+        let manifest = Manifest { size, etag, labels, content };
         let own = self.name(bucket, name, &manifest).await?;
         match self.finish(at).await {
             Err(ObjectError::GivenUp) if self.is_named_by_another((bucket, name, upload), own).await? => {}
             finished => finished?,
         }
-        for piece in left_out {
-            // Nobody reads them. Those that stay for now go with the object.
-            self.delete_piece(piece.id, piece.chunks()).await.unwrap_or_default();
-        }
         Ok(Info::of(name, manifest, self.items.now()))
     }
 
-    /// The object that an upload became, when it was finished already.
-    async fn completed(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<Info, Failed<I>> {
+    /// The object that an upload became, when it was finished already with the same parts.
+    async fn completed(&self, bucket: &BucketName, name: &ObjectName, content: &Content) -> Result<Info, Failed<I>> {
         let found = self.read(manifest_at(bucket, name)).await?;
         for version in &found.versions {
             let manifest = Manifest::decode(&version.value)?;
-            if manifest.upload() == Some(upload) {
+            if manifest.content == *content {
                 return Ok(Info::of(name, manifest, version.hlc.wall()));
             }
         }
@@ -260,11 +263,9 @@ impl<I: Items> Objects<I> {
 
     /// Every attempt of every part.
     pub(super) async fn attempts(&self, upload: u128) -> Result<Vec<((u16, u128), Part)>, Failed<I>> {
-        let (list, mut attempts) = (list_at(upload), Vec::new());
-        let mut next = Some(Bytes::from_static(&[0]));
+        let (mut attempts, mut next) = (Vec::new(), Some(Bytes::from_static(FIRST_PART)));
         while let Some(from) = next {
-            let first = Address::new(list.table().as_bytes().clone(), list.key().clone(), from);
-            let first = first.map_err(|_| misplaced(PART))?;
+            let first = in_parts(upload, from);
             let (items, rest) = self.page(RangeRequest { limit: RANGE_ITEMS_MAX, ..RangeRequest::from(first) }).await?;
             for (sort, found) in items {
                 let Some(version) = newest(&found.versions) else { continue };

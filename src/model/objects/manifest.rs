@@ -75,8 +75,10 @@ pub(super) enum Content {
     Inline(Vec<u8>),
     /// In the chunks of one piece, which has the upload's number.
     Piece(u128),
-    /// In the pieces that the upload with this number has listed.
+    /// In the pieces of the only list of the upload with this number. Read, and not written any more.
     Parts(u128),
+    /// In the pieces of the upload's list with this hash: two who finish an upload at once may choose different parts.
+    Listed { upload: u128, list: u128 },
 }
 
 /// What is known of an object's bytes when all have come.
@@ -144,8 +146,13 @@ impl Manifest {
     pub(super) const fn upload(&self) -> Option<u128> {
         match self.content {
             Content::Inline(_) => None,
-            Content::Piece(upload) | Content::Parts(upload) => Some(upload),
+            Content::Piece(upload) | Content::Parts(upload) | Content::Listed { upload, .. } => Some(upload),
         }
+    }
+
+    /// The hash of its list of pieces.
+    pub(super) const fn list(&self) -> Option<u128> {
+        if let Content::Listed { list, .. } = self.content { Some(list) } else { None }
     }
 }
 
@@ -199,8 +206,11 @@ mod tests {
         };
         let labels = Labels { headers: fill(32, HEADER_BYTES_MAX), metadata: fill(32, METADATA_BYTES_MAX) };
         assert_eq!(labels.check(), Ok(()));
-        let manifest =
-            Manifest { labels: labels.clone(), size: OBJECT_BYTES_MAX, ..manifest(Content::Parts(u128::MAX)) };
+        let manifest = Manifest {
+            labels: labels.clone(),
+            size: OBJECT_BYTES_MAX,
+            ..manifest(Content::Listed { upload: u128::MAX, list: u128::MAX })
+        };
         let bytes = manifest.encode().len();
         assert!(bytes <= MANIFEST_BYTES_MAX);
         // And every checksum that there is, in base64.

@@ -79,8 +79,8 @@ impl<I: Items> Objects<I> {
                 Content::Piece(upload) => {
                     Place::Pieces { upload: *upload, pieces: vec![Piece { id: *upload, size: manifest.size }] }
                 }
-                Content::Parts(upload) => {
-                    let list = self.read(list_at(*upload)).await?;
+                Content::Parts(upload) | Content::Listed { upload, .. } => {
+                    let list = self.read(list_at(*upload, manifest.list())).await?;
                     let Some(list) = newest(&list.versions) else {
                         if self.names(bucket, name, *upload).await? {
                             return Err(ObjectError::Incomplete { found: 0, expected: 1 });

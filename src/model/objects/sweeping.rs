@@ -8,7 +8,7 @@ use super::garbage::{Cause, Garbage, Patience, Trace, Verdict, garbage_at};
 use super::names::{BucketName, ObjectName};
 use super::reading::{manifest_at, names_upload};
 use super::store::{Failed, Objects, misplaced, newest};
-use super::upload::{Upload, list_at, part_at, upload_at};
+use super::upload::{FIRST_PART, Upload, in_parts, part_at, upload_at};
 use crate::model::items::Items;
 use crate::protocol::types::{Address, WallTime};
 use crate::protocol::version::Context;
@@ -161,7 +161,15 @@ impl<I: Items> Objects<I> {
                 chunks += self.delete_piece(piece, part.reserved).await?;
                 self.remove(part_at(upload, number, piece), Bytes::new()).await?;
             }
-            self.remove(list_at(upload), Bytes::new()).await?;
+            let mut next = Some(Bytes::new());
+            while let Some(from) = next {
+                let range = RangeRequest::from(in_parts(upload, from));
+                let (lists, rest) = self.page(RangeRequest { until: FIRST_PART.into(), ..range }).await?;
+                for (sort, found) in lists {
+                    self.remove(in_parts(upload, sort), found.token).await?;
+                }
+                next = rest;
+            }
         }
         Ok(chunks)
     }

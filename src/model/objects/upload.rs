@@ -3,7 +3,7 @@
 //! ```text
 //!   quorate.objects        bucket    00 | name, 1,006 bytes of it | 00 | upload    an upload; names have no zero byte
 //!   quorate.object-parts   upload    number u16 | piece                            a part, each attempt of it
-//!                                    nothing                                       the list of those that were chosen
+//!                                    0 u16 | its hash                              a list of those that were chosen
 //! ```
 //!
 //! A record says how many chunks may exist before the first of them is written, so whoever cleans up behind a writer
@@ -28,6 +28,8 @@ pub(super) const PARTS: &str = "quorate.object-parts";
 const ZERO: u8 = 0;
 /// The first sort key that a manifest may have.
 pub(super) const FIRST_NAME: &[u8] = &[ZERO + 1];
+/// The first sort key that a part may have.
+pub(super) const FIRST_PART: &[u8] = &[0, 1];
 /// Bytes of a name that an upload's sort key has room for. The record has all of it.
 const NAME_BYTES: usize = SORT_KEY_BYTES_MAX - 2 - size_of::<u128>();
 
@@ -103,12 +105,12 @@ pub(super) fn part_at(upload: u128, number: u16, piece: u128) -> Address {
     in_parts(upload, sort.into())
 }
 
-/// Where the list of the parts that make the object lies.
-pub(super) fn list_at(upload: u128) -> Address {
-    in_parts(upload, Bytes::new())
+/// Where a list of parts lies, by its hash: before all parts.
+pub(super) fn list_at(upload: u128, hash: Option<u128>) -> Address {
+    hash.map_or_else(|| in_parts(upload, Bytes::new()), |hash| part_at(upload, 0, hash))
 }
 
-fn in_parts(upload: u128, sort: Bytes) -> Address {
+pub(super) fn in_parts(upload: u128, sort: Bytes) -> Address {
     let key = Bytes::copy_from_slice(&upload.to_be_bytes());
     Address::new(PARTS.into(), key, sort).expect("a key and a sort key of a few bytes")
 }
@@ -157,7 +159,7 @@ mod tests {
     #[test]
     fn part_is_known_by_its_sort_key() {
         assert_eq!(part_of(part_at(7, 10_000, u128::MAX).sort()), Some((10_000, u128::MAX)));
-        assert_eq!(part_of(list_at(7).sort()), None);
+        assert_eq!(part_of(list_at(7, Some(1)).sort()), None);
         assert_eq!(part_of(part_at(7, 0, 1).sort()), None, "parts count from one");
     }
 }

@@ -219,7 +219,7 @@ impl<I: Items> Objects<I> {
         for version in &found.versions {
             let manifest = Manifest::decode(&version.value)?;
             let Some(upload) = manifest.upload().filter(|upload| Some(*upload) != by) else { continue };
-            let in_parts = matches!(manifest.content, Content::Parts(_));
+            let in_parts = matches!(manifest.content, Content::Parts(_) | Content::Listed { .. });
             let chunks = if in_parts { 0 } else { Piece { id: upload, size: manifest.size }.chunks() };
             let since = self.items.now().as_millis();
             let cause = Cause::Replaced;

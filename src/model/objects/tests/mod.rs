@@ -211,7 +211,7 @@ fn object_comes_in_parts_in_any_order_and_is_finished_once() {
     let sizes = object.parts().unwrap().iter().map(|part| part.size).collect::<Vec<_>>();
     assert_eq!(sizes, [&one, &two, &three].map(|part| part.len() as u64));
     assert!(shop.get("a").unwrap() == [one, two, three].concat());
-    assert_eq!(shop.memory.count(CHUNKS), 5 + 6 + 1, "the attempt that was not chosen is gone");
+    assert_eq!(shop.memory.count(CHUNKS), 5 + 6 + 1 + 6, "the attempt that was not chosen goes with the object");
     // The answer was lost, and it is asked again.
     assert_eq!(complete(&[(1, "one"), (2, "two"), (3, "three")]).unwrap().etag, "one-two-three");
     assert!(done(shop.objects.uploads(&shop.bucket)).unwrap().is_empty());
@@ -264,6 +264,32 @@ async fn upload_that_is_finished_twice_at_once_is_an_object() {
         let complete = || shop.objects.complete(target, &chosen, |_| "whole".to_owned());
         let (one, other) = tokio::join!(complete(), complete());
         assert_eq!((one.unwrap().etag, other.unwrap().etag), ("whole".to_owned(), "whole".to_owned()));
+    }
+}
+
+/// Each deleted the part of the other as left out, and both wrote one list.
+#[tokio::test]
+async fn upload_that_is_finished_with_two_lists_at_once_is_one_of_them_whole() {
+    let (shop, name) = (Shop::open(), named("a"));
+    shop.memory.take_turns(4);
+    for _ in 0..50 {
+        let id = shop.objects.begin((&shop.bucket, &name), Labels::default(), "").await.unwrap();
+        let target = (&shop.bucket, &name, id);
+        for number in 1..=3 {
+            shop.objects
+                .put_part(target, number, source(&bytes(9, number.into())), || Ok(String::new()))
+                .await
+                .unwrap();
+        }
+        let complete = async |number: u16| {
+            shop.objects.complete(target, &[Chosen { number, etag: None }], |_| number.to_string()).await
+        };
+        let (one, other) = tokio::join!(complete(1), complete(2));
+        assert!(one.is_ok() || other.is_ok());
+        let object = shop.objects.open(&shop.bucket, &name).await.unwrap();
+        let number = object.info().etag.parse().unwrap();
+        assert_eq!(object.read(0..9).try_collect::<Vec<_>>().await.unwrap().concat(), bytes(9, number));
+        assert!(matches!(complete(3).await, Err(ObjectError::NoSuchUpload)), "a third list is no repetition");
     }
 }
 
