@@ -25,7 +25,7 @@ use crate::metrics::TurnNumbers;
 use crate::protocol::shard::{Now, Output, PeerIndex, Shard, Source, SourceId};
 use crate::protocol::types::Instant;
 use crate::protocol::types::limits::BULK_FRAME_BYTES;
-use crate::protocol::wire::{Failure, Frame, FrameDecoder};
+use crate::protocol::wire::{Failure, Frame};
 use crate::storage::{CommitError, ReadCompletion, ShardStorage};
 use crate::transport::{Class, LaneError, LaneSender, failure_frame};
 
@@ -305,11 +305,7 @@ impl<'seat> Driver<'seat> {
                     let Some(to) = take_source(&mut self.sources, source) else { continue };
                     match to {
                         ReplyTo::Lane(lane, _answered) => answer(&lane, bytes),
-                        ReplyTo::Door(door, _answered) => {
-                            if let Some(frame) = decode_own(&bytes) {
-                                drop(door.send(frame));
-                            }
-                        }
+                        ReplyTo::Door(door, _answered) => drop(door.send(Frame::from_own(bytes))),
                     }
                 }
                 Output::Forward { shard, source, frame } => {
@@ -343,13 +339,6 @@ fn take_source(sources: &mut Slab<ReplyTo>, source: Source) -> Option<ReplyTo> {
 
 fn class_of(bytes: usize) -> Class {
     if bytes > BULK_FRAME_BYTES { Class::Bulk } else { Class::Normal }
-}
-
-/// Our own answer, for somebody in this process.
-fn decode_own(bytes: &Bytes) -> Option<Frame> {
-    let mut decoder = FrameDecoder::new(usize::MAX);
-    decoder.extend(bytes);
-    decoder.next_frame().ok().flatten()
 }
 
 /// Where a frame has its correlation.

@@ -199,6 +199,16 @@ impl Frame {
         Self { header, body }
     }
 
+    /// A frame that was made in this process, taken apart without a copy.
+    ///
+    /// # Panics
+    /// When the bytes are no frame. What comes from outside goes through a [`FrameDecoder`].
+    #[must_use]
+    pub fn from_own(mut bytes: Bytes) -> Self {
+        let header = Header::decode(&mut bytes).expect("this program speaks its own protocol");
+        Self { header, body: bytes }
+    }
+
     /// The kind, when this program knows it.
     #[must_use]
     pub const fn kind(&self) -> Option<Kind> {
