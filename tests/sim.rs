@@ -328,7 +328,7 @@ const UNSEEN: &[(Mutation, &str)] = &[
     ),
     (
         Mutation::Shard(Broken::StoreMergeOnOldCrewOnly),
-        "`each_broken_rule_of_a_move_loses_something`, in every order of events",
+        "`read_shows_nothing_that_it_could_store_with_the_old_crew_only`",
     ),
     (Mutation::Shard(Broken::DropBeforeLastExchange), "`owner_that_was_away_gives_what_only_it_has_before_it_leaves`"),
     (

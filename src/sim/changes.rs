@@ -167,7 +167,7 @@ impl Administrators {
         // Nobody talks to who was given up.
         for other in (0..world.options.nodes).filter(|other| *other != number && world.given_up != Some(*other)) {
             let after = self.changes.between(0, HEARD_MS_MAX) * MS;
-            world.heap.push(world.now + after, Event::Charter { node: other, charter: charter.clone() });
+            world.heap.push(world.now + after, Event::Charter { from: number, node: other, charter: charter.clone() });
         }
     }
 }

@@ -196,7 +196,7 @@ fn say(world: &mut World, number: u16, output: GossipOutput) {
         {
             let charter = Arc::new(world.nodes[usize::from(world.number_of(from))].charter.clone());
             let after = world.gossip.between(1, FETCHED_MS_MAX) * 1_000_000;
-            world.heap.push(world.now + after, Event::Charter { node: number, charter });
+            world.heap.push(world.now + after, Event::Charter { from: world.number_of(from), node: number, charter });
         }
         GossipOutput::Fetch { from, matter: Matter::MemberIds | Matter::Layout } => {
             let text = format!("n{} asks {from} for a roster or a layout, and all have the same", number + 1);

@@ -4,8 +4,6 @@
 //! program as it ships. Some cannot be had from outside, and have a hook in the rules ([`Broken`],
 //! `Layout::with_two_copies_on_one_node`).
 //! `tests/sim.rs` runs each and asserts that a checker finds it.
-//!
-//! No mutation, and why: rule 11 (nobody is given up for ever here).
 
 use core::fmt;
 

@@ -58,6 +58,8 @@ pub struct Options {
     pub log_bytes_max: usize,
     /// How long a deleted item is left alone before it may be reaped, milliseconds.
     pub settling_ms: u64,
+    /// How long a move waits for an owner that is away. No fault here lasts for the server's minute.
+    pub absent_ms: u64,
     /// The work.
     pub load: LoadOptions,
     /// The faults of the network.
@@ -387,6 +389,7 @@ impl Options {
             // These came later: a stream of their own leaves the draws of all else what they were.
             log_bytes_max: Draw::new(seed, "change logs").pick(&[2_000, 20_000, LOG_BYTES_MAX, LOG_BYTES_MAX]),
             settling_ms: Draw::new(seed, "settling").pick(&[0, 500, 4_000, 4_000]),
+            absent_ms: Draw::new(seed, "absence").pick(&[0, 500, 60_000]),
             load: load(&mut draw, seed),
             network: network(&mut draw, seed),
             gossip: GossipOptions { speed: 1, loss: 0, late: 0, duplicate: 0 },

@@ -72,6 +72,8 @@ pub(super) fn start(world: &mut World, number: u16) {
             hint_bytes_max: world.options.hint_bytes_max,
             log_bytes_max: world.options.log_bytes_max,
             settling: Duration::from_millis(world.options.settling_ms),
+            accept_loss: false,
+            absent_after: Duration::from_millis(world.options.absent_ms),
             skew_max: Duration::from_millis(world.options.nemesis.wall_ms_max),
         };
         let mut asks = Vec::new();

@@ -156,6 +156,7 @@ impl Report {
             hint_bytes_max,
             log_bytes_max,
             settling_ms,
+            absent_ms,
             load,
             network,
             gossip,
@@ -167,7 +168,7 @@ impl Report {
         let cluster = format!(
             "nodes: {nodes} of which {founders} begin, n: {n}, r: {r}, w: {w}, durability: {durability:?}, \
              partitions: {partitions}, hint_bytes_max: {hint_bytes_max}, log_bytes_max: {log_bytes_max}, \
-             settling_ms: {settling_ms}, \
+             settling_ms: {settling_ms}, absent_ms: {absent_ms}, \
              shards of each node: {shards:?}"
         );
         wrap(&mut text, "cluster", &cluster);

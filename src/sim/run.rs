@@ -133,7 +133,12 @@ impl Run {
                     process::start(world, node);
                 }
             }
-            Event::Charter { node, charter } => changes::hear_charter(world, node, &charter),
+            Event::Charter { from, node, charter } => {
+                // What a cut keeps back is left to gossip.
+                if world.network.open(from, node) {
+                    changes::hear_charter(world, node, &charter);
+                }
+            }
             Event::Phase => self.next_phase(),
         }
     }

@@ -82,7 +82,8 @@ pub struct Others<'a> {
     pub register: &'a Register,
     /// Who has not answered for a minute, and is not waited for where others are enough.
     pub absent: &'a BTreeSet<NodeId>,
-    /// All of them have told who owns the partition, as far as they know.
+    /// All of them have told who owns the partition, as far as they know; while a crew is open, that they go by this very
+    /// holding.
     pub have_told: bool,
 }
 
@@ -323,7 +324,13 @@ impl Ownership {
         let owners = self.holding.owners();
         let guests = self.wanted.owners().iter().filter(|owner| !owners.contains(owner));
         let mut guests = guests.filter(|guest| others.register.gone(**guest).is_none());
-        let next = self.holding.with_open(self.wanted.clone())?;
+        let next = match self.heirs(others).next() {
+            // Of a newest crew that is all gone none will ever make room for another.
+            None if self.wanted > *self.newest() => {
+                Holding::new(self.holding.settled().clone()).with_open(self.wanted.clone())?.join(self.holding.clone())
+            }
+            _ => self.holding.with_open(self.wanted.clone())?,
+        };
         // Nobody is left with whom a guest could agree.
         let all_warm = is_orphan || guests.all(|guest| self.warm.contains(guest));
         (all_warm && next.owners().len() <= OWNERS_MAX).then_some(next)
@@ -373,6 +380,15 @@ impl Ownership {
     /// Whether this newcomer has all that was confirmed under earlier names.
     fn is_ready(&self, others: Others<'_>) -> bool {
         self.holding.live().all(|crew| self.has_enough_of(crew, others))
+            && (others.have_told || !self.needs_all_members(others))
+    }
+
+    /// Whether this newcomer has to hear from every member that it goes by the same holding. So many of a crew are gone
+    /// that those who are left prove nothing: the others may have given the partition away before they went.
+    #[must_use]
+    pub fn needs_all_members(&self, others: Others<'_>) -> bool {
+        let is_short = |crew: &Crew| self.needed_of(crew, others).is_some_and(|needed| needed < self.enough_of(crew));
+        self.holding.live().any(is_short) && self.newcomers(others).contains(&self.me)
     }
 
     fn may_settle(&self, others: Others<'_>) -> bool {
@@ -393,18 +409,23 @@ impl Ownership {
         self.needed_of(crew, others).is_some_and(|needed| count >= needed)
     }
 
+    /// So many owners of a crew that the rest make neither a quorum nor a majority.
+    fn enough_of(&self, crew: &Crew) -> usize {
+        let size = crew.owners().len();
+        (size - usize::from(self.quorum).min(size) + 1).max(size / 2 + 1)
+    }
+
     /// How many owners of a crew have to take part. None when too many of them were given up: what only they have is
     /// lost, and an administrator has to say that it may be.
     fn needed_of(&self, crew: &Crew, others: Others<'_>) -> Option<usize> {
         let size = crew.owners().len();
         let quorum = usize::from(self.quorum).min(size);
-        let needed = (size - quorum + 1).max(size / 2 + 1);
         let gone: Vec<&Gone> = crew.owners().iter().filter_map(|node| others.register.gone(*node)).collect();
         let given_up = || gone.iter().filter(|gone| gone.word != Word::Itself);
         let lost = given_up().count();
-        // Who has left by itself owned nothing by then. It is in a crew of an administrator who did not know that, and
-        // has never answered there: those who are left have all that was ever confirmed.
-        let needed = needed.min(size - gone.len());
+        // Who has left by itself owned nothing by then. Either it is in a crew of an administrator who did not know that,
+        // and has never answered there; or this holding is an old one, which `needs_all_members` finds out.
+        let needed = self.enough_of(crew).min(size - gone.len());
         (lost * 2 < size && lost < quorum || given_up().all(|gone| gone.accept_loss)).then_some(needed)
     }
 }

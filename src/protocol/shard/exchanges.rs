@@ -13,6 +13,7 @@ use crate::protocol::anti_entropy::{
 };
 use crate::protocol::merkle::{Listed, Tree};
 use crate::protocol::replica::{ItemKey, ItemPage, ItemRange, KeyKind, PartitionClock, ReadError, ReadId, open_copy};
+use crate::protocol::ring::Part;
 use crate::protocol::types::{Address, Instant, PartitionId};
 use crate::protocol::version::Retired;
 use crate::protocol::wire::{
@@ -411,8 +412,12 @@ impl Exchanges {
         if let Some(joined) = &joined {
             let before = ours.as_ref().map_or(0, |held| held.record.len());
             if copies.check_room_for_merge(before, joined.record.len()).is_err() {
-                // What it has is given to others all the same; but a replica in doubt is not to be believed by this.
-                let moved = if copies.doubts(partition) { Moved::Failed } else { Moved::Unreadable };
+                // What it has is given to others all the same; but a replica in doubt is not to be believed by this, nor
+                // one that takes the partition over.
+                let is_awaited = self.running.get(&number).is_some_and(|running| copies.awaits(running.pair));
+                let must_have =
+                    copies.doubts(partition) || is_awaited && copies.ground.part(partition) != Part::Leaving;
+                let moved = if must_have { Moved::Failed } else { Moved::Unreadable };
                 return self.moved(copies, number, moved);
             }
             copies.store(partition, key, ours.as_ref(), joined.clone());

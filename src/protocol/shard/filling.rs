@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::copies::{Copies, Held, Holdings, LocalCopy, Looked, Note, filled, pairs_of};
-use super::ground::{PeerIndex, Questions, Ticket};
+use super::ground::{Ground, PeerIndex, Questions, Ticket};
 use crate::protocol::anti_entropy::Pair;
 use crate::protocol::replica::{FILLED_UNSURE, FILLED_WHOLE, ItemKey, open_copy};
-use crate::protocol::ring::partition_of;
+use crate::protocol::ring::{Part, partition_of};
 use crate::protocol::types::{Address, Instant, PartitionId};
 use crate::protocol::wire::{Frame, Kind, PageReply, PageRequest};
 
@@ -112,8 +112,7 @@ impl Filling {
             if copies.ground.stopping || self.fills.len() >= copies.ground.throttle.of(FILLS_MAX) {
                 break;
             }
-            let others = copies.ground.other_owners(partition);
-            if !others.is_empty() && !others.iter().any(|peer| copies.ground.peers.is_up(PeerIndex::new(*peer))) {
+            if has_to_wait(copies.ground, partition) {
                 continue;
             }
             // Each partition begins with another owner, so that all of them give.
@@ -146,14 +145,15 @@ impl Filling {
         let Some(fill) = self.fills.get_mut(&partition).filter(|fill| fill.looks == 0 && fill.asked.is_none()) else {
             return;
         };
-        let others = copies.ground.other_owners(partition);
+        let others: Vec<u16> = copies.ground.witnesses(partition).collect();
         let is_over = fill.ended || fill.tries >= TRIES_MAX || others.is_empty();
         if is_over || !copies.held.partitions.contains_key(&partition) {
             return self.end(copies, partition);
         }
         let up = |peer: &&u16| copies.ground.peers.is_up(PeerIndex::new(**peer));
-        let Some(peer) = others.iter().cycle().skip(fill.whom % others.len()).take(others.len()).find(up) else {
-            // Its place is for one whose owners answer.
+        let next = others.iter().cycle().skip(fill.whom % others.len()).take(others.len()).find(up);
+        let Some(peer) = next.filter(|_| !has_to_wait(copies.ground, partition)) else {
+            // Its place is for one that can go on.
             copies.held.unfilled.insert(partition, fill.after.clone());
             self.fills.remove(&partition);
             return self.look_by(copies.now.instant);
@@ -267,4 +267,11 @@ impl Filling {
         copies.held.notes.extend(pairs_of(copies.ground, partition).map(Note::Disturbed));
         self.look_by(copies.now.instant);
     }
+}
+
+/// Whether all who could give a partition are away, or an administrator has paused its move.
+fn has_to_wait(ground: &Ground, partition: PartitionId) -> bool {
+    let mut givers = ground.witnesses(partition).peekable();
+    let are_away = givers.peek().is_some() && !givers.any(|peer| ground.peers.is_up(PeerIndex::new(peer)));
+    are_away || ground.view.layout.is_paused() && ground.part(partition) == Part::Guest
 }

@@ -443,7 +443,7 @@ impl Shard {
     /// Partitions on the move, and whom they wait for.
     #[must_use]
     pub fn moves(&self) -> Vec<Move> {
-        self.machines.moving.moves(&self.ground.view.register)
+        self.machines.moving.moves(&self.ground.view)
     }
 
     /// Whether this node is to leave, and has nothing left here that others may need. It takes nothing in from the view

@@ -19,10 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::copies::{Copies, Note, filled};
-use super::ground::{Broken, Correlation, PeerIndex, Questions, Source, Ticket, refusal};
+use super::ground::{Broken, Correlation, PeerIndex, Questions, Source, Ticket, View, refusal};
 use crate::protocol::anti_entropy::Pair;
 use crate::protocol::replica::{Mutation, holding_key};
-use crate::protocol::ring::{Claim, Crew, Duty, Holding, LayoutId, Others, Ownership, Part, Register};
+use crate::protocol::ring::{Claim, Crew, Duty, Holding, LayoutId, Others, Ownership, Part};
 use crate::protocol::types::{Instant, NodeId, PartitionId};
 use crate::protocol::wire::{Failure, Frame, HeldReply, HoldRequest, Kind, LogReply, LogRequest};
 
@@ -102,14 +102,26 @@ pub(super) struct Moving {
 
 impl Moving {
     /// What moves here, and what holds it up.
-    pub(super) fn moves(&self, register: &Register) -> Vec<Move> {
-        let others = Others { register, absent: &self.absent, have_told: false };
-        let of = |(partition, mover): (&PartitionId, &Mover)| Move {
-            partition: *partition,
-            part: mover.ownership.part(),
-            waits_for: mover.ownership.waits_for(others),
+    pub(super) fn moves(&self, view: &View) -> Vec<Move> {
+        let others = Others { register: &view.register, absent: &self.absent, have_told: false };
+        let of = |(partition, mover): (&PartitionId, &Mover)| {
+            let unheard = self.unheard(view, mover);
+            let waits_for = match unheard.is_empty() {
+                true => mover.ownership.waits_for(others),
+                false => unheard.into_iter().filter_map(|peer| view.node_of(peer)).collect(),
+            };
+            Move { partition: *partition, part: mover.ownership.part(), waits_for }
         };
         self.movers.iter().map(of).collect()
+    }
+
+    /// Where a move needs the word of every member, those who have not given it.
+    fn unheard(&self, view: &View, mover: &Mover) -> Vec<PeerIndex> {
+        let others = Others { register: &view.register, absent: &self.absent, have_told: false };
+        if !mover.ownership.needs_all_members(others) {
+            return Vec::new();
+        }
+        view.others().filter(|peer| !mover.answered.contains(peer)).collect()
     }
 
     /// When to say again what had no effect yet.
@@ -185,10 +197,11 @@ impl Moving {
         if partition.as_index() >= count || copies.ground.other_shard(partition).is_some() {
             return;
         }
-        if let Some(mover) = self.movers.get_mut(&partition) {
+        let ours = copies.ground.holding(partition);
+        if let Some(mover) = self.movers.get_mut(&partition).filter(|_| ours.open().is_empty() || holding == *ours) {
             mover.answered.insert(peer);
         }
-        if holding == *copies.ground.holding(partition) {
+        if holding == *ours {
             let Some(behind) = self.behind.remove(&(partition, peer)) else { return };
             copies.held.notes.push(Note::Disturbed(Pair { partition, peer: peer.as_u16() }));
             if behind.refused {
@@ -196,7 +209,6 @@ impl Moving {
             }
             return;
         }
-        let ours = copies.ground.holding(partition);
         // Two who were never told have nothing to tell each other.
         if !holding.is_known() && !ours.is_known() {
             return;
@@ -264,7 +276,7 @@ impl Moving {
         }
         self.look_at = None;
         let now = copies.now.instant;
-        let gone = self.away.iter().filter(|(_, since)| now.since(**since) >= ABSENT_AFTER);
+        let gone = self.away.iter().filter(|(_, since)| now.since(**since) >= copies.ground.config.absent_after);
         self.absent = gone.map(|(node, _)| *node).collect();
         self.behind.retain(|_, behind| behind.times < TOLD_MAX);
         self.logs.retain(|_, (_, _, until)| *until > now);
@@ -283,6 +295,10 @@ impl Moving {
             if Self::is_to_ask(copies, partition) {
                 self.ask_anybody(copies, partition);
             }
+            let unheard = self.movers.get(&partition).map(|mover| self.unheard(&copies.ground.view, mover));
+            for peer in unheard.unwrap_or_default() {
+                Self::tell(copies, partition, peer, None);
+            }
             self.step(copies, partition);
         }
         if !self.movers.is_empty() || !self.behind.is_empty() {
@@ -297,7 +313,6 @@ impl Moving {
         let is_gone = |node: &NodeId| view.register.gone(*node).is_some();
         let may_have_moved = || {
             holding.live().flat_map(Crew::owners).any(is_gone)
-                && !holding.settled().owners().contains(&view.me)
                 && !is_reached(holding, &Crew::of(&view.layout, partition))
         };
         !holding.is_known() || may_have_moved()

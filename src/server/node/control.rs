@@ -13,7 +13,7 @@ use crate::pki::{CurrentCredentials, Moment, Role};
 use crate::protocol::lives::{Lives, Record, Verification};
 use crate::protocol::replica::LOG_BYTES_MAX;
 use crate::protocol::ring::Roster;
-use crate::protocol::shard::{SETTLING, ShardConfig, View};
+use crate::protocol::shard::{ABSENT_AFTER, SETTLING, ShardConfig, View};
 use crate::protocol::types::Instant;
 use crate::protocol::types::limits::HLC_AHEAD_MAX;
 use crate::protocol::wire::{Creation, Failure, FailureCode, NodeState, decode_control};
@@ -66,6 +66,7 @@ pub(super) struct Control {
     pub(super) lives: Lives,
     pub(super) creation: Option<Creation>,
     open_http: bool,
+    accept_loss: bool,
     http: Option<DoorThread>,
     /// Connections of the HTTP door.
     connections_max: usize,
@@ -155,6 +156,7 @@ impl Control {
             store: Some(store),
             shards,
             lives,
+            accept_loss,
             creation,
             open_http,
             http: None,
@@ -314,6 +316,8 @@ impl Control {
                         / u64::from(self.shared.config.shards),
                     log_bytes_max: LOG_BYTES_MAX,
                     settling: SETTLING,
+                    absent_after: ABSENT_AFTER,
+                    accept_loss: self.accept_loss,
                     skew_max: HLC_AHEAD_MAX,
                 },
                 hello: self.shared.hello(),

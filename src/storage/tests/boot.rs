@@ -285,7 +285,7 @@ fn partition_is_created_while_a_shard_runs() {
 /// Handles, the cache of items and the files are those of the new place: a copy that surfaced from the old one would
 /// bring back what was deleted since.
 #[test]
-fn partition_that_comes_back_has_no_memory_of_before() {
+fn a_partition_that_comes_back_has_no_memory_of_before() {
     let home = tempfile::tempdir().unwrap();
     let store = open(home.path(), Durability::Os);
     let (callbacks, events) = callbacks();

@@ -291,6 +291,19 @@ fn another_order_of_the_same_owners_does_not_wait_for_one_that_is_absent() {
     assert_eq!(field.holding(1), &Holding::new(crew(2, &[2, 1, 3])));
 }
 
+/// No third crew is opened beside two, and neither of these could ever settle.
+#[test]
+fn two_newcomers_that_burn_down_one_after_the_other_do_not_stop_the_third() {
+    let mut field = Field::new(4, &crew(1, &[1]));
+    let open = field.holding(1).with_open(crew(2, &[2])).unwrap().with_open(crew(3, &[3])).unwrap();
+    field.nodes.values_mut().for_each(|ownership| ownership.adopt(open.clone()));
+    field.away = BTreeSet::from([2, 3].map(node));
+    (2..=3).for_each(|number| field.give_up(number, true));
+    field.want(&crew(4, &[4]));
+    field.settle();
+    assert_eq!(field.holding(4), &Holding::new(crew(4, &[4])));
+}
+
 proptest! {
     /// Whatever is wanted, by one administrator after the other and told at any time, it is had in the end, and nobody
     /// else keeps a copy.

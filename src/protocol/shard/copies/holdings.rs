@@ -19,6 +19,7 @@ use crate::protocol::anti_entropy::Pair;
 use crate::protocol::replica::{
     Batch, FILLED_UNSURE, FILLED_WHOLE, KeyKind, Mutation, Partition, PartitionClock, ReadError, Storage,
 };
+use crate::protocol::ring::Word;
 use crate::protocol::shard::ground::{Broken, Ground, Now, PeerIndex};
 use crate::protocol::types::{Instant, PartitionId};
 
@@ -197,8 +198,11 @@ impl Holdings {
         self.unverified.entry(partition).or_default().extend(ground.witnesses(partition));
     }
 
-    /// This node owns a partition, and did not know it.
+    /// This node owns a partition, and did not know it. Where nobody can give it back only its operator ends that doubt.
     pub(crate) fn doubt_forgotten(&mut self, ground: &Ground, partition: PartitionId) {
+        if ground.config.accept_loss && ground.witnesses(partition).next().is_none() {
+            return self.batch.mutations.push(filled(partition, Bytes::from_static(FILLED_WHOLE)));
+        }
         self.forgotten.insert(partition);
         self.doubt(ground, partition);
     }
@@ -233,11 +237,15 @@ impl Holdings {
     /// Nobody waits to be compared with members who are gone. What only they knew is lost, by an administrator's word.
     pub(crate) fn forget_gone(&mut self, ground: &Ground) {
         let is_gone = |peer: &u16| ground.is_gone(PeerIndex::new(*peer));
-        self.unverified.retain(|_, waiting| {
+        let has_left = |node| ground.view.register.gone(node).is_some_and(|gone| gone.word == Word::Itself);
+        self.unverified.retain(|partition, waiting| {
             let waited = waiting.len();
             waiting.retain(|peer| !is_gone(peer));
+            // Who has left by itself gave what it knew to owners of whom this node has yet to hear.
+            let is_behind =
+                || ground.witnesses(*partition).next().is_none() && ground.owning_nodes(*partition).any(has_left);
             // A doubt that nobody can end stays: there was no other owner from the first.
-            waited == 0 || !waiting.is_empty()
+            waited == 0 || !waiting.is_empty() || is_behind()
         });
         self.end_doubts();
     }

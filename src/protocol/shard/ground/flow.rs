@@ -1,7 +1,7 @@
 //! How fast a shard gives whole partitions away while it has clients.
 //!
 //! ```text
-//!   a second without clients                     no limit
+//!   a second without clients or pages            no limit
 //!   no page was given in it                      the least; its p99 says what is calm
 //!   pages were, and p99 > twice the calm one     half as fast, never below the least
 //!   otherwise                                    a quarter faster than it was
@@ -31,7 +31,10 @@ impl Flow {
     /// A second is over, with this 99th percentile if there were enough requests to have one.
     pub(super) fn judge(&mut self, p99: Option<Duration>) {
         let given = std::mem::take(&mut self.given);
-        let Some(p99) = p99 else { return self.rate = None };
+        let Some(p99) = p99 else {
+            // Pages may be why so few requests have ended.
+            return self.rate = self.rate.filter(|_| given > 0).map(|rate| rate.saturating_add(rate / 4));
+        };
         // Clients that come in the middle of a move have not shown yet what they are used to.
         let Some(rate) = self.rate else { return self.rate = Some(RATE_MIN) };
         let calm = self.calm.get_or_insert(p99);

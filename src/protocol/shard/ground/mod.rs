@@ -59,6 +59,8 @@ pub struct ShardConfig {
     pub value_bytes_max: usize,
     /// The node may have lost acknowledged writes: its answers do not count toward R (rule 4).
     pub unverified: bool,
+    /// The operator has said that what nobody can give back may be lost.
+    pub accept_loss: bool,
     /// Bytes of hints that this shard keeps for one home node at most.
     pub hint_bytes_max: u64,
     /// Bytes of the change log of one partition, about. [`crate::protocol::replica::LOG_BYTES_MAX`], but for the
@@ -67,6 +69,9 @@ pub struct ShardConfig {
     /// How long a deleted item is left alone before it may be reaped. [`crate::protocol::shard::SETTLING`], but for the
     /// simulated world: nothing rests on it.
     pub settling: Duration,
+    /// How long a move waits for an owner that it can do without. [`crate::protocol::shard::ABSENT_AFTER`], but for the
+    /// simulated world: nothing rests on it.
+    pub absent_after: Duration,
     /// How far the members' wall clocks may be apart, or jump. [`HLC_AHEAD_MAX`], but for the simulated world.
     ///
     /// [`HLC_AHEAD_MAX`]: crate::protocol::types::limits::HLC_AHEAD_MAX

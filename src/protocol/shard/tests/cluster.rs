@@ -15,7 +15,9 @@ use crate::protocol::replica::{
     RANGE_ROWS_MAX, RangePage, ReadError, ReadId, ScanRange, Storage, hint_prefix, holding_key, lies_with_hints,
 };
 use crate::protocol::ring::{Crew, Holding, KeyHash, Member, Parameters, Roster, partition_of};
-use crate::protocol::shard::{Now, Output, PeerIndex, SETTLING, Shard, ShardConfig, Source, SourceId, View};
+use crate::protocol::shard::{
+    ABSENT_AFTER, Broken, Now, Output, PeerIndex, SETTLING, Shard, ShardConfig, Source, SourceId, View,
+};
 use crate::protocol::types::limits::HLC_AHEAD_MAX;
 use crate::protocol::types::{
     Address, ClusterId, Durability, Expiry, Instant, NodeId, PartitionId, Strictness, WallTime, WriteId,
@@ -251,6 +253,8 @@ pub(super) struct Cluster {
     pub(super) lose: Box<dyn Fn(&Flight) -> bool>,
     /// What clients give their requests.
     pub(super) budget_ms: u32,
+    /// What processes are started with.
+    pub(super) accept_loss: bool,
     durability: Durability,
     next_request: u64,
     boots: u16,
@@ -285,6 +289,7 @@ impl Cluster {
             now: Now { instant: Instant::from_nanos(1), wall: WallTime::from_millis(1_700_000_000_000) },
             lose: Box::new(|_| false),
             budget_ms: 500,
+            accept_loss: false,
             durability,
             next_request: 0,
             boots: 0,
@@ -316,6 +321,8 @@ impl Cluster {
             hint_bytes_max: HINT_BYTES_MAX,
             log_bytes_max: LOG_BYTES_MAX,
             settling: SETTLING,
+            absent_after: ABSENT_AFTER,
+            accept_loss: self.accept_loss,
             skew_max: HLC_AHEAD_MAX,
         };
         let node = &mut self.nodes[at];
@@ -349,6 +356,13 @@ impl Cluster {
             node.disk.commit(&batch);
         }
         self.crash(at);
+    }
+
+    /// All nodes that run break a rule from here on.
+    pub(super) fn break_rule(&mut self, rule: Option<Broken>) {
+        for shard in self.nodes.iter_mut().filter_map(|node| node.shard.as_mut()) {
+            shard.ground.broken = rule;
+        }
     }
 
     pub(super) fn crash(&mut self, at: usize) {

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cluster::{Cluster, Disk, Flight, address, put_of, table_address, values};
+use super::cluster::{Cluster, Disk, Flight, Told, address, put_of, table_address, values};
 use super::exchanges::{clock, place};
 use super::failures::{Place, five, quieten, sloppy};
 use super::field::turn_clocks;
 use crate::protocol::replica::ReadError;
+use crate::protocol::shard::Broken;
 use crate::protocol::types::{Address, Durability, Strictness, WriteId};
 use crate::protocol::version::{Context, checksum};
 use crate::protocol::wire::{Body, FailureCode, GetRequest, Kind, PutRequest, Want};
@@ -67,62 +68,73 @@ fn lookup_that_is_late_does_not_overwrite_what_was_written_meanwhile() {
 /// nothing but the clocks remembers it by then.
 #[test]
 fn read_that_takes_long_does_not_show_what_was_deleted_before_it_began() {
-    let mut cluster = Cluster::new(3, 3, Durability::Os);
-    let k = address("k");
-    cluster.put(0, &PutRequest { w: 3, ..put_of(&k, 1, "deleted", &none()) }).put();
-    cluster.lose = Box::new(|flight| flight.to == 2 || flight.from == 2);
-    cluster.put(0, &delete_of(&k, 2)).put();
-    assert_eq!(cluster.copy(2, &k).versions().len(), 1, "n3 missed the delete");
+    for broken in [None, Some(Broken::TrustEarlyCopies)] {
+        let mut cluster = Cluster::new(3, 3, Durability::Os);
+        cluster.break_rule(broken);
+        let k = address("k");
+        cluster.put(0, &PutRequest { w: 3, ..put_of(&k, 1, "deleted", &none()) }).put();
+        cluster.lose = Box::new(|flight| flight.to == 2 || flight.from == 2);
+        cluster.put(0, &delete_of(&k, 2)).put();
+        assert_eq!(cluster.copy(2, &k).versions().len(), 1, "n3 missed the delete");
 
-    cluster.budget_ms = 60_000;
-    cluster.lose = Box::new(|_| false);
-    let read = cluster.ask_get(2, &k, 2);
-    let asked: Vec<Flight> =
-        cluster.flights.drain(..).filter(|flight| flight.frame.kind() == Some(Kind::Read)).collect();
-    let correlation = asked[0].frame.header.correlation;
-    cluster.lose = Box::new(move |flight| flight.frame.header.correlation == correlation);
-    quieten(&mut cluster);
-    quieten(&mut cluster);
-    assert!((0..3).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
+        cluster.budget_ms = 60_000;
+        cluster.lose = Box::new(|_| false);
+        let read = cluster.ask_get(2, &k, 2);
+        let asked: Vec<Flight> =
+            cluster.flights.drain(..).filter(|flight| flight.frame.kind() == Some(Kind::Read)).collect();
+        let correlation = asked[0].frame.header.correlation;
+        cluster.lose = Box::new(move |flight| flight.frame.header.correlation == correlation);
+        quieten(&mut cluster);
+        quieten(&mut cluster);
+        assert!((0..3).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
 
-    cluster.lose = Box::new(|_| false);
-    cluster.flights.extend(asked);
-    cluster.settle();
-    assert!(values(&cluster.told_now(read).got()).is_empty(), "it was deleted before the read began");
+        cluster.lose = Box::new(|_| false);
+        cluster.flights.extend(asked);
+        cluster.settle();
+        let is_absent = matches!(cluster.told_now(read), Told::Got(got) if got.versions.is_empty());
+        assert_eq!(is_absent, broken.is_none(), "it was deleted before the read began");
+    }
 }
 
 /// A node confirms a copy, and comes back without its disk before the write has its quorum. Its client was told of
 /// three copies, of which one was gone.
 #[test]
 fn copy_that_was_lost_before_its_write_had_a_quorum_is_not_counted() {
-    let Place { mut cluster, k, owners, fallbacks } = five();
-    cluster.budget_ms = 10_000;
-    let (lost, late, stand_in) = (owners[1], owners[2], fallbacks[0]);
-    // No owner answers what is passed on to it, so a fallback stands in; and its write is late with one owner.
-    cluster.lose = Box::new(move |flight| {
-        let merge_to_lost = flight.frame.kind() == Some(Kind::Merge) && flight.to == lost;
-        let asks = matches!(flight.frame.kind(), Some(Kind::Put | Kind::Merge));
-        flight.frame.kind() == Some(Kind::Hint) || flight.from == stand_in && asks && !merge_to_lost
-    });
-    let written = cluster.ask_put(stand_in, &PutRequest { w: 3, ..sloppy(&k, 1, "v", &none()) });
-    let mut merge = None;
-    while merge.is_none() {
-        let to_late = |flight: &&Flight| flight.to == late && flight.frame.kind() == Some(Kind::Merge);
-        merge = cluster.flights.iter().find(to_late).cloned();
-        cluster.settle();
-        cluster.pass(Duration::from_millis(50));
-    }
-    assert_eq!(cluster.copy(lost, &k).versions().len(), 1, "one owner has confirmed it");
+    for broken in [None, Some(Broken::CountGoneCopies)] {
+        let Place { mut cluster, k, owners, fallbacks } = five();
+        cluster.break_rule(broken);
+        cluster.budget_ms = 10_000;
+        let (lost, late, stand_in) = (owners[1], owners[2], fallbacks[0]);
+        // No owner answers what is passed on to it, so a fallback stands in; and its write is late with one owner.
+        cluster.lose = Box::new(move |flight| {
+            let merge_to_lost = flight.frame.kind() == Some(Kind::Merge) && flight.to == lost;
+            let asks = matches!(flight.frame.kind(), Some(Kind::Put | Kind::Merge));
+            flight.frame.kind() == Some(Kind::Hint) || flight.from == stand_in && asks && !merge_to_lost
+        });
+        let written = cluster.ask_put(stand_in, &PutRequest { w: 3, ..sloppy(&k, 1, "v", &none()) });
+        let mut merge = None;
+        while merge.is_none() {
+            let to_late = |flight: &&Flight| flight.to == late && flight.frame.kind() == Some(Kind::Merge);
+            merge = cluster.flights.iter().find(to_late).cloned();
+            cluster.settle();
+            cluster.pass(Duration::from_millis(50));
+        }
+        assert_eq!(cluster.copy(lost, &k).versions().len(), 1, "one owner has confirmed it");
 
-    cluster.crash(lost);
-    cluster.nodes[lost].disk = Disk::default();
-    cluster.boot(lost, true);
-    cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Hint));
-    cluster.deliver(merge.expect("the loop ends with one"));
-    cluster.settle();
-    let told = cluster.told_now(written).failed();
-    assert_eq!(told.code, FailureCode::QuorumNotMet);
-    assert!(told.message.contains("2 of 3"), "{told}");
+        cluster.crash(lost);
+        cluster.nodes[lost].disk = Disk::default();
+        cluster.boot(lost, true);
+        cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Hint));
+        cluster.deliver(merge.expect("the loop ends with one"));
+        cluster.settle();
+        if broken.is_some() {
+            assert_eq!(cluster.told_now(written).put().stored.copies.len(), 3);
+            continue;
+        }
+        let told = cluster.told_now(written).failed();
+        assert_eq!(told.code, FailureCode::QuorumNotMet);
+        assert!(told.message.contains("2 of 3"), "{told}");
+    }
 }
 
 /// A delete without a context that two owners coordinated, the second having read what the first had written: the read

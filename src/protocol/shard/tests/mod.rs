@@ -9,6 +9,7 @@ mod field;
 mod filling;
 mod heads;
 mod inspecting;
+mod joining;
 mod late;
 mod measuring;
 mod moving;

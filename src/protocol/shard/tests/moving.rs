@@ -198,7 +198,7 @@ fn two_changes_at_once_end_as_one() {
 }
 
 #[test]
-fn write_begun_before_the_move_ends_after_it_with_one_dot() {
+fn a_write_begun_before_the_move_ends_after_it_with_one_dot() {
     let mut cluster = three_of(4);
     let k = address("k");
     cluster.budget_ms = 60_000;
@@ -244,7 +244,7 @@ fn owner_that_was_away_gives_what_only_it_has_before_it_leaves() {
 
 /// Nobody who has the item is left, and none of them would take it back: neither may whoever came after them.
 #[test]
-fn new_owner_refuses_what_was_reaped_before_it_came() {
+fn a_new_owner_refuses_what_was_reaped_before_it_came() {
     let mut cluster = three_of(4);
     let k = address("k");
     let first = cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
@@ -263,77 +263,37 @@ fn new_owner_refuses_what_was_reaped_before_it_came() {
     assert!(cluster.copy(3, &k).is_dead(), "{:?}", cluster.copy(3, &k));
 }
 
-/// A node that is to own the partition copied a value. Then it could not be reached, while the value was deleted and
-/// reaped by those who own it: nobody asks a guest. When it is back it must not bring the value with it.
-#[test]
-fn what_was_reaped_while_a_new_owner_was_copying_does_not_come_back_with_it() {
-    let mut cluster = three_of(5);
-    let k = address("k");
-    let first = cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
-    // One of the two new owners has nothing yet, so that no crew is opened.
-    cluster.crash(4);
-    want(&mut cluster, &[0, 3, 4]);
-    quieten(&mut cluster);
-    assert!(!cluster.copy(3, &k).is_empty(), "the other one has copied it");
-    let kept = cluster.nodes[3].disk.clone();
-    let deleted = PutRequest { w: 3, ..delete_of(&k, 2, &first.token) };
-    cluster.put(0, &deleted).put();
-    cluster.boot(4, false);
-    cluster.crash(4);
-    quieten(&mut cluster);
-    cluster.crash(3);
-    cluster.nodes[3].disk = kept;
-    cluster.boot(3, false);
-    cluster.boot(4, false);
-    settle(&mut cluster);
-    quieten(&mut cluster);
-    assert_eq!(owners(&cluster, 0, place(&cluster, &k).0), [0, 3, 4]);
-    assert!((0..5).all(|at| cluster.copy(at, &k).is_dead()), "{:?}", cluster.copy(3, &k));
-}
-
 /// An exchange with a node's earlier copy of a partition may end when the partition has left the node and come back.
 /// What was equal then says nothing of the copy that is there now: taken for it, a clock covered a write that this copy
 /// had yet to be given, and the write was refused as obsolete.
 #[test]
 fn settlement_with_an_earlier_copy_of_a_partition_is_refused() {
-    let mut cluster = three_of(4);
-    let k = address("k");
-    let written = cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
-    let (partition, _) = place(&cluster, &k);
-    let life = shard(&cluster, 2).held.lives.of(partition);
-    for nodes in [[0, 1, 3], [0, 1, 2]] {
-        want(&mut cluster, &nodes);
-        settle(&mut cluster);
+    for broken in [None, Some(Broken::TakeLateSettle)] {
+        let mut cluster = three_of(4);
+        cluster.break_rule(broken);
+        let k = address("k");
+        let written = cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+        let (partition, _) = place(&cluster, &k);
+        let life = shard(&cluster, 2).held.lives.of(partition);
+        for nodes in [[0, 1, 3], [0, 1, 2]] {
+            want(&mut cluster, &nodes);
+            settle(&mut cluster);
+        }
+        let missed = Dot::new(written.dot.actor(), 77);
+        let mut theirs = PartitionClock::default();
+        theirs.add(missed);
+        let mut body = Vec::new();
+        SettleRequest { partition, life, clock: theirs.to_record(0) }.encode(&mut body);
+        let header = Header::new(Kind::Settle, 9, 100, shard(&cluster, 0).holding(partition).name());
+        cluster.deliver(Flight { from: 0, to: 2, frame: Frame::new(header, body.into()) });
+        let answer = cluster.flights.pop_back().unwrap();
+        assert_eq!(answer.frame.kind() == Some(Kind::Error), broken.is_none());
+        assert_eq!(clock(&cluster, 2, &k).covers(missed), broken.is_some());
     }
-    let missed = Dot::new(written.dot.actor(), 77);
-    let mut theirs = PartitionClock::default();
-    theirs.add(missed);
-    let mut body = Vec::new();
-    SettleRequest { partition, life, clock: theirs.to_record(0) }.encode(&mut body);
-    let header = Header::new(Kind::Settle, 9, 100, shard(&cluster, 0).holding(partition).name());
-    cluster.deliver(Flight { from: 0, to: 2, frame: Frame::new(header, body.into()) });
-    let answer = cluster.flights.pop_back().unwrap();
-    assert_eq!((answer.from, answer.frame.kind()), (2, Some(Kind::Error)));
-    assert!(!clock(&cluster, 2, &k).covers(missed));
-}
-
-/// The client of a write that was replaced long ago repeats it, to a node that was no owner then.
-#[test]
-fn late_retry_at_a_new_owner_is_known_for_what_it_is() {
-    let mut cluster = three_of(4);
-    let k = address("k");
-    let first = put_of(&k, 1, "first", &Bytes::new());
-    let written = cluster.put(0, &first).put();
-    cluster.put(0, &put_of(&k, 2, "second", &written.token)).put();
-    want(&mut cluster, &[3, 1, 2]);
-    settle(&mut cluster);
-    let again = cluster.put(3, &first).put();
-    assert_eq!(again.dot, written.dot, "it is the same write");
-    assert_eq!(values(&cluster.get(3, &k, 2).got()), ["second"]);
 }
 
 #[test]
-fn hint_for_a_former_owner_finds_the_present_ones() {
+fn a_hint_for_a_former_owner_finds_the_present_ones() {
     let Place { mut cluster, k, owners: before, .. } = five();
     let lost = before[2];
     cluster.crash(lost);

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cluster::{Cluster, address, put_of, values};
+use super::cluster::{Cluster, Disk, address, put_of, values};
 use super::exchanges::{place, rot, shard};
 use super::failures::{hints, quieten, sloppy};
-use super::moving::{owners, settle, three_of, want};
+use super::moving::{hear, owners, settle, three_of, want};
 use super::reaping::delete_of;
-use crate::protocol::ring::{Charter, Gone, LayoutId, Register, Roster, Word};
-use crate::protocol::types::NodeId;
+use crate::protocol::ring::{Charter, Gone, LayoutId, Register, Roster, Seat, Word};
+use crate::protocol::types::{Durability, NodeId};
 use crate::protocol::wire::{Kind, PutRequest};
 
 /// Everybody knows that these are gone.
@@ -198,4 +198,127 @@ fn rotten_copy_is_restored_without_an_owner_that_is_gone() {
     drop(cluster.get(1, &k, 2));
     cluster.settle();
     assert_eq!(values(&cluster.get(1, &k, 2).got()), ["v"]);
+}
+
+/// The first three owned everything. While the third was off the next three took over, the first two left, and an item
+/// was written.
+fn moved_on_without_the_third() -> Cluster {
+    let mut cluster = three_of(6);
+    cluster.crash(2);
+    want(&mut cluster, &[3, 4, 5]);
+    settle(&mut cluster);
+    part_with(&mut cluster, &[0, 1], &Word::Itself);
+    (0..2).for_each(|at| cluster.crash(at));
+    cluster.put(3, &put_of(&address("k"), 1, "v", &Bytes::new())).put();
+    // Until nobody tries to tell it any more.
+    quieten(&mut cluster);
+    cluster
+}
+
+#[test]
+fn last_of_its_crew_does_not_take_itself_for_all_that_there_is() {
+    let mut cluster = moved_on_without_the_third();
+    let (k, seat) = (address("k"), Seat { node: NodeId::new(3), zone: String::new(), weight: 1 });
+    let alone = cluster.view[3].layout.next(vec![seat], Vec::new(), "ann").unwrap();
+    hear(&mut cluster, 2, &alone);
+    cluster.lose = Box::new(|flight| flight.from == 2 || flight.to == 2);
+    cluster.boot(2, false);
+    quieten(&mut cluster);
+    assert_eq!(owners(&cluster, 2, place(&cluster, &k).0), [0, 1, 2], "alone it would say that there is no item");
+    assert_eq!(shard(&cluster, 2).moves()[0].waits_for, [4, 5, 6].map(NodeId::new));
+    cluster.lose = Box::new(|_| false);
+    (3..6).for_each(|at| hear(&mut cluster, at, &alone));
+    settle(&mut cluster);
+    assert_eq!(values(&cluster.get(2, &k, 1).got()), ["v"]);
+}
+
+/// All whom it would be compared with have left, and the others are at rest: nobody told it anything.
+#[test]
+fn owner_that_was_away_learns_that_it_is_none_when_its_fellows_have_left() {
+    let mut cluster = moved_on_without_the_third();
+    cluster.boot(2, false);
+    settle(&mut cluster);
+    assert!(cluster.nodes[2].disk.partitions.is_empty());
+}
+
+#[test]
+fn rule_4_an_old_disk_is_not_believed_because_the_owners_that_it_knows_have_left() {
+    let mut cluster = three_of(5);
+    let backup = cluster.nodes[2].disk.clone();
+    want(&mut cluster, &[2, 3, 4]);
+    settle(&mut cluster);
+    cluster.put(3, &put_of(&address("k"), 1, "v", &Bytes::new())).put();
+    (0..3).for_each(|at| cluster.crash(at));
+    cluster.nodes[2].disk = backup;
+    cluster.boot(2, true);
+    part_with(&mut cluster, &[0, 1], &Word::Itself);
+    assert!(shard(&cluster, 2).is_unverified());
+    quieten(&mut cluster);
+    assert!(!shard(&cluster, 2).is_unverified() && !cluster.copy(2, &address("k")).is_empty());
+}
+
+/// It waited for their pages, and was compared with nobody meanwhile.
+#[test]
+fn new_disk_is_not_filled_for_ever_by_owners_that_are_gone() {
+    let mut cluster = three_of(5);
+    (0..3).for_each(|at| cluster.crash(at));
+    cluster.boot(0, true);
+    assert!(!shard(&cluster, 0).held.unfilled.is_empty());
+    give_up(&mut cluster, &[1, 2], &Gone { word: Word::Admin("ann".to_owned()), accept_loss: true });
+    quieten(&mut cluster);
+    assert!(shard(&cluster, 0).held.unfilled.is_empty());
+}
+
+/// `--accept-loss` ended the doubt of the disk, and not that of the partitions which it had forgotten.
+#[test]
+fn only_owner_with_a_new_disk_counts_again_when_the_loss_is_accepted() {
+    let mut cluster = Cluster::new(2, 1, Durability::Os);
+    cluster.nodes[0].disk = Disk::default();
+    for (accept_loss, is_doubted) in [(false, true), (true, false), (false, false)] {
+        cluster.crash(0);
+        cluster.accept_loss = accept_loss;
+        cluster.boot(0, false);
+        quieten(&mut cluster);
+        assert_eq!(shard(&cluster, 0).is_unverified(), is_doubted, "accepted: {accept_loss}");
+    }
+}
+
+#[test]
+fn node_that_left_and_restarts_owns_nothing() {
+    let mut cluster = three_of(4);
+    cluster.crash(3);
+    cluster.boot(3, false);
+    let partitions = cluster.view[3].layout.partitions();
+    assert!(partitions.into_iter().all(|partition| !owners(&cluster, 3, partition).contains(&3)));
+    quieten(&mut cluster);
+    assert!(cluster.nodes[3].disk.partitions.is_empty());
+}
+
+#[test]
+fn node_just_added_does_not_say_that_it_is_gone() {
+    let mut cluster = three_of(4);
+    assert!(shard(&cluster, 3).held_partitions() == 0 && !shard(&cluster, 3).has_left());
+    let layout = &cluster.view[3].layout;
+    let without = layout.next(layout.seats().to_vec(), vec![NodeId::new(4)], "ann").unwrap();
+    hear(&mut cluster, 3, &without);
+    quieten(&mut cluster);
+    assert!(shard(&cluster, 3).has_left(), "only who is told to leave does");
+}
+
+#[test]
+fn deleted_value_on_an_owner_that_was_away_and_is_leaving_stays_deleted() {
+    let mut cluster = three_of(4);
+    let k = address("k");
+    let first = cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
+    cluster.crash(2);
+    cluster.put(0, &delete_of(&k, 2, &first.token)).put();
+    want(&mut cluster, &[0, 1, 3]);
+    settle(&mut cluster);
+    cluster.lose = Box::new(|flight| flight.from == 2 && flight.frame.kind() == Some(Kind::Compare));
+    cluster.boot(2, false);
+    quieten(&mut cluster);
+    assert!(!cluster.copy(2, &k).is_dead() && !cluster.copy(0, &k).is_empty(), "the tombstone waits for the value");
+    cluster.lose = Box::new(|_| false);
+    (0..4).for_each(|_| quieten(&mut cluster));
+    assert!((0..4).all(|at| cluster.copy(at, &k).is_empty()));
 }

@@ -1,0 +1,164 @@
+//! Nodes that become owners: what they must have before they count, and what they must not bring along.
+
+use bytes::Bytes;
+
+use super::cluster::{Cluster, address, put_of, values};
+use super::exchanges::{place, shard};
+use super::failures::{quieten, sloppy};
+use super::moving::{hear, owners, settle, three_of, want};
+use super::reaping::delete_of;
+use crate::protocol::ring::Seat;
+use crate::protocol::shard::{Broken, Room, Space};
+use crate::protocol::types::{Address, Durability, NodeId};
+use crate::protocol::wire::{Kind, PutRequest};
+
+/// What it had no room for was taken for damage, and after 15 s for compared.
+#[test]
+fn node_whose_disk_is_full_does_not_take_a_partition_over() {
+    let mut cluster = three_of(4);
+    let k = address("k");
+    cluster.put(0, &put_of(&k, 1, &"v".repeat(5_000), &Bytes::new())).put();
+    cluster.nodes[3].shard.as_mut().unwrap().set_room(Room::Emergency, Space::default());
+    want(&mut cluster, &[0, 1, 3]);
+    (0..4).for_each(|_| quieten(&mut cluster));
+    assert_eq!(owners(&cluster, 0, place(&cluster, &k).0), [0, 1, 2]);
+    cluster.nodes[3].shard.as_mut().unwrap().set_room(Room::Plenty, Space::default());
+    settle(&mut cluster);
+    assert!(!cluster.copy(3, &k).is_empty());
+}
+
+#[test]
+fn pause_stops_the_copying_and_resume_goes_on_with_it() {
+    let mut cluster = three_of(4);
+    let keys: Vec<_> = (0..40).map(|at| address(&format!("k{at}"))).collect();
+    for (id, key) in (1..).zip(&keys) {
+        cluster.put(0, &put_of(key, id, "v", &Bytes::new())).put();
+    }
+    want(&mut cluster, &[0, 1, 3]);
+    for (paused, filled) in [(true, 0), (false, 40)] {
+        let layout = cluster.view[0].layout.with_pause(paused, "ann").unwrap();
+        (0..4).for_each(|at| hear(&mut cluster, at, &layout));
+        quieten(&mut cluster);
+        assert_eq!(shard(&cluster, 3).counters().items_filled, filled);
+    }
+}
+
+/// Nobody asks a guest what it has before something is reaped.
+#[test]
+fn value_that_was_reaped_while_a_guest_copied_it_does_not_come_back_with_one_old_owner_away() {
+    let mut cluster = three_of(4);
+    let k = address("k");
+    let first = cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
+    cluster.lose = Box::new(|flight| flight.from == 3 && flight.frame.kind() == Some(Kind::Compare));
+    want(&mut cluster, &[0, 1, 3]);
+    quieten(&mut cluster);
+    cluster.put(0, &delete_of(&k, 2, &first.token)).put();
+    quieten(&mut cluster);
+    assert!((0..3).all(|at| cluster.copy(at, &k).is_empty()) && !cluster.copy(3, &k).is_dead());
+    cluster.crash(2);
+    cluster.lose = Box::new(|_| false);
+    settle(&mut cluster);
+    assert_eq!(owners(&cluster, 0, place(&cluster, &k).0), [0, 1, 3]);
+    assert!((0..4).all(|at| cluster.copy(at, &k).is_empty()), "{:?}", cluster.copy(3, &k));
+}
+
+/// The client of a write that was replaced long ago repeats it, to a node that was no owner then.
+#[test]
+fn late_retry_at_a_new_owner_is_known_also_in_a_lww_table_and_after_a_delete() {
+    let latest = Address::new("latest".into(), "k".into(), Bytes::new()).unwrap();
+    for (k, left) in
+        [(address("k"), &["second"][..]), (latest.clone(), &["second"]), (address("k"), &[]), (latest, &[])]
+    {
+        let mut cluster = three_of(4);
+        let first = put_of(&k, 1, "first", &Bytes::new());
+        let written = cluster.put(0, &first).put();
+        let next = left.first().map_or(delete_of(&k, 2, &written.token), |value| put_of(&k, 2, value, &written.token));
+        cluster.put(0, &next).put();
+        want(&mut cluster, &[3, 1, 2]);
+        settle(&mut cluster);
+        assert_eq!(cluster.put(3, &first).put().dot, written.dot, "it is the same write of {k:?}");
+        assert_eq!(values(&cluster.get(3, &k, 2).got()), left);
+    }
+}
+
+/// Each side has half of every crew. Were that enough, each would settle a crew of its own.
+#[test]
+fn two_administrators_in_two_network_partitions_lose_nothing_with_two_and_with_four_copies() {
+    for copies in [2_u8, 4] {
+        let (nodes, k) = (2 * u16::from(copies), address("k"));
+        let mut cluster = Cluster::new(nodes, copies, Durability::Os);
+        want(&mut cluster, &(0..nodes / 2).collect::<Vec<_>>());
+        settle(&mut cluster);
+        cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+        let all = 0..usize::from(nodes);
+        let link = |cluster: &mut Cluster, up| {
+            for (a, b) in all.clone().flat_map(|a| all.clone().map(move |b| (a, b))).filter(|(a, b)| a % 2 != b % 2) {
+                cluster.peer(a, b, up);
+            }
+        };
+        link(&mut cluster, false);
+        let seat = |at: u16| Seat { node: NodeId::new(u128::from(at) + 1), zone: String::new(), weight: 1 };
+        let of = |side| cluster.view[0].layout.next((side..nodes).step_by(2).map(seat).collect(), Vec::new(), "ann");
+        let layouts = [of(0).unwrap(), of(1).unwrap()];
+        all.clone().for_each(|at| hear(&mut cluster, at, &layouts[at % 2]));
+        (0..4).for_each(|_| quieten(&mut cluster));
+        let partition = place(&cluster, &k).0;
+        assert_eq!(shard(&cluster, 0).holding(partition).settled(), shard(&cluster, 1).holding(partition).settled());
+        link(&mut cluster, true);
+        let newest = layouts.iter().max_by_key(|layout| layout.id()).unwrap();
+        all.clone().for_each(|at| hear(&mut cluster, at, newest));
+        settle(&mut cluster);
+        all.for_each(|at| assert_eq!(values(&cluster.get(at, &k, 2).got()), ["v"], "asked at n{}", at + 1));
+    }
+}
+
+/// H13. Its first write lies in a hint for the first owner of before, where the second one does not look.
+#[test]
+fn second_write_of_a_stand_in_after_the_first_owner_changed_does_not_cover_its_first() {
+    let mut cluster = three_of(7);
+    let k = address("k");
+    let alone = |cluster: &mut Cluster, id, value| {
+        (0..6).for_each(|other| cluster.peer(6, other, false));
+        let written = cluster.put(6, &PutRequest { w: 1, ..sloppy(&k, id, value, &Bytes::new()) }).put();
+        (0..6).for_each(|other| cluster.peer(6, other, true));
+        written
+    };
+    cluster.nodes[6].disk.holds_pages = true;
+    cluster.get(6, &k, 2).got();
+    let first = alone(&mut cluster, 1, "first");
+    want(&mut cluster, &[3, 4, 5]);
+    settle(&mut cluster);
+    // Whoever reaps something of the partition tells every member who owns it.
+    let mut beside = (0..99).map(|at| address(&format!("k{at}")));
+    let beside = beside.find(|other| place(&cluster, other).0 == place(&cluster, &k).0).unwrap();
+    let written = cluster.put(3, &put_of(&beside, 8, "v", &Bytes::new())).put();
+    cluster.put(3, &delete_of(&beside, 9, &written.token)).put();
+    quieten(&mut cluster);
+    assert_eq!(owners(&cluster, 6, place(&cluster, &k).0), [3, 4, 5]);
+    let second = alone(&mut cluster, 2, "second");
+    assert_ne!(first.dot.actor(), second.dot.actor());
+    cluster.put(3, &put_of(&k, 3, "third", &second.token)).put();
+    cluster.nodes[6].disk.holds_pages = false;
+    (0..2).for_each(|_| quieten(&mut cluster));
+    assert_eq!(values(&cluster.get(3, &k, 2).got()), ["first", "third"]);
+}
+
+/// What a strict read shows while two crews own the item must be there when only the new one does.
+#[test]
+fn read_shows_nothing_that_it_could_store_with_the_old_crew_only() {
+    for broken in [None, Some(Broken::StoreMergeOnOldCrewOnly)] {
+        let mut cluster = three_of(6);
+        let k = address("k");
+        cluster.lose =
+            Box::new(|flight| flight.to > 2 && matches!(flight.frame.kind(), Some(Kind::LogReply | Kind::Merge)));
+        want(&mut cluster, &[3, 4, 5]);
+        quieten(&mut cluster);
+        assert_eq!(owners(&cluster, 0, place(&cluster, &k).0), [0, 1, 2, 3, 4, 5]);
+        cluster.break_rule(broken);
+        cluster.ask_put(0, &put_of(&k, 1, "v", &Bytes::new()));
+        cluster.settle();
+        let read = cluster.ask_get(0, &k, 2);
+        cluster.settle();
+        assert_eq!(cluster.told.remove(&read).map(|told| values(&told.got())).is_some(), broken.is_some());
+    }
+}
