@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::error::ClientError;
-use super::range::Range;
+use super::items::ClientItems;
 use super::request::Put;
 use super::shared::Shared;
-use crate::model::values::{END, FIRST, item_of, value_of};
+use crate::model::values::{FIRST, item, read};
 use crate::protocol::types::{Address, AddressError};
 use crate::protocol::wire::{Cursor, Want};
 
@@ -71,13 +71,13 @@ impl Values {
 
     /// Adds a value, which changes nothing when it is there.
     pub fn add(&self, value: impl Into<Bytes>) -> Put<'_> {
-        let (address, content) = self.item(value.into());
+        let (address, content) = item(&self.first, value.into());
         Put::new(&self.shared, address, Want::Replace, content)
     }
 
     /// Removes a value, if it is there. One that somebody adds at the same moment stays.
     pub fn remove(&self, value: impl Into<Bytes>) -> Put<'_> {
-        Put::new(&self.shared, self.item(value.into()).0, Want::DeleteSeen, Bytes::new())
+        Put::new(&self.shared, item(&self.first, value.into()).0, Want::DeleteSeen, Bytes::new())
     }
 
     /// The first value.
@@ -101,27 +101,16 @@ impl Values {
     }
 
     async fn read(&self, mut after: Option<Cursor>) -> Result<Option<Match>, ClientError> {
+        let items = ClientItems::new(&self.shared, self.shared.timeouts.request);
         loop {
-            let range = Range::new(&self.shared, self.first.clone()).until(END).limit(PAGE_ITEMS);
-            let range = if let Some(cursor) = &after { range.after(cursor) } else { range };
-            let page = range.send().await?;
-            let found = page.items.into_iter().filter_map(|item| {
-                let content = item.versions.values.first().map(|value| &value.bytes)?;
-                Some((value_of(&item.sort, content)?, Cursor::behind(item.sort)))
-            });
-            let mut rest: VecDeque<_> = found.collect();
+            let (found, next) = read(&items, &self.first, self.shared.terms(), PAGE_ITEMS, after.as_ref()).await?;
+            let mut rest = VecDeque::from(found);
             if let Some((value, at)) = rest.pop_front() {
-                return Ok(Some(Match { value, at, rest, next: page.next }));
+                return Ok(Some(Match { value, at, rest, next }));
             }
             // Many that were removed may lie there.
-            let Some(next) = page.next else { return Ok(None) };
+            let Some(next) = next else { return Ok(None) };
             after = Some(next);
         }
-    }
-
-    fn item(&self, value: Bytes) -> (Address, Bytes) {
-        let (sort, content) = item_of(value);
-        let address = Address::new(self.first.table().as_bytes().clone(), self.first.key().clone(), sort);
-        (address.expect("table and key are an address's, and no sort key of a value is too long"), content)
     }
 }

@@ -14,7 +14,10 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::items::{Items, ItemsPage, Terms, read_page};
+use crate::protocol::types::Address;
 use crate::protocol::types::limits::SORT_KEY_BYTES_MAX;
+use crate::protocol::wire::{Cursor, CursorError, RangeRequest};
 
 /// Before a value in its sort key.
 const SHORT: u8 = b'v';
@@ -43,6 +46,33 @@ pub fn value_of(sort: &Bytes, content: &Bytes) -> Option<Bytes> {
         Some(&LONG) if item_of(content.clone()).0 == *sort => Some(content.clone()),
         _ => None,
     }
+}
+
+/// The address and the content of the item that says that a key has this value.
+#[must_use]
+pub fn item(key: &Address, value: Bytes) -> (Address, Bytes) {
+    let (sort, content) = item_of(value);
+    let address = Address::new(key.table().as_bytes().clone(), key.key().clone(), sort);
+    (address.expect("table and key are an address's, and no sort key of a value is too long"), content)
+}
+
+/// Up to `limit` values of a key, each with the place behind it, and where the next page begins. A page may be empty
+/// and not the end: many that were removed may lie there.
+pub async fn read<I: Items<Error: From<CursorError>>>(
+    items: &I,
+    key: &Address,
+    Terms { r, strictness, .. }: Terms,
+    limit: u16,
+    after: Option<&Cursor>,
+) -> Result<(Vec<(Bytes, Cursor)>, Option<Cursor>), I::Error> {
+    let (least, _) = item(key, Bytes::new());
+    let range = RangeRequest { until: END.into(), limit, r, strictness, ..RangeRequest::from(least) };
+    let range = if let Some(after) = after { range.after(after)? } else { range };
+    let ItemsPage { items, reach } = read_page(items, range).await?;
+    let found = items
+        .into_iter()
+        .filter_map(|(sort, got)| Some((value_of(&sort, &got.versions.first()?.value)?, Cursor::behind(sort))));
+    Ok((found.collect(), reach.map(Cursor::behind)))
 }
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ fn ranges_that_make_no_sense_are_refused_with_the_way_out() {
     let door = cluster.door(0);
     for (target, words) in [
         ("/v1/range/log", &["names no key", "/v1/range/{table}/{key}"][..]),
-        ("/v1/range/log/app/x", &["bounds in the query"]),
+        ("/v1/range/log/app/x", &["/v1/range/{table}/{key}, and no more"]),
         ("/v1/range/log/app?limit=0", &["use 1 to 1000"]),
         ("/v1/range/log/app?from=b&until=a", &["ends before it begins"]),
         ("/v1/range/log/app?prefix=a&from=b", &["prefix stands for both bounds"]),

@@ -1,10 +1,14 @@
 //! A key with ten thousand values, and the textbook's loop through them while nodes restart.
 
+use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
+use rand_core::{Rng as _, SeedableRng as _};
+use rand_xoshiro::Xoshiro256PlusPlus;
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, Shape, TOKEN, runtime};
+use super::growing::for_all;
 
 const COUNT: usize = 10_000;
 
@@ -73,4 +77,51 @@ fn value_is_there_once_however_often_it_is_added_and_how_long_it_is() {
         values(&["remove", "ann", value]).expect_code(0);
     }
     assert_eq!(values(&["list", "ann", "--json"]).expect_code(0).stdout, b"{\"value\":\"\"}\n{\"value\":\"YWRh\"}\n");
+}
+
+#[test]
+fn values_that_come_and_go_by_http_and_by_the_client_are_one_plain_set() {
+    let (cluster, runtime) = (Cluster::start(Shape::SMALL), runtime());
+    let client = cluster.client(&runtime);
+    let values = client.values("t".into(), "k".into()).expect("a short key");
+    let (mut set, mut draw) = (BTreeSet::new(), Xoshiro256PlusPlus::seed_from_u64(1));
+    let some = [String::new(), "a".to_owned(), "b/c".to_owned(), "z".repeat(3_000)];
+    for _ in 0..100 {
+        let [which, how, way, _] = draw.next_u32().to_le_bytes().map(usize::from);
+        let (value, removes) = (&some[which % some.len()], how % 2 == 0);
+        if way % 2 == 0 {
+            cluster.door(0).ask("POST", &format!("/v1/values/t/k?remove={removes}"), &[], value.as_bytes()).expect(200);
+        } else {
+            let write = if removes { values.remove(value.clone()) } else { values.add(value.clone()) };
+            runtime.block_on(write.send()).expect("a quorum");
+        }
+        set.retain(|there| *there != value);
+        set.extend((!removes).then_some(value));
+        assert_eq!(cluster.door(1).get("/v1/values/t/k").expect(200).json(), json!({"values": set, "next": null}));
+    }
+}
+
+/// More values were removed than one page looks at. Clients of other stores stopped there.
+#[test]
+fn empty_page_is_not_the_end() {
+    let (mut cluster, runtime) = (Cluster::start(Shape::SMALL), runtime());
+    // Nothing is reaped without it.
+    cluster.nodes[2].kill();
+    let client = cluster.client(&runtime);
+    let values = client.values("default".into(), "k".into()).expect("a short key");
+    let (removed, writing): (Vec<String>, _) = ((0..5_000).map(|at| at.to_string()).collect(), values.clone());
+    for_all(&runtime, &removed, async move |value: &str| {
+        writing.add(value.to_owned()).send().await.expect("a quorum");
+        writing.remove(value.to_owned()).send().await.expect("a quorum");
+    });
+    runtime.block_on(values.add("last").send()).expect("a quorum");
+
+    let page = cluster.door(0).get("/v1/values/default/k").expect(200).json();
+    assert_eq!(page["values"], json!([]));
+    let next = format!("/v1/values/default/k?after={}", page["next"].as_str().expect("it is not the end"));
+    assert_eq!(cluster.door(1).get(&next).expect(200).json(), json!({"values": ["last"], "next": null}));
+    assert_eq!(runtime.block_on(values.first_match()).expect("a quorum").expect("a value").value(), "last");
+    for command in [&["values", "list", "k"][..], &["range", "k"]] {
+        assert!(cluster.quorate().args(command).run().expect_code(0).text().contains("last"), "{command:?}");
+    }
 }

@@ -7,6 +7,7 @@
 //!   PUT | PATCH | GET | HEAD   /v1/record/{table}/{key}[/{sort}]  an item with attributes, each changed by itself
 //!   GET | HEAD | DELETE        /v1/row/{table}/{key}[/{family}]   a key's cells, by family and column
 //!   PUT | GET | HEAD | DELETE  /v1/cell/{table}/{key}/{family}/{column}   one column, with its versions
+//!   POST | GET | HEAD          /v1/values/{table}/{key}                   the many values of a key
 //!   POST                       /v1/batch                       up to 100 reads and writes, each with its own answer
 //!   GET | HEAD                 /v1/cluster/status               this node, its cluster, who has how many partitions
 //!   GET | HEAD                 /v1/openapi.json                 all of this, for programs
@@ -72,6 +73,7 @@ mod status;
 mod tally;
 mod token;
 mod uploads;
+mod values;
 mod visitor;
 
 pub(crate) use bare::s3_error;

@@ -123,6 +123,25 @@ pub(super) const RANGE: Query = Query {
     ],
 };
 
+pub(super) const VALUES: Query = Query {
+    of: "a set of values",
+    names: &[
+        Name {
+            word: "limit",
+            means: "Values of a page at most; 100 when nothing is said.",
+            values: Values::Number(1, RANGE_ITEMS_MAX as u32),
+        },
+        Name { word: "after", means: "The `next` of an earlier page of the same key.", values: Values::Token },
+        R,
+        QUORUM,
+        TIMEOUT,
+    ],
+};
+pub(super) const VALUE_WRITE: Query = Query {
+    of: "a change of a set of values",
+    names: &[Name { word: "remove", means: "true: the value is removed.", values: Values::Truth }, W, QUORUM, TIMEOUT],
+};
+
 /// Listing keys of a table.
 pub(super) const KEYS: Query = Query {
     of: "a list of keys",

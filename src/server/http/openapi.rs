@@ -25,6 +25,7 @@ use super::response::{CONTEXT, JSON, WRITE_ID};
 use super::routes::Route;
 use super::row::{CellsJson, DeletedJson};
 use super::status::StatusJson;
+use super::values::ValuesJson;
 use crate::model::cells::FAMILY_BYTES_MAX;
 use crate::model::records::{ATTRIBUTES_MAX, NAME_BYTES_MAX};
 use crate::protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
@@ -202,6 +203,7 @@ impl Operation {
                     of_data(NEVER_OF_READS, &[]),
                 )
             },
+            (Route::Values, method) => Self::of_values(method, schemas),
             (Route::Record, "GET" | "HEAD") => Self {
                 summary: "Read the attributes of a record",
                 query: Some(&names::READ),
@@ -265,6 +267,27 @@ impl Operation {
                 let look = Self::look("Whether the node should be sent requests", text());
                 Self { refusals: [&look.refusals[..], &[Code::NotReady]].concat(), ..look }
             }
+        }
+    }
+
+    fn of_values(method: &str, schemas: &mut Schemas) -> Self {
+        match method {
+            "POST" => Self {
+                summary: "Add a value to those of a key, or remove it",
+                query: Some(&names::VALUE_WRITE),
+                headers: names::MODEL_HEADERS,
+                body: Some(json!({OCTETS: {"schema": {"type": "string", "format": "binary"}}})),
+                ..Self::write(schemas)
+            },
+            _ => Self {
+                summary: "Read the values of a key, in their order",
+                query: Some(&names::VALUES),
+                ..Self::told_in_json(
+                    "A page. It may be empty and not the end: only a `next` of null is.",
+                    schemas.answer::<ValuesJson>(),
+                    of_data(NEVER_OF_READS, &[]),
+                )
+            },
         }
     }
 

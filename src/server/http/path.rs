@@ -16,8 +16,6 @@ use crate::protocol::wire::FailureCode;
 
 /// Before every item's path.
 pub(super) const ITEMS: &str = "/v1/kv";
-/// Before every range's.
-const RANGES: &str = "/v1/range";
 /// Before the tables whose keys are listed.
 const TABLES: &str = "/v1/keys";
 /// Before every cell's.
@@ -50,14 +48,12 @@ pub(super) fn address_below(root: &str, path: &str) -> Result<Address, Refusal> 
     address(table, key, sort)
 }
 
-/// The key that the path of a range names, as the address of its first possible item.
-pub(super) fn key_of(path: &str) -> Result<Address, Refusal> {
-    let rest = path.strip_prefix(RANGES).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
+/// The key that a path names behind this beginning, as the address of its first possible item.
+pub(super) fn key_of(root: &str, path: &str) -> Result<Address, Refusal> {
+    let rest = path.strip_prefix(root).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
     match rest.split('/').collect::<Vec<_>>().as_slice() {
         [table, key] => address(decode(table, "table")?, decode(key, "key")?, Bytes::new()),
-        _ => {
-            Err(bad(format!("the path {path:?} names no key; write /v1/range/{{table}}/{{key}}, bounds in the query")))
-        }
+        _ => Err(bad(format!("the path {path:?} names no key; write {root}/{{table}}/{{key}}, and no more"))),
     }
 }
 

@@ -69,7 +69,8 @@ pub(super) async fn serve<D: Door>(State(desk): State<Arc<Desk<D>>>, request: Re
 
 async fn read<D: Door>(desk: &Arc<Desk<D>>, parts: &Parts) -> Result<Response, Refusal> {
     let who = visitor(parts)?;
-    let (request, budget) = request_of(&path::key_of(parts.uri.path())?, parts.uri.query(), desk.request_timeout)?;
+    let (request, budget) =
+        request_of(&path::key_of(Route::Range.name(), parts.uri.path())?, parts.uri.query(), desk.request_timeout)?;
     let ItemsPage { items, reach } = read_page(&DoorItems::new(desk, who, budget), request).await?;
     let charge = desk.reply_memory.charge(who, items.iter().map(|(_, got)| shown_bytes(got, true)).sum())?;
     let next = reach.map(|reach| Cursor::behind(reach).to_string());

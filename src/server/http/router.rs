@@ -18,7 +18,7 @@ use super::limits::HEADER_BYTES_MAX;
 use super::refusal::{Code, Refusal};
 use super::routes::Route;
 use super::status::StatusJson;
-use super::{Door, batch, item, keys, openapi, range, record, response, row};
+use super::{Door, batch, item, keys, openapi, range, record, response, row, values};
 
 /// The routes of a listener.
 pub(super) fn router<D: Door>(desk: Arc<Desk<D>>) -> Router {
@@ -28,6 +28,7 @@ pub(super) fn router<D: Door>(desk: Arc<Desk<D>>) -> Router {
             Route::Items => any(item::serve::<D>),
             Route::Range => any(range::serve::<D>),
             Route::Keys => any(keys::serve::<D>),
+            Route::Values => any(values::serve::<D>),
             Route::Record => any(record::serve::<D>),
             Route::Row => any(row::serve::<D>),
             Route::Cell => any(row::serve_cell::<D>),

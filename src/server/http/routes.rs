@@ -6,6 +6,7 @@ pub(super) enum Route {
     Items,
     Range,
     Keys,
+    Values,
     Record,
     Row,
     Cell,
@@ -19,10 +20,11 @@ pub(super) enum Route {
 
 impl Route {
     /// All that there is.
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Items,
         Self::Range,
         Self::Keys,
+        Self::Values,
         Self::Record,
         Self::Row,
         Self::Cell,
@@ -40,6 +42,7 @@ impl Route {
             Self::Items => &["/v1/kv/{table}/{key}", "/v1/kv/{table}/{key}/{sort}"],
             Self::Range => &["/v1/range/{table}/{key}"],
             Self::Keys => &["/v1/keys/{table}"],
+            Self::Values => &["/v1/values/{table}/{key}"],
             Self::Record => &["/v1/record/{table}/{key}", "/v1/record/{table}/{key}/{sort}"],
             Self::Row => &["/v1/row/{table}/{key}", "/v1/row/{table}/{key}/{family}"],
             Self::Cell => &["/v1/cell/{table}/{key}/{family}/{column}"],
@@ -58,6 +61,7 @@ impl Route {
             Self::Items | Self::Cell => "GET, HEAD, PUT, DELETE",
             Self::Record => "GET, HEAD, PUT, PATCH",
             Self::Row => "GET, HEAD, DELETE",
+            Self::Values => "GET, HEAD, POST",
             Self::Batch => "POST",
             Self::Range
             | Self::Keys
