@@ -13,8 +13,8 @@ use super::content::{Fingerprint, read_all};
 use super::error::ClientError;
 use super::items::ClientItems;
 use crate::model::objects::{
-    BucketName, Chosen, Info, Labels, ListedPart, Listing, Object, ObjectError, ObjectName, ObjectSelection, Objects,
-    PARTS_MAX, Source,
+    BucketName, Chosen, Info, Labels, ListedPart, Listing, OBJECT_BYTES_MAX, Object, ObjectError, ObjectName,
+    ObjectSelection, Objects, PARTS_MAX, Source,
 };
 
 /// A bucket of objects: opaque, of any size up to 5 TiB.
@@ -91,6 +91,9 @@ impl Bucket {
         progress: impl Fn(u64) + Send + Sync + Clone + 'static,
     ) -> Outcome<Info> {
         let size = tokio::fs::metadata(file).await.map_err(ObjectError::Source)?.len();
+        if size > OBJECT_BYTES_MAX {
+            return Err(ObjectError::TooLarge);
+        }
         if size <= PART_BYTES {
             let (content, done) = (part_of(file, 0..size).await?, Counter::from(0, progress));
             return self.put_as(name, labels, content.inspect_ok(move |bytes| done.add(bytes))).await;
@@ -117,7 +120,7 @@ impl Bucket {
             begin = range.end;
             progress(begin);
         }
-        self.objects.complete((&bucket, &name, upload), &chosen, etag_of).await
+        self.objects.complete((&bucket, &name, upload), &chosen, |parts| Ok(etag_of(parts))).await
     }
 
     /// An upload of this file that was interrupted, with the parts that have arrived, or a new one.

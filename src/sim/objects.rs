@@ -387,7 +387,7 @@ async fn put_in_parts(
         objects.put_part((bucket, name, upload), 1, content(attempt), || Ok(attempt.to_string())).await?;
     }
     let chosen = [Chosen { number: 1, etag: Some(number.to_string()) }];
-    objects.complete((bucket, name, upload), &chosen, |_| number.to_string()).await.map(drop)
+    objects.complete((bucket, name, upload), &chosen, |_| Ok(number.to_string())).await.map(drop)
 }
 
 /// The bytes of an object: its ETag says which.

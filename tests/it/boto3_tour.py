@@ -1,10 +1,12 @@
 """Everything that the S3 door has, as boto3 asks for it: python3 boto3_tour.py ENDPOINT ACCESS_KEY SECRET_KEY"""
 
+import base64
 import hashlib
 import os
 import tempfile
 import urllib.error
 import urllib.request
+import zlib
 
 from botocore.exceptions import ClientError
 from s3_client import client
@@ -99,6 +101,22 @@ assert [found["Key"] for found in s3.list_multipart_uploads(Bucket="photos")["Up
 assert [found["Size"] for found in s3.list_parts(Bucket="photos", Key="given up", UploadId=upload)["Parts"]] == [1]
 s3.abort_multipart_upload(Bucket="photos", Key="given up", UploadId=upload)
 refused("NoSuchUpload", s3.upload_part, Bucket="photos", Key="given up", UploadId=upload, PartNumber=1, Body=b"x")
+
+# What is said of the whole at its end is compared, too: a CRC of all bytes, or one of the parts' CRCs.
+crc = lambda data: zlib.crc32(data).to_bytes(4, "big")
+text = lambda data: base64.b64encode(data).decode()
+pieces = [os.urandom(5 << 20), b"end"]
+for right in (text(crc(b"".join(pieces))), text(crc(b"".join(map(crc, pieces)))) + "-2"):
+    at = {"Bucket": "photos", "Key": "summed"}
+    at["UploadId"] = s3.create_multipart_upload(**at, ChecksumAlgorithm="CRC32")["UploadId"]
+    parts = [{"PartNumber": number, "ChecksumCRC32": text(crc(piece))} for number, piece in enumerate(pieces, 1)]
+    parts = [part | {"ETag": s3.upload_part(**at, **part, Body=piece)["ETag"]} for part, piece in zip(parts, pieces)]
+    complete = lambda parts=parts, **said: s3.complete_multipart_upload(**at, MultipartUpload={"Parts": parts}, **said)
+    refused("BadDigest", complete, parts=parts[:1], ChecksumCRC32=right)
+    refused("BadDigest", complete, parts=[parts[0], parts[1] | {"ChecksumCRC32": "AAAAAA=="}])
+    refused("IncompleteBody", complete, MpuObjectSize=7)
+    complete(ChecksumCRC32=right, MpuObjectSize=(5 << 20) + 3)
+    s3.delete_object(Bucket="photos", Key="summed")
 
 # Pages, groups, and both forms of lists.
 names = sorted(f"list/{group}/{number}" for group in ("a", "b+c") for number in range(7)) + ["list/z &<"]

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::chunking::{Chunks, Source};
 use super::error::ObjectError;
 use super::garbage::{Cause, Garbage};
-use super::manifest::{Content, Labels, Manifest, PARTS_MAX, encode_pieces};
+use super::manifest::{Content, Labels, Manifest, PARTS_MAX, Seal, encode_pieces};
 use super::names::{BucketName, ObjectName};
 use super::piece::{OBJECT_BYTES_MAX, Piece};
 use super::reading::{Info, manifest_at, names_upload};
@@ -71,12 +71,12 @@ impl<I: Items> Objects<I> {
     }
 
     /// Stores a part. `etag` as for [`put`](Objects::put).
-    pub async fn put_part(
+    pub async fn put_part<S: Into<Seal>>(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
         number: u16,
         source: impl Source,
-        etag: impl FnOnce() -> io::Result<String> + Send,
+        etag: impl FnOnce() -> io::Result<S> + Send,
     ) -> Result<WholePart, Failed<I>> {
         if !(1..=PARTS_MAX).contains(&number) {
             return Err(ObjectError::PartOrder);
@@ -85,18 +85,19 @@ impl<I: Items> Objects<I> {
         let mut chunks = Chunks::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
         let (piece, now) = (self.items.draw(), self.items.now().as_millis());
-        let record = |reserved, touched| Part { reserved, touched, whole: None }.encode();
+        let record = |reserved, touched| Part { reserved, touched, whole: None, sums: BTreeMap::new() }.encode();
         let at = part_at(upload, number, piece);
         self.write(at.clone(), record(RESERVED, now), Bytes::new()).await?;
         let mut claim = Claim { at, reserved: RESERVED, touched: now };
         let size = self.write_piece(piece, first, chunks, &mut claim, &record).await?;
-        let whole = WholePart { size, etag: etag().map_err(ObjectError::Source)? };
+        let Seal { etag, headers: sums } = etag().map_err(ObjectError::Source)?.into();
+        let whole = WholePart { size, etag };
         let found = self.read(claim.at.clone()).await?;
         if found.versions.is_empty() {
             return Err(ObjectError::NoSuchUpload);
         }
         let reserved = Piece { id: piece, size }.chunks();
-        let part = Part { reserved, touched: self.items.now().as_millis(), whole: Some(whole.clone()) };
+        let part = Part { reserved, touched: self.items.now().as_millis(), whole: Some(whole.clone()), sums };
         self.write(claim.at, part.encode(), found.token).await?;
         // So that the upload does not rest, and is there yet.
         self.refresh(&upload_at(bucket, name, upload)).await?;
@@ -121,13 +122,13 @@ impl<I: Items> Objects<I> {
         Ok(newest.into_values().collect())
     }
 
-    /// Makes the object of its parts. `etag` names the whole by what it consists of. Whoever does not know whether it
-    /// was done may do it again.
+    /// Makes the object of its parts. `etag` names the whole by what it consists of, or refuses it. Whoever does not
+    /// know whether it was done may do it again.
     pub async fn complete(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
         chosen: &[Chosen],
-        etag: impl FnOnce(&[ListedPart]) -> String + Send,
+        etag: impl FnOnce(&[ListedPart]) -> io::Result<String> + Send,
     ) -> Result<Info, Failed<I>> {
         let record = match self.find_upload(bucket, name, upload).await {
             Err(ObjectError::NoSuchUpload) => None,
@@ -141,6 +142,7 @@ impl<I: Items> Objects<I> {
         if size > OBJECT_BYTES_MAX {
             return Err(ObjectError::TooLarge);
         }
+        let etag = etag(&parts).map_err(ObjectError::Source)?;
         let listed = encode_pieces(&pieces);
         let list = xxh3_128(&listed);
         let content = Content::Listed { upload, list };
@@ -148,7 +150,7 @@ impl<I: Items> Objects<I> {
         let at = list_at(upload, Some(list));
         let found = self.read(at.clone()).await?;
         self.write(at, listed, found.token).await?;
-        let (etag, labels) = (etag(&parts), record.in_parts.unwrap_or_default());
+        let labels = record.in_parts.unwrap_or_default();
         let at = upload_at(bucket, name, upload);
         match self.refresh(&at).await {
             // Somebody did the same, and is done.
@@ -279,7 +281,7 @@ impl<I: Items> Objects<I> {
 
 fn whole(((number, piece), part): ((u16, u128), Part)) -> Option<ListedPart> {
     let WholePart { size, etag } = part.whole?;
-    Some(ListedPart { number, piece: Piece { id: piece, size }, etag, at: part.touched })
+    Some(ListedPart { number, piece: Piece { id: piece, size }, etag, at: part.touched, sums: part.sums })
 }
 
 /// The attempts that were chosen, in order.

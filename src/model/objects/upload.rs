@@ -10,6 +10,8 @@
 //! that is gone knows which. It lies beside the manifests, in their partition, and has to: see
 //! [`garbage`](super::garbage).
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +63,8 @@ pub(super) struct Part {
     pub(super) touched: u64,
     /// What it is, once it is whole.
     pub(super) whole: Option<WholePart>,
+    /// The checksums that it came with, by their headers.
+    pub(super) sums: BTreeMap<String, String>,
 }
 
 /// A part that has arrived.
@@ -83,6 +87,8 @@ pub struct ListedPart {
     pub etag: String,
     /// When it was whole, milliseconds since 1970.
     pub at: u64,
+    /// The checksums that it came with, by their headers.
+    pub sums: BTreeMap<String, String>,
 }
 
 /// Where a bucket's manifests begin: all of them have the same owners.
@@ -138,7 +144,10 @@ impl Part {
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        record::decode("record of a part", value)
+        const WHAT: &str = "record of a part";
+        // Earlier programs kept no checksums.
+        let without_sums = |(reserved, touched, whole)| Self { reserved, touched, whole, sums: BTreeMap::new() };
+        record::decode(WHAT, value).or_else(|_| record::decode(WHAT, value).map(without_sums))
     }
 }
 
@@ -154,6 +163,13 @@ mod tests {
         assert!(at("a", u128::MAX) < at("a!", 0), "the shorter name first, whatever the numbers");
         assert!(at("a!", 9) < at(&long, 1) && at(&long, 1) < at(&long, 2));
         assert!(at(&long, u128::MAX).as_ref() < FIRST_NAME);
+    }
+
+    #[test]
+    fn part_of_an_earlier_program_is_read() {
+        let whole = Some(WholePart { size: 9, etag: "e".to_owned() });
+        let read = Part::decode(&record::encode(&(1_u32, 2_u64, &whole))).unwrap();
+        assert_eq!(read, Part { reserved: 1, touched: 2, whole, sums: BTreeMap::new() });
     }
 
     #[test]

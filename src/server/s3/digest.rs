@@ -90,6 +90,14 @@ pub(super) fn checksum_name(header: &str) -> Option<&str> {
     header.strip_prefix(PREFIX).filter(|sum| SUMS.contains(sum))
 }
 
+/// A checksum that a request has, in front of its body or behind it, and that nobody here can compare.
+pub(super) fn unknown_checksum(headers: &HeaderMap) -> Option<&str> {
+    let trailers = headers.get_all(TRAILER).iter().filter_map(|names| names.to_str().ok());
+    let mut names = headers.keys().map(HeaderName::as_str).chain(trailers.flat_map(|names| names.split(',')));
+    let is_known = |sum: &str| SUMS.contains(&sum) || ["algorithm", "mode", "type"].contains(&sum);
+    names.find(|name| name.trim().strip_prefix(PREFIX).is_some_and(|sum| !is_known(sum)))
+}
+
 impl Announced {
     pub(super) fn of(headers: &HeaderMap, trailers: Option<TrailingHeaders>) -> Self {
         Self { headers: headers.clone(), trailers, wanted: None }
@@ -163,11 +171,6 @@ impl Digest {
         state.md5.update(bytes);
         state.sums.update(bytes);
         state.bytes += bytes.len() as u64;
-    }
-
-    /// The ETag, when the body is what was announced.
-    pub(super) fn etag(&self, announced: &Announced) -> io::Result<String> {
-        self.seal(announced).map(|seal| seal.etag)
     }
 
     /// The ETag and the checksums, when the body is what was announced.
@@ -247,7 +250,7 @@ mod tests {
         let digest = Digest::of(&announced);
         digest.add(b"hel");
         digest.add(b"lo");
-        digest.etag(&announced).map_err(|error| error.to_string())
+        digest.seal(&announced).map(|seal| seal.etag).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -11,6 +11,7 @@ use s3s::auth::{S3Auth, SecretKey};
 use s3s::path::S3Path;
 use s3s::{S3Result, s3_error};
 
+use super::digest::unknown_checksum;
 use super::operations::is_there;
 use super::signature::{self, QueryPairs};
 use crate::protocol::wire::AccessKey;
@@ -29,6 +30,8 @@ const NOT_THERE: &[(&str, &str)] = &[
     ("x-amz-grant-", "rights on single buckets and objects"),
     ("x-amz-copy-source-server-side-encryption", "encryption by the server"),
     ("x-amz-write-offset-bytes", "appending to objects"),
+    ("x-amz-expected-bucket-owner", "accounts"),
+    ("x-amz-source-expected-bucket-owner", "accounts"),
     ("x-amz-rename-source", "renaming"),
 ];
 /// The same on writes only: a read that has them is answered by them.
@@ -101,6 +104,9 @@ fn refuse_what_is_not_there(method: &Method, headers: &HeaderMap) -> S3Result<()
             return Err(s3_error!(NotImplemented, "{name}: this server has no {what}; nothing was changed"));
         }
     }
+    if let Some(name) = unknown_checksum(headers) {
+        return Err(s3_error!(NotImplemented, "{name}: this server has no such checksum; use CRC32 or SHA256"));
+    }
     let class = headers.get("x-amz-storage-class").map(HeaderValue::as_bytes);
     if class.is_some_and(|class| class != CLASS) {
         return Err(s3_error!(NotImplemented, "x-amz-storage-class: this server has STANDARD and no other"));
@@ -127,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn condition_on_a_write_is_refused_and_never_passed_over() {
+    fn put_with_if_none_match_is_refused() {
         for name in ["if-match", "if-none-match", "if-unmodified-since", "x-amz-if-match-size"] {
             for method in [Method::PUT, Method::POST, Method::DELETE] {
                 assert!(refused(&method, name, "*").unwrap().contains(name), "{method} {name}");
@@ -140,6 +146,14 @@ mod tests {
         assert!(refused(&Method::PUT, "x-amz-storage-class", "GLACIER").is_some());
         assert_eq!(refused(&Method::PUT, "x-amz-storage-class", "STANDARD"), None);
         assert_eq!(refused(&Method::PUT, "x-amz-meta-if-match", "x"), None);
+    }
+
+    #[test]
+    fn checksum_that_nobody_compares_is_refused() {
+        assert!(refused(&Method::PUT, "x-amz-checksum-sha512", "AA==").is_some());
+        assert!(refused(&Method::PUT, "x-amz-trailer", "x-amz-checksum-xxhash3").is_some());
+        assert_eq!(refused(&Method::PUT, "x-amz-trailer", "x-amz-checksum-crc32"), None);
+        assert_eq!(refused(&Method::GET, "x-amz-checksum-mode", "ENABLED"), None);
     }
 
     /// `aws s3 cp --copy-props none` says it of every copy.

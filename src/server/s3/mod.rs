@@ -28,6 +28,7 @@ mod ranges;
 mod shop;
 mod signature;
 mod tls;
+mod whole;
 mod words;
 
 pub(crate) use desk::router;

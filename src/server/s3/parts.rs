@@ -1,6 +1,7 @@
 //! Objects that come in parts.
 
 use std::fmt::Display;
+use std::io;
 
 use futures_util::TryStreamExt as _;
 use s3s::dto::{
@@ -16,7 +17,7 @@ use super::failures::{no_such_upload, told, told_of_upload};
 use super::lists::{PAGE, Spelling, limit};
 use super::objects::{Conditions, contents, labels_of};
 use super::shop::{Shop, bucket_name, etag, names, signed, time};
-use super::words;
+use super::{whole, words};
 use crate::model::objects::{Chosen, PARTS_MAX, Upload};
 use crate::protocol::types::WallTime;
 
@@ -61,7 +62,7 @@ impl Shop {
         let announced = Announced::of(&request.headers, request.trailing_headers.clone());
         let digest = Digest::of(&announced);
         let (body, objects) = (digest.note(request.input.body.take()), self.objects(&request)?);
-        let part = objects.put_part((&bucket, &name, upload), number, body, || digest.etag(&announced)).await;
+        let part = objects.put_part((&bucket, &name, upload), number, body, || digest.seal(&announced)).await;
         let output = UploadPartOutput {
             e_tag: Some(etag(part.map_err(told_of_upload(&request.input.upload_id))?.etag)),
             ..Default::default()
@@ -95,7 +96,7 @@ impl Shop {
         let digest = Digest::of(&announced);
         let (noted, objects) = (digest.clone(), self.objects(&request)?);
         let body = contents(source, range).inspect_ok(move |bytes| noted.add(bytes));
-        let part = objects.put_part((&bucket, &name, upload), number, body, || digest.etag(&announced)).await;
+        let part = objects.put_part((&bucket, &name, upload), number, body, || digest.seal(&announced)).await;
         let result = CopyPartResult {
             e_tag: Some(etag(part.map_err(told_of_upload(&input.upload_id))?.etag)),
             last_modified: Some(time(self.shared.clock.now().wall)),
@@ -122,8 +123,10 @@ impl Shop {
         }
         let upload = (&bucket, &name, upload_id(&input.upload_id)?);
         let objects = self.objects(&request)?;
-        let whole =
-            objects.complete(upload, &chosen, |parts| etag_of_parts(parts.iter().map(|part| part.etag.as_str())));
+        let whole = objects.complete(upload, &chosen, |parts| {
+            whole::check(&request.headers, input, parts).map_err(io::Error::other)?;
+            Ok(etag_of_parts(parts.iter().map(|part| part.etag.as_str())))
+        });
         Ok(S3Response::new(CompleteMultipartUploadOutput {
             bucket: Some(input.bucket.clone()),
             key: Some(input.key.clone()),

@@ -199,8 +199,9 @@ fn object_comes_in_parts_in_any_order_and_is_finished_once() {
         numbers.iter().map(|(number, etag)| Chosen { number: *number, etag: Some((*etag).to_owned()) }).collect()
     };
     let whole = |parts: &[ListedPart]| parts.iter().map(|part| part.etag.as_str()).collect::<Vec<_>>().join("-");
-    let complete =
-        |parts: &[(u16, &str)]| done(shop.objects.complete((&shop.bucket, &name, id), &chosen(parts), whole));
+    let complete = |parts: &[(u16, &str)]| {
+        done(shop.objects.complete((&shop.bucket, &name, id), &chosen(parts), |parts| Ok(whole(parts))))
+    };
     assert!(matches!(complete(&[]), Err(ObjectError::PartOrder)));
     assert!(matches!(complete(&[(2, "two"), (1, "one")]), Err(ObjectError::PartOrder)));
     assert!(matches!(complete(&[(1, "nobody's")]), Err(ObjectError::NoSuchPart(1))));
@@ -261,7 +262,7 @@ async fn upload_that_is_finished_twice_at_once_is_an_object() {
         let id = shop.objects.begin((&shop.bucket, &name), Labels::default(), "").await.unwrap();
         let (target, chosen) = ((&shop.bucket, &name, id), [Chosen { number: 1, etag: None }]);
         shop.objects.put_part(target, 1, source(&bytes(9, 1)), || Ok("part".to_owned())).await.unwrap();
-        let complete = || shop.objects.complete(target, &chosen, |_| "whole".to_owned());
+        let complete = || shop.objects.complete(target, &chosen, |_| Ok("whole".to_owned()));
         let (one, other) = tokio::join!(complete(), complete());
         assert_eq!((one.unwrap().etag, other.unwrap().etag), ("whole".to_owned(), "whole".to_owned()));
     }
@@ -282,7 +283,7 @@ async fn upload_that_is_finished_with_two_lists_at_once_is_one_of_them_whole() {
                 .unwrap();
         }
         let complete = async |number: u16| {
-            shop.objects.complete(target, &[Chosen { number, etag: None }], |_| number.to_string()).await
+            shop.objects.complete(target, &[Chosen { number, etag: None }], |_| Ok(number.to_string())).await
         };
         let (one, other) = tokio::join!(complete(1), complete(2));
         assert!(one.is_ok() || other.is_ok());
