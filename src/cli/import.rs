@@ -64,6 +64,10 @@ pub struct ImportArgs {
     /// What to do with an item that is there already: skip the line, replace the item, or add the line as a sibling.
     #[arg(long, value_enum, default_value_t = Existing::Skip, value_name = "WHAT")]
     existing: Existing,
+    /// Also write to the tables behind buckets (quorate.*). Only for an export as it was: one wrong line there can cost
+    /// an object.
+    #[arg(long)]
+    objects: bool,
     /// Items at once.
     #[arg(long, default_value = "64", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096))]
     in_flight: u16,
@@ -233,12 +237,12 @@ impl<'a> Import<'a> {
     }
 
     fn begin(&mut self, unit: Unit) {
-        let (client, existing) = (self.client.clone(), self.args.existing);
+        let (client, existing, objects) = (self.client.clone(), self.args.existing, self.args.objects);
         let (address, lines, bytes) = (unit.address().clone(), unit.lines(), unit.bytes());
         self.busy.insert(address.clone());
         self.bytes += bytes;
         self.tasks.spawn(async move {
-            let result = store(&client, existing, unit).await;
+            let result = store(&client, existing, objects, unit).await;
             Finished { address, lines, bytes, result }
         });
     }

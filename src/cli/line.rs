@@ -151,7 +151,10 @@ fn one_of(name: &str, text: Text<'_>, base64: Text<'_>) -> Result<Option<Bytes>,
 pub(super) fn lines_of(address: &Address, read: &Versions) -> Result<String, serde_json::Error> {
     let mut out = String::new();
     let has_siblings = read.values.len() > 1;
-    for value in &read.values {
+    // An import stamps them anew, one after the other, and records, cells and objects go by the latest.
+    let mut values: Vec<_> = read.values.iter().collect();
+    values.sort_by_key(|value| (value.hlc, value.dot));
+    for value in values {
         let mut raw = Raw { table: Some(address.table().as_str().into()), ..Raw::default() };
         (raw.key, raw.key_base64) = as_text(address.key());
         if !address.sort().is_empty() {

@@ -17,6 +17,7 @@ use crate::client::{Record, Written};
 ///
 /// Two who change different attributes at the same moment both succeed, even on nodes that cannot reach each other. Of
 /// two changes of one attribute the later stays.
+/// In a table where the last write wins only one of two such changes stays.
 #[derive(Debug, Args)]
 pub struct RecordArgs {
     #[command(subcommand)]

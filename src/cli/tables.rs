@@ -258,6 +258,9 @@ async fn set(client: &Client, name: &TableName, wanted: &Wanted, yes: bool) -> a
 }
 
 async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Result<Outcome> {
+    if name.is_of_model() {
+        bail!("{} belongs to the buckets of objects; nothing was changed: use `quorate object rm`", name.as_str());
+    }
     let tables = client.tables();
     let Extent { items, .. } = tables.measure(name).await.context("its items could not be counted")?;
     let all = tables.all().await?;

@@ -28,6 +28,7 @@ use crate::protocol::types::{Address, Strictness};
 ///
 /// Two who change different attributes at the same moment both succeed, even where they cannot reach each other. Of two
 /// changes of one attribute the later stays.
+/// In a table where the last write wins only one of two such changes stays.
 #[must_use = "a record does nothing until it is read or sent"]
 pub struct Record<'a> {
     shared: &'a Arc<Shared>,

@@ -190,3 +190,18 @@ fn chunks_of_a_replaced_object_go_by_themselves() {
     let read: Vec<Bytes> = runtime.block_on(object.read(0..u64::MAX).try_collect()).expect("its chunks are there");
     assert!(read.concat() == new);
 }
+
+#[test]
+fn import_writes_behind_buckets_only_when_it_is_told_to() {
+    let cluster = Cluster::start(Shape::SMALL);
+    let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
+    run("object put photos/cat client.toml").expect_code(0);
+    let exported = run("export --table quorate.objects").expect_code(0).stdout;
+    fs::write(cluster.path("all.jsonl"), exported).expect("a file of the test");
+    run("object rm photos/cat").expect_code(0);
+    run("import all.jsonl").expect_code(1).complains(&["--objects"]);
+    run("object info photos/cat").expect_code(4);
+    run("import all.jsonl --objects").expect_code(0);
+    run("object info photos/cat").expect_code(0);
+    run("table drop quorate.objects --yes").expect_code(1).complains(&["nothing was changed"]);
+}

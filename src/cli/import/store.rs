@@ -41,8 +41,13 @@ impl Stored {
 }
 
 /// Stores a unit. Whatever happened in an earlier run, and however often this one is repeated, each version of the unit
-/// is there once: those that are there are known by their write ids.
-pub(super) async fn store(client: &Client, existing: Existing, mut unit: Unit) -> Result<Stored, ClientError> {
+/// is there once: those that are there are known by their write ids. With `objects` also into the tables of buckets.
+pub(super) async fn store(
+    client: &Client,
+    existing: Existing,
+    objects: bool,
+    mut unit: Unit,
+) -> Result<Stored, ClientError> {
     let mut done = Stored::default();
     let (now, count) = (wall_now(), unit.versions.len());
     unit.versions.retain(|version| !matches!(version.end, End::At(end) if end <= now));
@@ -63,19 +68,19 @@ pub(super) async fn store(client: &Client, existing: Existing, mut unit: Unit) -
             }
             if done.already > 0 {
                 // The rest goes beside those that are there, not in their place.
-                return put_all(client, unit.clone(), None, done, is_ours).await;
+                return put_all((client, objects), unit.clone(), None, done, is_ours).await;
             }
             // Also of an item that is not there: what somebody writes until we do is left alone.
             Some(read.context)
         }
     };
     // Siblings all have the same context, so none replaces the other.
-    put_all(client, unit, context.as_ref(), done, |_| false).await
+    put_all((client, objects), unit, context.as_ref(), done, |_| false).await
 }
 
 /// Writes the versions over what the context has seen, or beside everything.
 async fn put_all(
-    client: &Client,
+    (client, objects): (&Client, bool),
     unit: Unit,
     context: Option<&Context>,
     mut done: Stored,
@@ -83,7 +88,8 @@ async fn put_all(
 ) -> Result<Stored, ClientError> {
     let address = unit.address().clone();
     for Version { write_id, value, end } in unit.versions.into_iter().filter(|v| !is_there(v.write_id)) {
-        let put = client.put(address.clone(), value).write_id(write_id).as_model();
+        let put = client.put(address.clone(), value).write_id(write_id);
+        let put = if objects { put.as_model() } else { put };
         let put = match end {
             End::OfTable => put,
             End::Never => put.for_ever(),

@@ -79,3 +79,20 @@ fn what_is_written_is_read_back() {
     assert_eq!([parse(&text).unwrap().end, parse(&by_hand).unwrap().end], [End::Never, End::OfTable]);
     assert_eq!(lines_of(&address, &Versions { values: Vec::new(), ..read }).unwrap(), "");
 }
+
+/// In the order of their dots the older one could be imported last, and win.
+#[test]
+fn siblings_are_written_from_the_oldest_to_the_latest() {
+    let value = |(text, counter, stamp): (&'static str, u64, u64)| Value {
+        bytes: text.into(),
+        dot: Dot::new(ActorId::new(9), counter),
+        write_id: WriteId::new(1),
+        written_at: WallTime::from_millis(0),
+        hlc: Hlc::from_bits(stamp),
+        expires_at: None,
+    };
+    let read =
+        Versions { values: [("new", 1, 8), ("old", 2, 7)].map(value).into(), context: Context::from_token("t".into()) };
+    let lines = lines_of(&Address::new("t".into(), "k".into(), Bytes::new()).unwrap(), &read).unwrap();
+    assert_eq!(lines.lines().map(|line| parse(line).unwrap().value).collect::<Vec<_>>(), ["old", "new"]);
+}

@@ -380,7 +380,7 @@ fn check_table(address: &Address, header: &Header) -> Result<(), Failure> {
     }
     let text = format!(
         "the table {table:?} belongs to the buckets of objects, and a plain write could lose some; use \
-         `quorate object`, or another table"
+         `quorate object`, or another table; an export of it is restored by `quorate import --objects`"
     );
     Err(Failure::new(FailureCode::BadInput, text))
 }
