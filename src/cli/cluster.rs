@@ -20,7 +20,7 @@ use super::request::{replicas, timeout};
 use super::screen;
 use crate::client::{ClientError, Control};
 use crate::pki::Credentials;
-use crate::protocol::ring::{Charter, Layout, LayoutId, Member, Parameters, Roster};
+use crate::protocol::ring::{Charter, Layout, LayoutId, Member, Parameters, Roster, partitions_for};
 use crate::protocol::types::limits::PARTITIONS_MAX;
 use crate::protocol::types::{ClusterId, TableName};
 use crate::protocol::version::ConflictPolicy;
@@ -64,6 +64,9 @@ enum ClusterWhat {
     RotateTokens(RotateArgs),
 }
 
+/// Partitions of the smallest clusters, unless fewer are asked for: enough for twelve nodes with three copies.
+const PARTITIONS_LEAST: u32 = 64;
+
 /// Make a cluster of nodes that wait for one.
 ///
 /// Safe to repeat: nodes that have this cluster already keep it, and the others get it.
@@ -75,9 +78,13 @@ struct CreateArgs {
     /// Copies of everything (N), 1 to 7. While there are fewer nodes, each of them has one.
     #[arg(long, default_value = "3", value_name = "N", value_parser = replicas())]
     replicas: u8,
-    /// Slices of the hash space, a power of two; fixed for the life of the cluster. 16 or more for each node.
-    #[arg(long, default_value = "64", value_name = "Q", value_parser = partitions)]
-    partitions: u32,
+    /// Slices of the hash space, a power of two; fixed for the life of the cluster. Without it as many as --grow-to
+    /// needs, and 64 at least.
+    #[arg(long, value_name = "Q", value_parser = partitions)]
+    partitions: Option<u32>,
+    /// Nodes that the cluster may have one day [default: twice as many as now].
+    #[arg(long, value_name = "N", conflicts_with = "partitions")]
+    grow_to: Option<u16>,
     /// Failure zone of a node (rack, site): copies go to distinct zones as far as they go. May be repeated.
     #[arg(long = "zone", value_name = "NAME=ZONE")]
     zones: Vec<Named<String>>,
@@ -123,6 +130,8 @@ fn partitions(text: &str) -> Result<u32, String> {
 struct Plan {
     members: Vec<Planned>,
     partitions: u32,
+    /// Their number was asked for: a cluster that is there has to have it.
+    is_asked_for: bool,
     replicas: u8,
     tables: Vec<TableRecord>,
 }
@@ -158,9 +167,11 @@ impl CreateArgs {
             zone: last(&self.zones, &node.name).cloned().unwrap_or_default(),
             weight: last(&self.weights, &node.name).copied().unwrap_or(1),
         };
+        let nodes = self.grow_to.map_or(2 * self.nodes.len(), usize::from).max(self.nodes.len());
         Ok(Plan {
             members: self.nodes.iter().map(planned).collect(),
-            partitions: self.partitions,
+            partitions: self.partitions.unwrap_or(partitions_for(nodes, self.replicas).max(PARTITIONS_LEAST)),
+            is_asked_for: self.partitions.is_some(),
             replicas: self.replicas,
             tables: tables.into_iter().map(|(name, policy)| TableRecord { name, policy }).collect(),
         })
@@ -226,7 +237,7 @@ impl Plan {
         if existing.cluster != cluster {
             out.push("the cluster id".to_owned());
         }
-        if there.partitions != wanted.partitions {
+        if self.is_asked_for && there.partitions != wanted.partitions {
             out.push(format!("partitions ({} there)", there.partitions));
         }
         if there.replicas != wanted.replicas {
@@ -245,7 +256,7 @@ impl Plan {
             let shown = members.map(|member| format!("{}={}", member.name, member.address)).collect::<Vec<_>>();
             out.push(format!("members, zones or weights ({} there)", shown.join(" ")));
         }
-        if existing.tables != self.tables {
+        if !self.tables.is_empty() && existing.tables != self.tables {
             out.push("tables".to_owned());
         }
         out

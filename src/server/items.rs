@@ -94,7 +94,7 @@ impl Items for NodeItems {
             let reply = GetReply::decode(body)?;
             if is_intact(&reply, &request.address) { Ok(reply) } else { Err(DAMAGED) }
         };
-        self.ask((Kind::Get, Kind::GetReply), body.into(), read).await
+        self.ask((Kind::Get, Kind::GetReply), body, read).await
     }
 
     async fn put(&self, request: PutRequest) -> Result<PutReply, Failure> {

@@ -1,7 +1,7 @@
 //! Telling systemd: lines of `NAME=value`, a datagram at a time, to the socket that `NOTIFY_SOCKET` names.
 //!
-//! The protocol is `sd_notify(3)`. Not by the crate `sd-notify`: 0.5 knows no abstract names, and its socket waits for a
-//! receiver that does not read. A node that nobody supervises has no `NOTIFY_SOCKET`, and nothing is sent.
+//! The protocol is `sd_notify(3)`. Not by the crate `sd-notify`: 0.5 knows no abstract names, and its socket waits for
+//! a receiver that does not read. A node that nobody supervises has no `NOTIFY_SOCKET`, and nothing is sent.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::{Display, Write as _};

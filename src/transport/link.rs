@@ -120,6 +120,8 @@ struct State {
     address: SocketAddr,
     /// While it is up.
     up: Option<(Lanes, Peer)>,
+    /// What the peer said of itself when it was up last.
+    last_hello: Option<Hello>,
     last_error: Option<String>,
     /// Who has greeted this node from there since the link's task last looked.
     greeted: Option<ProcessId>,
@@ -136,7 +138,14 @@ impl Shared {
 impl Link {
     /// A link and the future that keeps it; spawn that where the owner lives. Dropped, it takes the link down silently.
     pub fn new<O: LinkOwner>(terms: LinkTerms, owner: O) -> (Self, impl Future<Output = ()> + use<O>) {
-        let state = State { address: terms.address, up: None, last_error: None, greeted: None, stopped: false };
+        let state = State {
+            address: terms.address,
+            up: None,
+            last_hello: None,
+            last_error: None,
+            greeted: None,
+            stopped: false,
+        };
         let link = Self(Arc::new(Shared { node: terms.node, state: Mutex::new(state), nudged: Notify::new() }));
         let keeper = Keeper { link: link.clone(), backoff: Backoff::new(terms.seed), terms, owner };
         (link, keeper.keep())
@@ -165,6 +174,12 @@ impl Link {
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.0.lock().up.is_some()
+    }
+
+    /// What the peer said of itself last, also while it is away; none before it was ever reached.
+    #[must_use]
+    pub fn last_hello(&self) -> Option<Hello> {
+        self.0.lock().last_hello.clone()
     }
 
     /// For status pages.
@@ -310,6 +325,7 @@ impl<O: LinkOwner> Keeper<O> {
         let began = Instant::now();
         let jitter = self.backoff.jitter();
         self.terms.tally.count(Event::Session);
+        self.link.0.lock().last_hello = Some(peer.hello().clone());
         self.link.0.lock().up = Some((lanes, peer.clone()));
         tracing::info!(peer = %self.terms.node, %address, "link up");
         self.owner.on_up(peer.hello());

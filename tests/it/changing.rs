@@ -103,3 +103,25 @@ fn loss_of_two_owners_is_accepted_after_both_were_given_up() {
         });
     }
 }
+
+/// `cluster create` is typed again for a lost disk, as on the first day.
+#[test]
+fn change_is_undone_and_a_new_disk_gets_the_cluster_as_it_is_now() {
+    let mut cluster = three_of_five();
+    let key = item("default", "key");
+    cluster.door(0).put(&format!("{key}?quorum=strict&w=3"), None, b"kept").expect(200);
+    cluster.start_node(3);
+    change(&cluster, &["--add", &named(&cluster, 3)]);
+    is_done(&cluster);
+    cluster_command(&cluster, &["undo"]).expect_code(0);
+    is_done(&cluster);
+    cluster.nodes[2].kill();
+    fs::remove_dir_all(cluster.path("n3")).expect("the data directory of a dead node");
+    cluster.start_node(2);
+    assert!(cluster.create_of(3, &[]).expect_code(0).text().contains("layout 3-"));
+    until_within(MOVED_WITHIN, "the three have everything again, and the fourth nothing", || {
+        let held = [2, 3].map(|node| cluster.door(node).metric("quorate_partitions"));
+        let read = cluster.door(2).try_ask("GET", &format!("{key}?quorum=strict&r=3"), &[], &[])?;
+        if held[0] > 63.5 && held[1] < 0.5 && read.body == b"kept" { Ok(()) } else { Err(format!("{held:?} {read}")) }
+    });
+}

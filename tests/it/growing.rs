@@ -186,7 +186,8 @@ fn cluster_grows_and_shrinks_under_load_while_nodes_die() {
     });
     let writers = Writers::start(&client, &runtime);
 
-    // Each time another kind of node dies: one that gives, one that takes, one that only stays.
+    // Each time another kind of node dies: one that gives, one that takes, and two that stay. A change takes from all
+    // or gives to all, so these two have a part in some moves, and of five nodes none in others.
     let add = |cluster: &Cluster, node: usize| {
         change(cluster, &["--add", &format!("n{}={}", node + 1, cluster.address(node))]);
     };

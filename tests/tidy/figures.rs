@@ -45,6 +45,14 @@ fn figures_of_the_house() {
         largest(&methods),
         largest(&handed)
     );
+    for tree in ["src/protocol/shard/", "src/sim/", "src/server/", "src/storage/"] {
+        let of = rust_files_of(&files, tree);
+        let (mut all, handed) = (methods_of(&of), self::handed(&of));
+        for (name, count) in &mut all {
+            *count += handed.get(name).copied().unwrap_or_default();
+        }
+        println!("most of both together in {tree}: {:?}", largest(&all));
+    }
     println!(
         "folders whose files lead back to each other: {} of a shard, {} of all",
         circles(&files, "src/protocol/shard/").len(),

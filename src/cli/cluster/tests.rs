@@ -77,3 +77,14 @@ fn node_that_is_named_twice_is_refused() {
     let error = plan.creation(ClusterId::new(7), &[state(1, None), state(1, None), state(2, None)]).unwrap_err();
     assert!(error.to_string().contains("twice"), "{error}");
 }
+
+#[test]
+fn partitions_fit_the_nodes_that_there_may_be_and_need_not_be_said_again() {
+    let twenty: Vec<String> = (1..=20).map(|at| format!("n{at}=127.0.0.1:{at}")).collect();
+    assert_eq!(check(&twenty.join(" ")).unwrap().partitions, 256);
+    let plan = check(&format!("{NODES} --grow-to 100 --table t=lww")).unwrap();
+    let made = plan.creation(ClusterId::new(7), &[state(1, None), state(2, None), state(3, None)]).unwrap();
+    assert_eq!(made.parameters.partitions, 1_024);
+    let one_lost = [state(1, None), state(2, Some(made.clone())), state(3, Some(made.clone()))];
+    assert_eq!(check(NODES).unwrap().creation(ClusterId::new(7), &one_lost).unwrap(), made);
+}

@@ -22,10 +22,10 @@
 //! make no quorum under an earlier name. The checker in `tests/model.rs` runs these very values through every order of
 //! events, of small clusters.
 //!
-//! A crew without a new owner, such as the same ones in another order, waits until one of them was compared in this way.
-//! H6 as it was designed let it settle at once. But only those comparisons prove that the holding is not an old one: an
-//! owner that had missed a move took the way back for no move at all, settled it alone, and reads went to nodes that had
-//! given the partition away (seed 9200000887).
+//! A crew without a new owner, such as the same ones in another order, waits until one of them was compared in this
+//! way. H6 as it was designed let it settle at once. But only those comparisons prove that the holding is not an old
+//! one: an owner that had missed a move took the way back for no move at all, settled it alone, and reads went to nodes
+//! that had given the partition away (seed 9200000887).
 //!
 //! *Caveats.* What becomes of deletes, hints and requests under way is not decided here.
 
@@ -82,8 +82,8 @@ pub struct Others<'a> {
     pub register: &'a Register,
     /// Who has not answered for a minute, and is not waited for where others are enough.
     pub absent: &'a BTreeSet<NodeId>,
-    /// All of them have told who owns the partition, as far as they know; while a crew is open, that they go by this very
-    /// holding.
+    /// All of them have told who owns the partition, as far as they know; while a crew is open, that they go by this
+    /// very holding.
     pub have_told: bool,
 }
 
@@ -423,8 +423,8 @@ impl Ownership {
         let gone: Vec<&Gone> = crew.owners().iter().filter_map(|node| others.register.gone(*node)).collect();
         let given_up = || gone.iter().filter(|gone| gone.word != Word::Itself);
         let lost = given_up().count();
-        // Who has left by itself owned nothing by then. Either it is in a crew of an administrator who did not know that,
-        // and has never answered there; or this holding is an old one, which `needs_all_members` finds out.
+        // Who has left by itself owned nothing by then. Either it is in a crew of an administrator who did not know
+        // that, and has never answered there; or this holding is an old one, which `needs_all_members` finds out.
         let needed = self.enough_of(crew).min(size - gone.len());
         (lost * 2 < size && lost < quorum || given_up().all(|gone| gone.accept_loss)).then_some(needed)
     }

@@ -412,8 +412,8 @@ impl Exchanges {
         if let Some(joined) = &joined {
             let before = ours.as_ref().map_or(0, |held| held.record.len());
             if copies.check_room_for_merge(before, joined.record.len()).is_err() {
-                // What it has is given to others all the same; but a replica in doubt is not to be believed by this, nor
-                // one that takes the partition over.
+                // What it has is given to others all the same; but a replica in doubt is not to be believed by this,
+                // nor one that takes the partition over.
                 let is_awaited = self.running.get(&number).is_some_and(|running| copies.awaits(running.pair));
                 let must_have =
                     copies.doubts(partition) || is_awaited && copies.ground.part(partition) != Part::Leaving;

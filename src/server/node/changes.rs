@@ -49,7 +49,7 @@ impl Control {
                 let text = "the number of partitions, of copies and the hash seed are those of the cluster's first day";
                 return Err(Failure::new(FailureCode::BadInput, text));
             }
-            self.check_programs(Hello::can_move, "cannot move partitions")?;
+            self.check_programs(&next, Hello::can_move, "cannot move partitions")?;
         }
         let unreadable = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
         self.hear(next).await.map_err(unreadable)?;
@@ -84,7 +84,7 @@ impl Control {
         if present.and_then(|entry| entry.settings) == change.settings && present.is_some() {
             return Ok(view.tables().to_record());
         }
-        self.check_programs(Hello::reads_tables, "does not know of tables that change")?;
+        self.check_programs(&charter, Hello::reads_tables, "does not know of tables that change")?;
         let now = self.shared.clock.now();
         let error = self.shared.walls.error(now);
         if error.unsigned_abs() > u64::try_from(HLC_AHEAD_MAX.as_millis()).unwrap_or(u64::MAX) {
@@ -104,11 +104,13 @@ impl Control {
         Ok(self.shared.view().map(|view| view.tables().to_record()).unwrap_or_default())
     }
 
-    /// A member of an earlier version would not understand what the others do.
-    fn check_programs(&self, can: fn(&Hello) -> bool, what: &str) -> Result<(), Failure> {
+    /// A member of an earlier version would not understand what the others do: also one that is restarting, unless it
+    /// is given up. Of one that this process has never reached nothing is known.
+    fn check_programs(&self, next: &Charter, can: fn(&Hello) -> bool, what: &str) -> Result<(), Failure> {
         let (links, view) = (self.shared.links(), self.shared.view());
-        let peers = links.iter().filter_map(|(node, link)| Some((*node, link.peer()?)));
-        let old = peers.filter(|(_, peer)| !can(peer.hello())).map(|(node, _)| node);
+        let peers = links.iter().filter_map(|(node, link)| Some((*node, link.last_hello()?)));
+        let old =
+            peers.filter(|(node, hello)| !can(hello) && next.register().gone(*node).is_none()).map(|(node, _)| node);
         let names: Vec<String> =
             old.map(|node| view.as_ref().map_or_else(|| node.to_string(), |view| view.roster.name_of(node))).collect();
         if names.is_empty() {

@@ -198,7 +198,8 @@ impl Holdings {
         self.unverified.entry(partition).or_default().extend(ground.witnesses(partition));
     }
 
-    /// This node owns a partition, and did not know it. Where nobody can give it back only its operator ends that doubt.
+    /// This node owns a partition, and did not know it. Where nobody can give it back only its operator ends that
+    /// doubt.
     pub(crate) fn doubt_forgotten(&mut self, ground: &Ground, partition: PartitionId) {
         if ground.config.accept_loss && ground.witnesses(partition).next().is_none() {
             return self.batch.mutations.push(filled(partition, Bytes::from_static(FILLED_WHOLE)));

@@ -7,9 +7,9 @@
 //!   otherwise                                    a quarter faster than it was
 //! ```
 //!
-//! The share of the throttle does not do for pages. It begins whole and gives way after a bad second, and one bad second
-//! is more than the slowest hundredth of most moves. So pages begin slowly, as TCP does, and are at 40 MiB/s after 14
-//! good seconds. Who gives sets the pace: a new node has no clients by whom it could tell.
+//! The share of the throttle does not do for pages. It begins whole and gives way after a bad second, and one bad
+//! second is more than the slowest hundredth of most moves. So pages begin slowly, as TCP does, and are at 40 MiB/s
+//! after 14 good seconds. Who gives sets the pace: a new node has no clients by whom it could tell.
 
 use core::time::Duration;
 
