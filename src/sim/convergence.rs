@@ -111,7 +111,9 @@ fn unreaped(world: &World) -> Option<String> {
         };
         item.owners.iter().all(|owner| held(owner) == Some(true))
     };
-    let item = world.oracle.items.iter().find(dead)?;
+    // A round with a record of objects waits for all hints of its partition, also for one that can never get home.
+    let waits = |item: &Item| world.options.load.keepers > 0 && hopeless_partitions(world).contains(&item.partition);
+    let item = world.oracle.items.iter().filter(dead).find(|item| !waits(item))?;
     Some(format!("{:?} in {} is deleted with all its owners and not reaped", item.address, item.partition))
 }
 

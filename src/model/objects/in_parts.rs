@@ -146,7 +146,7 @@ impl<I: Items> Objects<I> {
         let listed = encode_pieces(&pieces);
         let list = xxh3_128(&listed);
         let content = Content::Listed { upload, list };
-        let Some(record) = record else { return self.completed(bucket, name, &content).await };
+        let Some(record) = record else { return self.completed((bucket, name, upload), &etag).await };
         let at = list_at(upload, Some(list));
         let found = self.read(at.clone()).await?;
         self.write(at, listed, found.token).await?;
@@ -154,7 +154,7 @@ impl<I: Items> Objects<I> {
         let at = upload_at(bucket, name, upload);
         match self.refresh(&at).await {
             // Somebody did the same, and is done.
-            Err(ObjectError::NoSuchUpload) => return self.completed(bucket, name, &content).await,
+            Err(ObjectError::NoSuchUpload) => return self.completed((bucket, name, upload), &etag).await,
             refreshed => refreshed?,
         }
         let manifest = Manifest { size, etag, labels, content };
@@ -166,12 +166,16 @@ impl<I: Items> Objects<I> {
         Ok(Info::of(name, manifest, self.items.now()))
     }
 
-    /// The object that an upload became, when it was finished already with the same parts.
-    async fn completed(&self, bucket: &BucketName, name: &ObjectName, content: &Content) -> Result<Info, Failed<I>> {
+    /// The object that an upload became, when it was finished already with the same content.
+    async fn completed(
+        &self,
+        (bucket, name, upload): (&BucketName, &ObjectName, u128),
+        etag: &str,
+    ) -> Result<Info, Failed<I>> {
         let found = self.read(manifest_at(bucket, name)).await?;
         for version in &found.versions {
             let manifest = Manifest::decode(&version.value)?;
-            if manifest.content == *content {
+            if manifest.upload() == Some(upload) && manifest.etag == etag {
                 return Ok(Info::of(name, manifest, version.hlc.wall()));
             }
         }

@@ -69,8 +69,8 @@ struct State {
 pub(super) struct Announced {
     headers: HeaderMap,
     trailers: Option<TrailingHeaders>,
-    /// A checksum that nobody compares: it is wanted of what is copied.
-    wanted: Option<String>,
+    /// Checksums that nobody compares: they are wanted of what is copied.
+    wanted: Vec<String>,
 }
 
 const MD5: &str = "content-md5";
@@ -100,12 +100,12 @@ pub(super) fn unknown_checksum(headers: &HeaderMap) -> Option<&str> {
 
 impl Announced {
     pub(super) fn of(headers: &HeaderMap, trailers: Option<TrailingHeaders>) -> Self {
-        Self { headers: headers.clone(), trailers, wanted: None }
+        Self { headers: headers.clone(), trailers, wanted: Vec::new() }
     }
 
-    /// Nothing is known of what is copied; perhaps a checksum is wanted, by the name of its header.
-    pub(super) fn of_copy(wanted: Option<String>) -> Self {
-        Self { headers: HeaderMap::new(), trailers: None, wanted }
+    /// Nothing is known of what is copied; perhaps checksums are wanted, by the names of their headers.
+    pub(super) fn of_copy(wanted: impl IntoIterator<Item = String>) -> Self {
+        Self { headers: HeaderMap::new(), trailers: None, wanted: wanted.into_iter().collect() }
     }
 
     /// The checksums that came, to be told once the body was compared with them.
@@ -127,7 +127,7 @@ impl Announced {
     fn has(&self, name: &str) -> bool {
         let trailer = self.headers.get_all(TRAILER).iter().filter_map(|value| value.to_str().ok());
         self.headers.contains_key(name)
-            || self.wanted.as_deref() == Some(name)
+            || self.wanted.iter().any(|wanted| wanted == name)
             || trailer.flat_map(|names| names.split(',')).any(|found| found.trim() == name)
     }
 }
@@ -198,7 +198,7 @@ impl Digest {
             if name != MD5 {
                 seal.headers.insert(name.clone(), found.clone());
             }
-            if announced.wanted.as_ref() == Some(&name) {
+            if announced.wanted.contains(&name) {
                 continue;
             }
             let Some(expected) = announced.checksum(&name) else {

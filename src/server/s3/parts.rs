@@ -12,7 +12,7 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 
-use super::digest::{Announced, Digest, etag_of_parts};
+use super::digest::{Announced, Digest, checksum_header, etag_of_parts};
 use super::failures::{no_such_upload, told, told_of_upload};
 use super::lists::{PAGE, Spelling, limit};
 use super::objects::{Conditions, contents, labels_of};
@@ -92,7 +92,8 @@ impl Shop {
                 parsed.map_err(|_| s3_error!(InvalidArgument, "{range:?} is no range of bytes"))?.check(size)?
             }
         };
-        let announced = Announced::of_copy(None);
+        // Whoever finishes the upload may name one of these of the whole.
+        let announced = Announced::of_copy(["crc32", "crc32c", "crc64nvme"].map(checksum_header));
         let digest = Digest::of(&announced);
         let (noted, objects) = (digest.clone(), self.objects(&request)?);
         let body = contents(source, range).inspect_ok(move |bytes| noted.add(bytes));

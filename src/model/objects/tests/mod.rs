@@ -294,6 +294,24 @@ async fn upload_that_is_finished_with_two_lists_at_once_is_one_of_them_whole() {
     }
 }
 
+/// Its writer was not told that it was finished, and might do so again while its chunks go.
+#[test]
+fn upload_that_can_still_be_finished_is_ended_before_it_is_collected() {
+    let (shop, name) = (Shop::open(), named("a"));
+    let id = done(shop.objects.begin((&shop.bucket, &name), Labels::default(), "")).unwrap();
+    let (target, chosen) = ((&shop.bucket, &name, id), [Chosen { number: 1, etag: None }]);
+    done(shop.objects.put_part(target, 1, source(&bytes(9, 1)), || Ok(String::new()))).unwrap();
+    shop.memory.lose_next_manifest();
+    done(shop.objects.complete(target, &chosen, |_| Ok(String::new()))).unwrap_err();
+    shop.memory.deliver();
+    assert!(done(shop.objects.delete(&shop.bucket, &name)).unwrap());
+    shop.memory.pass(READERS_MS);
+    assert_eq!((shop.sweep().chunks, done(shop.objects.uploads(&shop.bucket)).unwrap().len()), (0, 0));
+    shop.memory.reap();
+    shop.memory.pass(DAY);
+    assert_eq!(shop.sweep().chunks, 1);
+}
+
 #[test]
 fn upload_in_parts_rests_for_days_and_not_for_ever() {
     let shop = Shop::open();

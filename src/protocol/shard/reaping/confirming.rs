@@ -117,7 +117,8 @@ impl Confirms {
     }
 
     /// A node that owns none of the items is asked whether it keeps a hint for one. One that is for another item of
-    /// their partition is in nobody's way: its home may have a damaged copy, and not take it for a long time.
+    /// their partition is in nobody's way: its home may have a damaged copy, and not take it for a long time. But for
+    /// objects: that the record of an upload is reaped tells their collector that no manifest beside it is on its way.
     fn seek_hints(
         &mut self,
         copies: &mut Copies<'_>,
@@ -135,6 +136,10 @@ impl Confirms {
         };
         self.next += 1;
         let id = self.next;
+        let of_others = match places.iter().any(|(_, address)| address.table().is_of_model()) {
+            true => copies.held.hints.count_of(partition),
+            false => copies.held.hints.strays.count_of(partition),
+        };
         let confirming = Confirming {
             source,
             correlation: header.correlation,
@@ -142,8 +147,7 @@ impl Confirms {
             keys: Vec::new(),
             answers: Vec::new(),
             // What it has of a partition that it does not own any more has yet to be given to those who do.
-            hints: copies.held.hints.strays.count_of(partition)
-                + u64::from(copies.ground.part(partition) == Part::Leaving),
+            hints: of_others + u64::from(copies.ground.part(partition) == Part::Leaving),
             waiting: sought.len() + 1,
         };
         self.open.insert(id, confirming);

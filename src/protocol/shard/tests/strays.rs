@@ -4,13 +4,13 @@ use bytes::Bytes;
 
 use super::cluster::{Cluster, values};
 use super::exchanges::{exchange, place, shard};
-use super::failures::{Place, five, hints, sloppy};
-use super::moving::{hear, settle, want};
+use super::failures::{Place, five, hints, quieten, sloppy};
+use super::moving::{hear, settle, three_of, want};
 use super::reaping::{counters, delete_of};
 use crate::protocol::replica::{ItemKey, KeyKind};
 use crate::protocol::shard::Why;
 use crate::protocol::types::{Address, NodeId};
-use crate::protocol::wire::Kind;
+use crate::protocol::wire::{Body, Header, Kind, PutRequest};
 
 /// What a disk does to a record: all hints of a node have a flipped bit. How many there are.
 fn rot_hints(cluster: &mut Cluster, at: usize) -> usize {
@@ -148,4 +148,26 @@ fn rule_8_a_hint_whose_home_is_no_member_goes_to_the_owners() {
         (0..3).for_each(|_| exchange(&mut cluster));
         assert!(is_gone(&cluster, &owners, &k), "with an owner: {with_owner}");
     }
+}
+
+/// That the record of an upload is reaped proves to the collector of objects that no manifest is on its way.
+#[test]
+fn record_of_an_upload_is_not_reaped_while_a_hint_waits_for_an_item_beside_it() {
+    let mut cluster = three_of(4);
+    let at = |sort: &'static str| Address::new("quorate.objects".into(), "bucket".into(), sort.into()).unwrap();
+    let put = |cluster: &mut Cluster, put: PutRequest| {
+        let id = cluster.request_of(0, Kind::Put, put.to_body().into(), Header::as_by_model);
+        cluster.told_now(id).put()
+    };
+    cluster.crash(2);
+    put(&mut cluster, PutRequest { w: 3, ..sloppy(&at("manifest"), 1, "v", &Bytes::new()) });
+    cluster.lose = Box::new(|flight| flight.from == 3 && flight.frame.kind() == Some(Kind::Merge));
+    cluster.boot(2, false);
+    let record = put(&mut cluster, sloppy(&at("record"), 2, "v", &Bytes::new()));
+    put(&mut cluster, delete_of(&at("record"), 3, &record.token));
+    quieten(&mut cluster);
+    assert!(!cluster.copy(0, &at("record")).is_empty());
+    cluster.lose = Box::new(|_| false);
+    (0..4).for_each(|_| quieten(&mut cluster));
+    assert!(cluster.copy(0, &at("record")).is_empty());
 }
