@@ -61,7 +61,7 @@ enum Asked {
     Compare { exchange: u64 },
     Keys { exchange: u64 },
     Fetch { exchange: u64, key: ItemKey },
-    Give { exchange: u64, key: ItemKey },
+    Give { exchange: u64, key: ItemKey, then: Moved },
     Settle { pair: Pair, life: u64, clock: PartitionClock, until: Instant },
 }
 
@@ -409,18 +409,19 @@ impl Exchanges {
         // What is left of theirs once the obsolete is out is not what they have.
         let their_item = theirs.as_ref().filter(|_| retired.versions == 0).map(|theirs| theirs.item.clone());
         let joined = theirs.and_then(|theirs| copies.joined((partition, key, address), ours.as_ref(), theirs));
+        let pair = self.running.get(&number).map(|running| running.pair);
+        // What it comes to once the other side has all of it.
+        let mut then = Moved::Equal;
         if let Some(joined) = &joined {
             let before = ours.as_ref().map_or(0, |held| held.record.len());
-            if copies.check_room_for_merge(before, joined.record.len()).is_err() {
-                // What it has is given to others all the same; but a replica in doubt is not to be believed by this,
-                // nor one that takes the partition over.
-                let is_awaited = self.running.get(&number).is_some_and(|running| copies.awaits(running.pair));
-                let must_have =
-                    copies.doubts(partition) || is_awaited && copies.ground.part(partition) != Part::Leaving;
-                let moved = if must_have { Moved::Failed } else { Moved::Unreadable };
-                return self.moved(copies, number, moved);
+            let takes_over = pair.is_some_and(|pair| copies.awaits(pair)) && !is_leaving(copies, partition);
+            match copies.check_room_for_merge(before, joined.record.len()) {
+                Ok(()) => copies.store(partition, key, ours.as_ref(), joined.clone()),
+                // Nobody is to rely on a replica that had no room for it.
+                Err(_) if takes_over || copies.doubts(partition) => return self.moved(copies, number, Moved::Failed),
+                // What it has is given to others all the same.
+                Err(_) => then = Moved::Unreadable,
             }
-            copies.store(partition, key, ours.as_ref(), joined.clone());
         }
         let Some(held) = joined.or(ours) else {
             // Nothing is here, and what they have is obsolete: they find that out when they give it to us.
@@ -428,11 +429,11 @@ impl Exchanges {
             return self.moved(copies, number, moved);
         };
         if Some(&held.item) == their_item.as_ref() {
-            return self.moved(copies, number, Moved::Equal);
+            return self.moved(copies, number, then);
         }
-        let Some(pair) = self.running.get(&number).map(|running| running.pair) else { return };
+        let Some(pair) = pair else { return };
         let request = MergeRequest { address: address.clone(), record: held.record };
-        let asked = Asked::Give { exchange: number, key: key.clone() };
+        let asked = Asked::Give { exchange: number, key: key.clone(), then };
         copies.ground.counters.items_given += 1;
         let question = copies.ground.ask(copies.now, pair, Kind::Merge, &request);
         self.asked.insert(question, asked);
@@ -486,7 +487,7 @@ impl Exchanges {
                 copies.ground.counters.items_fetched += 1;
                 self.exchange_with_copy(copies, exchange, partition, &key, &address, theirs);
             }
-            Asked::Give { exchange, key } => {
+            Asked::Give { exchange, key, then } => {
                 let reply = (kind == Some(Kind::MergeReply)).then(|| MergeReply::decode(body()).ok()).flatten();
                 let refused = reply.map(|reply| reply.refused).unwrap_or_default();
                 let partition = self.running.get(&exchange).map(|running| running.pair.partition);
@@ -495,8 +496,12 @@ impl Exchanges {
                 let moved = match (kind, failure.flatten().map(|failure| failure.code)) {
                     // An exchange after which nobody would know that this is doubtful must not count.
                     (Some(Kind::MergeReply), _) if noted == Some(false) => Moved::Failed,
-                    (Some(Kind::MergeReply), _) if refused.any => Moved::Obsolete,
-                    (Some(Kind::MergeReply), _) => Moved::Equal,
+                    (Some(Kind::MergeReply), _) if refused.any && then == Moved::Equal => Moved::Obsolete,
+                    (Some(Kind::MergeReply), _) => then,
+                    // A full owner must not hold up the move that relieves it; but who leaves keeps what nobody took.
+                    (_, Some(FailureCode::DiskFull)) if partition.is_some_and(|of| !is_leaving(copies, of)) => {
+                        Moved::Unreadable
+                    }
                     (_, Some(FailureCode::Unreadable)) => Moved::Unreadable,
                     _ => Moved::Failed,
                 };
@@ -629,4 +634,9 @@ impl Exchanges {
         let question = copies.ground.ask(copies.now, pair, Kind::Settle, &request);
         self.asked.insert(question, asked);
     }
+}
+
+/// Whether this node gives its copy of a partition away, to drop it then.
+fn is_leaving(copies: &Copies<'_>, partition: PartitionId) -> bool {
+    copies.ground.part(partition) == Part::Leaving
 }

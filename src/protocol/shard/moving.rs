@@ -21,7 +21,7 @@ use bytes::Bytes;
 use super::copies::{Copies, Note, filled};
 use super::ground::{Broken, Correlation, PeerIndex, Questions, Source, Ticket, View, refusal};
 use crate::protocol::anti_entropy::Pair;
-use crate::protocol::replica::{Mutation, holding_key};
+use crate::protocol::replica::{FILLED_UNSURE, Mutation, holding_key};
 use crate::protocol::ring::{Claim, Crew, Duty, Holding, LayoutId, Others, Ownership, Part};
 use crate::protocol::types::{Instant, NodeId, PartitionId};
 use crate::protocol::wire::{Failure, Frame, HeldReply, HoldRequest, Kind, LogReply, LogRequest};
@@ -56,6 +56,8 @@ struct Mover {
     said: Option<(LayoutId, Claim, Instant)>,
     /// Those who told something, and are told what came of it.
     listeners: Vec<(Source, u64)>,
+    /// This process has caught up with the copy that is here.
+    was_ready: bool,
     /// A place on the disk was asked for.
     creating: bool,
     /// How many were asked who owns it.
@@ -67,8 +69,8 @@ struct Mover {
 /// Something that is being written down.
 #[derive(Debug)]
 enum Written {
-    /// Who owns a partition.
-    Holding(PartitionId, Holding),
+    /// Who owns a partition, and whether this node does so without having caught up.
+    Holding(PartitionId, Holding, bool),
     /// Which writes an owner has stored, heard under this name.
     Log(Pair, LayoutId),
 }
@@ -164,7 +166,16 @@ impl Moving {
             let mut ownership = Ownership::new(view.me, quorum, ground.holding(partition).clone(), has_copy);
             ownership.handle_layout(Crew::of(&view.layout, partition));
             let (listeners, answered) = (Vec::new(), BTreeSet::new());
-            Mover { ownership, next: None, said: None, listeners, creating: false, asked: 0, answered }
+            Mover {
+                ownership,
+                next: None,
+                said: None,
+                listeners,
+                was_ready: false,
+                creating: false,
+                asked: 0,
+                answered,
+            }
         })
     }
 
@@ -344,6 +355,7 @@ impl Moving {
         let duties = mover.ownership.steps(others);
         let rests = mover.ownership.rests() && mover.next.is_none() && !Self::is_to_ask(copies, partition);
         let part = mover.ownership.part();
+        mover.was_ready = part == Part::Owner || mover.was_ready && part == Part::Joining;
         copies.ground.set_part(partition, part);
         if part == Part::Guest && !copies.held.partitions.contains_key(&partition) {
             self.create(copies, partition);
@@ -409,18 +421,28 @@ impl Moving {
         // Whoever owns a partition has caught up as one that was to own it. This node has not, as far as its disk
         // knows: that has forgotten it, and what was acknowledged with it (rule 4). The doubt is as lasting as the word
         // that brings it: the next process may be believed at once, by its disk.
-        let me = copies.ground.view.me;
-        if holding.settled().owners().contains(&me) && !copies.ground.holding(partition).owners().contains(&me) {
-            copies.held.batch.mutations.push(filled(partition, Bytes::new()));
+        let (me, settled) = (copies.ground.view.me, holding.settled().owners());
+        let is_news = !copies.ground.holding(partition).owners().contains(&me);
+        // The same, heard step by step from one who missed the end. It may only have been started again: so not where
+        // nobody could end the doubt.
+        let is_witness = |node: &NodeId| *node != me && copies.ground.view.register.gone(*node).is_none();
+        let is_unsure = settled.contains(&me) && (is_news || !mover.was_ready && settled.iter().any(is_witness));
+        if is_unsure {
+            let is_filled = !is_news && !copies.held.unfilled.contains_key(&partition);
+            copies
+                .held
+                .batch
+                .mutations
+                .push(filled(partition, if is_filled { FILLED_UNSURE.into() } else { Bytes::new() }));
         }
         copies.when_fsynced(Ticket::Moving(self.written.next()));
-        self.written.keep(Written::Holding(partition, holding));
+        self.written.keep(Written::Holding(partition, holding, is_unsure));
     }
 
     /// It is written down who owns a partition: from here on this node goes by that.
     pub(super) fn handle_safe(&mut self, copies: &mut Copies<'_>, number: u64) {
-        let (partition, holding) = match self.written.take(number) {
-            Some(Written::Holding(partition, holding)) => (partition, holding),
+        let (partition, holding, is_unsure) = match self.written.take(number) {
+            Some(Written::Holding(partition, holding, is_unsure)) => (partition, holding, is_unsure),
             Some(Written::Log(pair, name)) => return self.take_part(copies, pair, name),
             None => return,
         };
@@ -433,9 +455,10 @@ impl Moving {
         mover.ownership.adopt(holding.clone());
         copies.ground.adopt_holding(partition, holding.clone());
         copies.held.begin_holding(copies.now, copies.ground, partition);
-        // As it was written down.
-        if holding.settled().owners().contains(&me) && !before.contains(&me) {
+        if is_unsure {
             copies.held.doubt_forgotten(copies.ground, partition);
+        }
+        if is_unsure && !before.contains(&me) {
             copies.held.unfilled.insert(partition, Bytes::new());
         }
         copies.held.notes.push(Note::Moved(partition));

@@ -132,6 +132,12 @@ impl Hints {
         for home in lost {
             let Some(stock) = self.stocks.get(&(home, partition)).copied() else { continue };
             self.remove(home, partition, stock);
+            // They are adopted now: a delivery would take them out of the account a second time.
+            if let Some(home) = self.homes.get_mut(&home) {
+                let stays = |key: &ItemKey| key.hint_parts().is_none_or(|(_, of, _)| of != partition);
+                home.sent.retain(|_, (key, _)| stays(key));
+                home.queue.retain(|(key, _)| stays(key));
+            }
             if let Some(node) = ground.view.node_of(home) {
                 self.strays.add(node, partition, stock);
             }

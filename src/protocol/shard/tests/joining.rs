@@ -1,15 +1,17 @@
 //! Nodes that become owners: what they must have before they count, and what they must not bring along.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
-use super::cluster::{Cluster, address, put_of, values};
+use super::cluster::{Cluster, address, put_of, table_address, values};
 use super::exchanges::{place, shard};
-use super::failures::{quieten, sloppy};
+use super::failures::{hints, quieten, sloppy};
 use super::moving::{hear, owners, settle, three_of, want};
 use super::reaping::delete_of;
 use crate::protocol::ring::Seat;
 use crate::protocol::shard::{Broken, Room, Space};
-use crate::protocol::types::{Address, Durability, NodeId};
+use crate::protocol::types::{Durability, NodeId};
 use crate::protocol::wire::{Kind, PutRequest};
 
 /// What it had no room for was taken for damage, and after 15 s for compared.
@@ -65,7 +67,7 @@ fn value_that_was_reaped_while_a_guest_copied_it_does_not_come_back_with_one_old
 /// The client of a write that was replaced long ago repeats it, to a node that was no owner then.
 #[test]
 fn late_retry_at_a_new_owner_is_known_also_in_a_lww_table_and_after_a_delete() {
-    let latest = Address::new("latest".into(), "k".into(), Bytes::new()).unwrap();
+    let latest = table_address("latest", "k");
     for (k, left) in
         [(address("k"), &["second"][..]), (latest.clone(), &["second"]), (address("k"), &[]), (latest, &[])]
     {
@@ -161,4 +163,90 @@ fn read_shows_nothing_that_it_could_store_with_the_old_crew_only() {
         cluster.settle();
         assert_eq!(cluster.told.remove(&read).map(|told| values(&told.got())).is_some(), broken.is_some());
     }
+}
+
+/// It refused what the guest gave it, so no exchange was ever complete; and it gave nothing of an item that it had no
+/// room to join.
+#[test]
+fn owner_whose_disk_is_full_is_relieved_and_gives_what_only_it_has() {
+    let mut cluster = three_of(4);
+    let (k, large) = (address("k"), "y".repeat(5_000));
+    cluster.lose = Box::new(|flight| flight.from == 2 || flight.to == 2);
+    cluster.put(2, &PutRequest { w: 1, ..put_of(&k, 1, "x", &Bytes::new()) }).put();
+    cluster.put(0, &put_of(&k, 2, &large, &Bytes::new())).put();
+    let disks: Vec<_> = cluster.nodes.iter().map(|node| node.disk.clone()).collect();
+    for is_away in [true, false] {
+        let mut cluster = three_of(4);
+        (0..4).for_each(|at| cluster.crash(at));
+        cluster.nodes.iter_mut().zip(&disks).for_each(|(node, disk)| node.disk = disk.clone());
+        for at in [0, 1, 3] {
+            cluster.boot(at, false);
+        }
+        want(&mut cluster, &[0, 1, 3]);
+        if is_away {
+            settle(&mut cluster);
+            quieten(&mut cluster);
+        }
+        cluster.boot(2, false);
+        cluster.nodes[2].shard.as_mut().unwrap().set_room(Room::Emergency, Space::default());
+        settle(&mut cluster);
+        assert_eq!(cluster.copy(3, &k).versions().len(), 2, "away: {is_away}");
+    }
+}
+
+/// Its disk is from before the move. That it is to own the partition it hears from one who missed the end.
+#[test]
+fn rule_4_an_owner_that_never_caught_up_is_in_doubt_also_when_it_hears_of_the_move_step_by_step() {
+    let mut cluster = three_of(4);
+    let (k, backup) = (address("k"), cluster.nodes[3].disk.clone());
+    let partition = place(&cluster, &k).0;
+    cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Log));
+    want(&mut cluster, &[0, 1, 3]);
+    quieten(&mut cluster);
+    cluster.crash(2);
+    cluster.lose = Box::new(|_| false);
+    settle(&mut cluster);
+    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+    cluster.crash(3);
+    cluster.nodes[3].disk = backup;
+    cluster.lose = Box::new(|flight| (flight.from < 2) != (flight.to < 2));
+    (2..4).for_each(|at| cluster.boot(at, false));
+    quieten(&mut cluster);
+    assert_eq!(owners(&cluster, 3, partition), [0, 1, 2, 3]);
+    cluster.lose = Box::new(|flight| matches!(flight.frame.kind(), Some(Kind::CompareReply | Kind::PageReply)));
+    (0..2).for_each(|_| quieten(&mut cluster));
+    assert_eq!(owners(&cluster, 3, partition), [0, 1, 3]);
+    assert!(cluster.copy(3, &k).is_empty() && shard(&cluster, 3).is_unverified());
+    cluster.lose = Box::new(|_| false);
+    (0..2).for_each(|_| quieten(&mut cluster));
+    assert!(!cluster.copy(3, &k).is_empty() && !shard(&cluster, 3).is_unverified());
+}
+
+/// It was taken out of the account by its delivery and by its adoption, and another hint was forgotten for it.
+#[test]
+fn hint_on_its_way_to_one_that_ceases_to_be_an_owner_is_counted_once() {
+    let mut cluster = three_of(4);
+    let k = address("k");
+    cluster.crash(2);
+    cluster.put(0, &PutRequest { w: 3, ..sloppy(&k, 1, "v", &Bytes::new()) }).put();
+    cluster.boot(2, false);
+    cluster.pass(Duration::from_millis(1));
+    let mut delivered = None;
+    while let Some(flight) = cluster.flights.pop_front() {
+        match flight.to == 3 && flight.frame.kind() == Some(Kind::MergeReply) {
+            true => delivered = Some(flight),
+            false => cluster.deliver(flight),
+        }
+    }
+    cluster.nodes[3].disk.holds_pages = true;
+    want(&mut cluster, &[0, 1, 3]);
+    while owners(&cluster, 3, place(&cluster, &k).0) != [0, 1, 3] {
+        cluster.pass(Duration::from_millis(50));
+        cluster.settle();
+    }
+    cluster.deliver(delivered.unwrap());
+    assert_eq!((hints(&cluster), shard(&cluster, 3).hint_stock().0), (1, 1), "it is being adopted");
+    cluster.nodes[3].disk.holds_pages = false;
+    quieten(&mut cluster);
+    assert_eq!((hints(&cluster), shard(&cluster, 3).hint_stock().0), (0, 0));
 }
