@@ -119,7 +119,7 @@ impl<I: Items> Objects<I> {
     ) -> Result<Option<u64>, Failed<I>> {
         let trace = self.trace(bucket, garbage).await?;
         let collected = match garbage.judge(trace, self.items.now(), &self.patience) {
-            Verdict::Collect if self.end_upload(bucket, garbage).await? => Some(0),
+            Verdict::Collect if end_upload(self, bucket, garbage).await? => Some(0),
             Verdict::Collect => Some(self.collect(garbage).await?),
             Verdict::Spare => Some(0),
             Verdict::Wait(until) => {
@@ -130,18 +130,6 @@ impl<I: Items> Objects<I> {
         };
         self.remove(at, token).await?;
         Ok(collected)
-    }
-
-    /// An upload in parts whose record has outlived its object could be finished again while its chunks go. It is given
-    /// up, and goes that way. Whether it was such a one.
-    async fn end_upload(&self, bucket: &BucketName, garbage: &Garbage) -> Result<bool, Failed<I>> {
-        if garbage.cause != Cause::Replaced || !garbage.in_parts {
-            return Ok(false);
-        }
-        match self.abort(bucket, &ObjectName::new(&garbage.name)?, garbage.upload).await {
-            Err(ObjectError::NoSuchUpload) => Ok(false),
-            aborted => aborted.map(|()| true),
-        }
     }
 
     /// What there is of an upload.
@@ -186,5 +174,17 @@ impl<I: Items> Objects<I> {
             }
         }
         Ok(chunks)
+    }
+}
+
+/// An upload in parts whose record has outlived its object could be finished again while its chunks go. It is given
+/// up, and goes that way. Whether it was such a one.
+async fn end_upload<I: Items>(objects: &Objects<I>, bucket: &BucketName, garbage: &Garbage) -> Result<bool, Failed<I>> {
+    if garbage.cause != Cause::Replaced || !garbage.in_parts {
+        return Ok(false);
+    }
+    match objects.abort(bucket, &ObjectName::new(&garbage.name)?, garbage.upload).await {
+        Err(ObjectError::NoSuchUpload) => Ok(false),
+        aborted => aborted.map(|()| true),
     }
 }

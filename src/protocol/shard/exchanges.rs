@@ -498,10 +498,7 @@ impl Exchanges {
                     (Some(Kind::MergeReply), _) if noted == Some(false) => Moved::Failed,
                     (Some(Kind::MergeReply), _) if refused.any && then == Moved::Equal => Moved::Obsolete,
                     (Some(Kind::MergeReply), _) => then,
-                    // A full owner must not hold up the move that relieves it; but who leaves keeps what nobody took.
-                    (_, Some(FailureCode::DiskFull)) if partition.is_some_and(|of| !is_leaving(copies, of)) => {
-                        Moved::Unreadable
-                    }
+                    // Not `DiskFull`: a newcomer would count without the clock of an owner that had no room.
                     (_, Some(FailureCode::Unreadable)) => Moved::Unreadable,
                     _ => Moved::Failed,
                 };

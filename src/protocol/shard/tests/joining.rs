@@ -165,10 +165,9 @@ fn read_shows_nothing_that_it_could_store_with_the_old_crew_only() {
     }
 }
 
-/// It refused what the guest gave it, so no exchange was ever complete; and it gave nothing of an item that it had no
-/// room to join.
+/// It gave nothing of an item that it had no room to join. While it is a settled owner, the move waits for room.
 #[test]
-fn owner_whose_disk_is_full_is_relieved_and_gives_what_only_it_has() {
+fn owner_whose_disk_is_full_gives_what_only_it_has() {
     let mut cluster = three_of(4);
     let (k, large) = (address("k"), "y".repeat(5_000));
     cluster.lose = Box::new(|flight| flight.from == 2 || flight.to == 2);
@@ -189,7 +188,11 @@ fn owner_whose_disk_is_full_is_relieved_and_gives_what_only_it_has() {
         }
         cluster.boot(2, false);
         cluster.nodes[2].shard.as_mut().unwrap().set_room(Room::Emergency, Space::default());
-        settle(&mut cluster);
+        if is_away {
+            settle(&mut cluster);
+        } else {
+            quieten(&mut cluster);
+        }
         assert_eq!(cluster.copy(3, &k).versions().len(), 2, "away: {is_away}");
     }
 }
