@@ -352,7 +352,8 @@ impl Operation {
             "responses": responses(&self.answers, &self.refusals, method == "HEAD"),
         });
         if let Some(content) = self.body {
-            told["requestBody"] = json!({"required": true, "content": content});
+            // No bytes are a value, too, and HTTP cannot tell them from no body.
+            told["requestBody"] = json!({"required": content.get(OCTETS).is_none(), "content": content});
         }
         if self.is_data {
             told["security"] = json!([{}, {"token": []}]);
