@@ -198,7 +198,7 @@ fn client_requests() {
         limit: 9,
         table: Bytes::from_static(b"t"),
         after: ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone(),
-        owner: 2,
+        of_quorum: true,
     };
     let inspect = InspectRequest { address: address() };
     fuzz(&[body!(put()), body!(get), body!(scan), body!(inspect)], |bytes| {

@@ -288,6 +288,7 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::Shard(Broken::ForgetWrites), &[Checker::Siblings], 400),
     (Mutation::Shard(Broken::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 60),
     (Mutation::CollectByMajority, &[Checker::AckedWrites], 150),
+    (Mutation::Shard(Broken::ListByOneOwner), &[Checker::AckedWrites], 100),
     (Mutation::Shard(Broken::TrustOwnPage), &[Checker::AckedWrites, Checker::Sessions], 100),
     (Mutation::ForgetArrival, &[Checker::Termination], 60),
     (Mutation::ForgetUnreachable, &[Checker::Detector], 400),

@@ -168,7 +168,7 @@ async fn export(
     in_flight: usize,
     out: &mut impl Write,
 ) -> anyhow::Result<Count> {
-    let mut scan = client.scan(table);
+    let mut scan = client.scan(table.as_ref());
     let partitions = u64::try_from(scan.partitions_left()).unwrap_or(u64::MAX);
     let mut meter = Meter::new("exporting", "partitions", partitions, 0);
     let mut count = Count::default();

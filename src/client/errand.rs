@@ -65,7 +65,7 @@ pub(super) struct Message<'a, B, R> {
 /// One request on its way.
 pub(super) struct Errand<'a> {
     shared: &'a Arc<Shared>,
-    address: &'a Address,
+    partition: PartitionId,
     asked: Asked,
     write_id: Option<WriteId>,
     timeout: Duration,
@@ -88,16 +88,21 @@ pub(super) struct Errand<'a> {
 impl<'a> Errand<'a> {
     pub(super) fn new(
         shared: &'a Arc<Shared>,
-        address: &'a Address,
+        address: &Address,
         asked: impl Into<Asked>,
         write_id: Option<WriteId>,
         timeout: Duration,
     ) -> Self {
+        Self { write_id, ..Self::at(shared, shared.map().partition_of(address), asked.into(), timeout) }
+    }
+
+    /// One that is about a whole partition.
+    pub(super) fn at(shared: &'a Arc<Shared>, partition: PartitionId, asked: Asked, timeout: Duration) -> Self {
         Self {
             shared,
-            address,
-            asked: asked.into(),
-            write_id,
+            partition,
+            asked,
+            write_id: None,
             timeout,
             deadline: Instant::now() + timeout,
             tried: Tried::default(),
@@ -122,8 +127,7 @@ impl<'a> Errand<'a> {
                 return Err(self.give_up());
             }
             if !self.in_flight.are_heard() {
-                let map = self.shared.map();
-                let partition = map.partition_of(self.address);
+                let (map, partition) = (self.shared.map(), self.partition);
                 if let Pick::Ask(candidate) = map.pick(partition, &self.tried, self.whom()) {
                     self.begin(&map, candidate, &message).await?;
                     continue;
@@ -147,8 +151,7 @@ impl<'a> Errand<'a> {
             if frame.header.forwarded()
                 && let Some(slot) = candidate.slot
             {
-                let map = self.shared.map();
-                map.note_relayed(map.partition_of(self.address), slot);
+                self.shared.map().note_relayed(self.partition, slot);
             }
             let read = if frame.kind() == Some(message.reply) {
                 (message.read)(frame.body)

@@ -8,7 +8,7 @@ use crate::model::records::RecordError;
 use crate::pki::TlsError;
 use crate::protocol::ring::{CharterError, LayoutError};
 use crate::protocol::types::limits::VALUE_BYTES_MAX;
-use crate::protocol::types::{ExpiryError, PartitionId, WriteId};
+use crate::protocol::types::{ExpiryError, WriteId};
 use crate::protocol::version::Dot;
 use crate::protocol::wire::{CursorError, Failure, FailureCode, WireError};
 use crate::transport::{BindError, SessionError};
@@ -78,19 +78,6 @@ pub enum ClientError {
          {VALUE_BYTES_MAX}; split it over several sort keys"
     )]
     TooLarge { found: usize, limit: usize },
-    /// Too few owners of a partition listed their keys. Retry when more nodes run.
-    #[error(
-        "partition {partition} was listed by {answered} of the {needed} owners that are needed to find every item: \
-         {last}"
-    )]
-    ScanIncomplete {
-        partition: PartitionId,
-        /// Owners that answered.
-        answered: usize,
-        /// Owners that are needed: n - w + 1.
-        needed: usize,
-        last: String,
-    },
     /// The roster has no such node. Nothing was sent. Whose fault: the caller's.
     #[error("{0} is no member of the cluster")]
     NoSuchNode(String),

@@ -90,7 +90,7 @@ impl Client {
 
     /// Lists the addresses of a table, or of all.
     #[must_use]
-    pub fn scan(&self, table: Option<TableName>) -> Scan {
+    pub fn scan(&self, table: Option<&TableName>) -> Scan {
         Scan::new(self.0.clone(), table)
     }
 

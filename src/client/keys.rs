@@ -53,12 +53,12 @@ impl Client {
         after: Option<&KeysCursor>,
         limit: usize,
     ) -> Result<KeysPage, ClientError> {
-        let mut scan = self.scan(Some(table.clone()));
+        let mut scan = self.scan(Some(table));
         if let Some(last) = after.map(KeysCursor::last) {
             if last.table() != table {
                 return Err(ClientError::Cursor(CursorError::Outside));
             }
-            scan = scan.behind_key(last);
+            scan.skip_key(last);
         }
         let (mut keys, mut looking) = (Vec::new(), VecDeque::<(Address, JoinHandle<_>)>::new());
         let mut is_listed = false;

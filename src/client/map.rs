@@ -154,10 +154,6 @@ impl Map {
         self.layout.id()
     }
 
-    pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
-        self.layout.partitions()
-    }
-
     pub(super) fn node(&self, id: NodeId) -> Option<&Arc<Node>> {
         let at = self.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
         self.nodes.get(at)

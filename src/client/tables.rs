@@ -204,7 +204,7 @@ impl TableKeeper {
     }
 
     async fn each_item(&self, name: &TableName, deed: Deed, done: &mut Extent) -> Result<(), ClientError> {
-        let mut scan = self.0.scan(Some(name.clone()));
+        let mut scan = self.0.scan(Some(name));
         let (mut working, mut failed, mut is_listed) = (VecDeque::new(), None, false);
         loop {
             while !is_listed && working.len() < KEYS_AT_ONCE {

@@ -190,7 +190,7 @@ impl Session {
             (chance.below(*partitions), scanned(chance))
         };
         let table = self.items.borrow().table().clone();
-        let mut scan = self.client.scan(Some(table)).skip_partitions(usize::try_from(skipped).unwrap_or(0));
+        let mut scan = self.client.scan(Some(&table)).skip_partitions(usize::try_from(skipped).unwrap_or(0));
         let listing = async {
             for _ in 0..wanted {
                 if scan.next().await?.is_none() {
@@ -273,7 +273,6 @@ pub(super) fn error_name(error: &ClientError) -> &'static str {
         ClientError::Unanswered { .. } => "unanswered",
         ClientError::Corrupt { .. } => "corrupt",
         ClientError::Malformed { .. } => "malformed",
-        ClientError::ScanIncomplete { .. } => "scan_incomplete",
         ClientError::TooLarge { .. } => "too_large",
         ClientError::Tls(_)
         | ClientError::Bind(_)

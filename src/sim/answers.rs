@@ -44,7 +44,7 @@ pub(super) fn hear(world: &mut World, keepers: &Keepers, id: u64, attempt: u32, 
         }
         Some(Kind::ScanReply) => {
             let reply = ScanReply::decode(frame.body).expect("a node's answer decodes");
-            scanned(world, id, &reply);
+            ranging::scanned(world, id, &reply);
         }
         kind => {
             let text = format!("operation {id} was answered with a frame of kind {kind:?}");
@@ -170,36 +170,15 @@ fn check_copies(world: &mut World, id: u64, item: usize, reply: &PutReply) {
     }
 }
 
-fn scanned(world: &mut World, id: u64, reply: &ScanReply) {
-    let Some(operation) = world.crowd.operations.remove(&id) else { return };
-    let Wish::Scan { partition, after } = operation.wish else { return };
-    let rises = reply.keys.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
-    let follows = reply.keys.first().is_none_or(|first| *first > after);
-    if !rises || !follows {
-        let text = format!("operation {id} listed {partition} out of order");
-        world.find(Checker::Siblings, text);
-    }
-    world.tally.scans += 1;
-    match reply.keys.last().filter(|_| reply.more) {
-        Some(last) => {
-            let wish = Wish::Scan { partition, after: last.clone() };
-            talk::begin(world, operation.session, wish, operation.node);
-        }
-        None => talk::rest(world, operation.session),
-    }
-}
-
 fn failed(world: &mut World, keepers: &Keepers, id: u64, failure: &Failure) {
     let Some(node) = world.crowd.operations.get(&id).map(|operation| operation.node + 1) else { return };
     world.log(|| format!("operation {id} failed at n{node}: {}", failure.message));
     world.tally.failures += 1;
-    let Some(operation) = world.crowd.operations.get(&id) else { return };
     let ours = matches!(
         failure.code,
         FailureCode::BadInput | FailureCode::NotAllowed | FailureCode::Uninitialised | FailureCode::Unsupported
     );
-    let scan = matches!(operation.wish, Wish::Scan { .. });
-    if ours || (failure.code == FailureCode::Stale && !scan) {
+    if ours || failure.code == FailureCode::Stale {
         let text = format!("operation {id} was refused though nothing is wrong with it: {}", failure.message);
         world.find(Checker::Termination, text);
     }

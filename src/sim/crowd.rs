@@ -82,7 +82,7 @@ pub(super) struct Expected {
 pub(super) enum Wish {
     Get { item: usize, r: u8 },
     Put { item: usize, want: Want, write_id: WriteId, token: Bytes, value: Bytes, checksum: u64, expires_at: Expiry },
-    Scan { partition: PartitionId, after: Bytes },
+    Scan { partition: PartitionId, after: Bytes, expected: Vec<Expected> },
     Range { first: Address, until: Bytes, reverse: bool, limit: u16, expected: Vec<Expected> },
 }
 

@@ -76,6 +76,10 @@ fn provoke_shard(options: &mut Options, rule: Broken) {
             among(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
             (options.load.keys, options.load.rangers, options.network.loss) = (10, 4, 50_000);
         }
+        Broken::ListByOneOwner => {
+            among(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
+            (options.load.keys, options.load.scanners, options.network.loss) = (200, 4, 50_000);
+        }
         Broken::KeepActorOfLostRecord => {
             among(options, &[Fault::BitRot, Fault::HeaderRot, Fault::Reset], options.durability);
             (options.nemesis.every_ms, options.load.keys, options.load.blind_writers) = (20, 3, 4);

@@ -1,17 +1,17 @@
-//! Clients that read ranges, and what a page must show.
+//! Clients that read ranges or list partitions, and what a page must show.
 //!
 //! A settled item of a page is judged as a read of it alone would be. One that the page leaves out is missed when a
 //! value of it was known before the range was asked for and nobody has replaced it since, whoever may know of that:
 //! then no moment of the range was without it.
 
-use super::crowd::{LATEST, TABLES, Wish};
+use super::crowd::{Expected, LATEST, TABLES, Wish};
 use super::finding::Checker;
 use super::history::Walls;
 use super::objects::{Answer, Keepers};
 use super::talk;
 use super::world::World;
 use crate::protocol::version::{ConflictPolicy, VersionVector};
-use crate::protocol::wire::RangeReply;
+use crate::protocol::wire::{RangeReply, ScanReply};
 
 /// A client hears what is in its range.
 pub(super) fn ranged(world: &mut World, keepers: &Keepers, id: u64, reply: RangeReply) {
@@ -43,16 +43,46 @@ pub(super) fn ranged(world: &mut World, keepers: &Keepers, id: u64, reply: Range
         let sort = world.oracle.items[known.item].address.sort();
         let passed = reply.end || if reverse { *sort >= reply.reach } else { *sort <= reply.reach };
         let shown = reply.items.iter().any(|(shown, _)| shown == sort);
-        if passed
-            && !shown
-            && let Some(dot) = world.oracle.items[known.item].must_show(&known.floor, walls)
-        {
-            let address = &world.oracle.items[known.item].address;
-            let text = format!("{who} leaves out {address:?}, whose value {dot} was known before and stands");
-            world.find(Checker::AckedWrites, text);
+        if passed && !shown {
+            check_left_out(world, known, walls, &who);
         }
     }
     world.tally.ranges += 1;
     keepers.hand_back(operation.session, || Answer::Page(reply));
     talk::rest(world, operation.session);
+}
+
+/// A client hears which items a partition has.
+pub(super) fn scanned(world: &mut World, id: u64, reply: &ScanReply) {
+    let Some(operation) = world.crowd.operations.remove(&id) else { return };
+    let Wish::Scan { partition, after, expected } = operation.wish else { return };
+    let rises = reply.keys.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
+    let follows = reply.keys.first().is_none_or(|first| *first > after);
+    if !rises || !follows {
+        let text = format!("operation {id} listed {partition} out of order");
+        world.find(Checker::Siblings, text);
+    }
+    let walls = Walls { latest: world.walls().latest, ..operation.walls };
+    for known in &expected {
+        let key = world.oracle.items[known.item].key.as_bytes();
+        if (!reply.more || Some(key) <= reply.keys.last()) && !reply.keys.contains(key) {
+            check_left_out(world, known, walls, &format!("scan {id} (at n{})", operation.node + 1));
+        }
+    }
+    world.tally.scans += 1;
+    match reply.keys.last().filter(|_| reply.more) {
+        Some(last) => {
+            let wish = talk::wish_scan(world, partition, last.clone());
+            talk::begin(world, operation.session, wish, operation.node);
+        }
+        None => talk::rest(world, operation.session),
+    }
+}
+
+fn check_left_out(world: &mut World, known: &Expected, walls: Walls, who: &str) {
+    let item = &world.oracle.items[known.item];
+    if let Some(dot) = item.must_show(&known.floor, walls) {
+        let text = format!("{who} leaves out {:?}, whose value {dot} was known before and stands", item.address);
+        world.find(Checker::AckedWrites, text);
+    }
 }

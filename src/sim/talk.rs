@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::crowd::{Expected, LATEST, MODIFIED, Operation, TABLES, Trade, WRITES_PER_KEY_MAX, Wish};
 use super::event::{Event, MS};
+use super::history::Item;
 use super::input::{Asker, Input, SeatId};
 use super::mutation::Mutation;
 use super::network::{CLIENT_LATENCY_NS_MAX, frame_of};
@@ -53,7 +54,7 @@ fn wish(world: &mut World, number: usize) -> Wish {
     if trade == Trade::Scanner {
         let partition = world.crowd.draw.below(u64::from(world.options.partitions));
         let partition = PartitionId::new(u16::try_from(partition).expect("at most 64 partitions"));
-        return Wish::Scan { partition, after: Bytes::new() };
+        return wish_scan(world, partition, Bytes::new());
     }
     if trade == Trade::Ranger {
         return wish_range(world);
@@ -262,9 +263,9 @@ fn body_of(world: &World, wish: &Wish, attempt: u32, strictness: Strictness) -> 
             .encode(&mut body);
             Kind::Put
         }
-        Wish::Scan { partition, after } => {
+        Wish::Scan { partition, after, .. } => {
             let (partition, after) = (*partition, after.clone());
-            ScanRequest { partition, limit: 5, table: Bytes::new(), after, owner: 0 }.encode(&mut body);
+            ScanRequest { partition, limit: 5, table: Bytes::new(), after, of_quorum: true }.encode(&mut body);
             Kind::Scan
         }
         Wish::Range { first, until, reverse, limit, .. } => {
@@ -373,10 +374,20 @@ pub(super) fn wish_page(world: &World, first: Address, until: Bytes, reverse: bo
         let within = other.sort() >= first.sort() && (until.is_empty() || *other.sort() < until);
         within && other.table() == first.table() && other.key() == first.key()
     };
-    let items = world.oracle.items.iter().enumerate().filter(|(_, other)| shares(&other.address));
-    let expected =
-        items.map(|(item, known)| Expected { item, floor: known.floor.clone(), gone: known.gone.clone() }).collect();
+    let expected = expected(world, |item| shares(&item.address));
     Wish::Range { first, until, reverse, limit, expected }
+}
+
+/// A page of the item keys of a partition.
+pub(super) fn wish_scan(world: &World, partition: PartitionId, after: Bytes) -> Wish {
+    let expected = expected(world, |item| item.partition == partition && *item.key.as_bytes() > after);
+    Wish::Scan { partition, after, expected }
+}
+
+/// What is known now of the items that a page is about.
+fn expected(world: &World, is_about: impl Fn(&Item) -> bool) -> Vec<Expected> {
+    let items = world.oracle.items.iter().enumerate().filter(|(_, known)| is_about(known));
+    items.map(|(item, known)| Expected { item, floor: known.floor.clone(), gone: known.gone.clone() }).collect()
 }
 
 /// Where a client's request for a node arrives: at either process, when there are two.

@@ -130,7 +130,8 @@ impl Session {
     async fn keys(&self, owner: usize, partition: PartitionId) -> Result<Vec<Bytes>, String> {
         let (mut keys, mut after) = (Vec::new(), Bytes::new());
         loop {
-            let request = ScanRequest { partition, limit: PAGE, table: Bytes::new(), after: after.clone(), owner: 0 };
+            let request =
+                ScanRequest { partition, limit: PAGE, table: Bytes::new(), after: after.clone(), of_quorum: false };
             let mut body = Vec::with_capacity(request.body_bytes());
             request.encode(&mut body);
             let frames = vec![self.frame(Kind::Scan, 1, body)];

@@ -153,7 +153,7 @@ fn interrupted_transfers_go_on_where_they_were() {
 /// How many chunks the cluster has.
 fn chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<usize, String> {
     let table = quorate::protocol::types::TableName::new("quorate.object-chunks".into()).expect("a good name");
-    let mut scan = client.scan(Some(table));
+    let mut scan = client.scan(Some(&table));
     let mut count = 0;
     while runtime.block_on(scan.next()).map_err(|error| error.to_string())?.is_some() {
         count += 1;

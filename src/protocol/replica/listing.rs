@@ -1,16 +1,8 @@
-//! Which items a partition has, by the lists of several of its owners; and where a list of keys goes on.
-//!
-//! A write that was acknowledged is on W of N owners. Any N - W + 1 owners therefore have at least one that holds it
-//! (the pigeonhole of quorums), so that many are asked, two of three by default, and their pages merged:
-//!
-//! ```text
-//!   owner 0:  a   c d | more after d        merged:  a b c d, then both are asked for the next page
-//!   owner 1:  a b   d | more after d
-//! ```
+//! A way through the items of a table, partition by partition; and where a list of keys goes on.
 //!
 //! The order of item keys is the same for everybody: by the hash of the key, and within one key by sort key. Whoever
-//! lists says here what it was told, and is told here whom to ask: the client over its lines, the HTTP door through its
-//! node.
+//! lists is told here what to ask, and says here what it was told: the client over its lines, the HTTP door through its
+//! node. Which owners have to tell is known where their holding is, in `shard/serving/scans.rs`.
 
 use core::fmt;
 use std::collections::VecDeque;
@@ -21,107 +13,101 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 
 use super::ItemKey;
-use crate::protocol::ring::KeyHash;
-use crate::protocol::types::Address;
+use crate::protocol::ring::{KeyHash, Layout, partition_of};
 use crate::protocol::types::limits::SORT_KEY_BYTES_MAX;
-use crate::protocol::wire::{CursorError, ScanReply};
+use crate::protocol::types::{Address, PartitionId, TableName};
+use crate::protocol::wire::{CursorError, ScanReply, ScanRequest};
 
-/// The items of one partition, in order.
-#[derive(Debug, Default)]
+/// Keys that one request asks for: about 30 KiB of short keys, and never a frame beyond 5 MiB of the longest.
+const PAGE_KEYS: u16 = 1_024;
+
+/// The items of a table, or of all, in order.
+#[derive(Debug)]
 pub struct Listing {
-    lists: Vec<OwnerList>,
+    table: Bytes,
+    hash_seed: u64,
+    partition_bits: u32,
+    /// Those that are not listed to their end.
+    partitions: VecDeque<PartitionId>,
+    /// What was told of the first of them and not taken yet, and whether there is more.
+    keys: VecDeque<Bytes>,
+    more: bool,
     /// The item key behind which it goes on.
     reached: Bytes,
 }
 
-/// What one owner has told and was not taken yet.
-#[derive(Debug)]
-struct OwnerList {
-    owner: usize,
-    keys: VecDeque<Bytes>,
-    more: bool,
-}
-
-/// What a listing has to know before it can go on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
-    /// The next page of this owner.
-    Page(usize),
-    /// One more owner.
-    Owner,
+/// How a listing goes on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Listable {
+    /// An item that some owner has; it may be deleted.
+    Item(Address),
+    /// Only with the answer to this: [`Listing::add_page`].
+    Ask(ScanRequest),
+    /// Not at all.
+    End,
 }
 
 impl Listing {
-    /// What lies behind an item key; all of it, behind an empty one.
+    /// Before the first item.
     #[must_use]
-    pub fn behind(reached: Bytes) -> Self {
-        Self { lists: Vec::new(), reached }
-    }
-
-    /// Behind which item key an owner is to be asked.
-    #[must_use]
-    pub fn reached(&self) -> &Bytes {
-        &self.reached
-    }
-
-    /// What is missing before [`Self::take_next`] can tell, when `owners` have to agree.
-    #[must_use]
-    pub fn wanted(&self, owners: usize) -> Option<Wanted> {
-        let dry = self.lists.iter().find(|list| list.more && list.keys.is_empty());
-        let another = (self.lists.len() < owners).then_some(Wanted::Owner);
-        dry.map(|list| Wanted::Page(list.owner)).or(another)
-    }
-
-    /// Asks one more owner from now on. Owners are numbered by the caller.
-    pub fn add(&mut self, owner: usize) {
-        self.lists.push(OwnerList { owner, keys: VecDeque::new(), more: true });
-    }
-
-    /// Asks an owner no more: it cannot answer.
-    pub fn remove(&mut self, owner: usize) {
-        self.lists.retain(|list| list.owner != owner);
-    }
-
-    /// Whether an owner is asked.
-    #[must_use]
-    pub fn has(&self, owner: usize) -> bool {
-        self.lists.iter().any(|list| list.owner == owner)
-    }
-
-    /// How many owners are asked.
-    #[must_use]
-    pub fn owners(&self) -> usize {
-        self.lists.len()
-    }
-
-    /// Notes the page that an owner has told.
-    pub fn add_page(&mut self, owner: usize, page: ScanReply) {
-        if let Some(list) = self.lists.iter_mut().find(|list| list.owner == owner) {
-            // An empty page that promises more would be asked for without end.
-            list.more = page.more && !page.keys.is_empty();
-            list.keys = page.keys.into();
+    pub fn new(layout: &Layout, table: Option<&TableName>) -> Self {
+        Self {
+            table: table.map_or_else(Bytes::new, |table| table.as_bytes().clone()),
+            hash_seed: layout.parameters().hash_seed,
+            partition_bits: layout.partition_bits(),
+            partitions: layout.partitions().collect(),
+            keys: VecDeque::new(),
+            more: true,
+            reached: Bytes::new(),
         }
     }
 
-    /// The next item key, once. None when there is none, if nothing is wanted.
-    pub fn take_next(&mut self) -> Option<Bytes> {
-        let next = self.lists.iter().filter_map(|list| list.keys.front()).min().cloned()?;
-        self.go_behind(next.clone());
-        Some(next)
+    /// Partitions that are not listed to their end.
+    #[must_use]
+    pub fn partitions_left(&self) -> usize {
+        self.partitions.len()
     }
 
-    /// Leaves out the other items of a key.
-    pub fn skip_key(&mut self, of: &Address, hash_seed: u64) {
-        self.go_behind(last_of(of, hash_seed));
+    /// Leaves out what is left of the present partition.
+    pub fn skip_partition(&mut self) {
+        self.partitions.pop_front();
+        (self.keys, self.more, self.reached) = (VecDeque::new(), true, Bytes::new());
     }
 
-    fn go_behind(&mut self, reached: Bytes) {
-        for list in &mut self.lists {
-            while list.keys.front().is_some_and(|key| *key <= reached) {
-                list.keys.pop_front();
+    /// Goes on behind all items of a key: the last one that was taken, or a later one.
+    pub fn skip_key(&mut self, of: &Address) {
+        let partition = partition_of(KeyHash::of(of, self.hash_seed), self.partition_bits);
+        while self.partitions.front().is_some_and(|first| *first < partition) {
+            self.skip_partition();
+        }
+        self.reached = last_of(of, self.hash_seed);
+        self.keys.drain(..self.keys.partition_point(|key| *key <= self.reached));
+    }
+
+    /// The next item, once; or what is to be asked for it, until that is answered.
+    pub fn take_next(&mut self) -> Listable {
+        while let Some(partition) = self.partitions.front().copied() {
+            if let Some(key) = self.keys.pop_front() {
+                self.reached = key;
+                // No request could name what has no address.
+                if let Some((_, address)) = ItemKey::parts_of(&self.reached) {
+                    return Listable::Item(address);
+                }
+            } else if self.more {
+                let (table, after) = (self.table.clone(), self.reached.clone());
+                return Listable::Ask(ScanRequest { partition, limit: PAGE_KEYS, table, after, of_quorum: true });
+            } else {
+                self.skip_partition();
             }
         }
-        self.reached = reached;
+        Listable::End
+    }
+
+    /// Notes the page that was asked for.
+    pub fn add_page(&mut self, page: ScanReply) {
+        // An empty page that promises more would be asked for without end.
+        self.more = page.more && !page.keys.is_empty();
+        self.keys = page.keys.into();
     }
 }
 
@@ -179,60 +165,6 @@ impl FromStr for KeysCursor {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn page(keys: &[&'static str], more: bool) -> ScanReply {
-        ScanReply { more, keys: keys.iter().map(|key| Bytes::from_static(key.as_bytes())).collect() }
-    }
-
-    #[test]
-    fn what_one_owner_lacks_is_told_by_another_once_and_in_order() {
-        let mut listing = Listing::default();
-        assert_eq!(listing.wanted(2), Some(Wanted::Owner));
-        listing.add(0);
-        listing.add(1);
-        assert_eq!(listing.wanted(2), Some(Wanted::Page(0)));
-        listing.add_page(0, page(&["a", "c"], true));
-        assert_eq!(listing.wanted(2), Some(Wanted::Page(1)));
-        listing.add_page(1, page(&["a", "b", "e"], false));
-        let mut found = Vec::new();
-        while listing.wanted(2).is_none() {
-            found.extend(listing.take_next());
-        }
-        // Whether there is something between c and e only the first one knows.
-        assert_eq!((found, listing.wanted(2)), (vec!["a".into(), "b".into(), "c".into()], Some(Wanted::Page(0))));
-        assert_eq!(listing.reached(), "c");
-        // It has gone, and a third one goes on from there.
-        listing.remove(0);
-        assert_eq!(listing.wanted(2), Some(Wanted::Owner));
-        listing.add(2);
-        listing.add_page(2, page(&["d"], true));
-        assert_eq!(listing.take_next().as_deref(), Some(&b"d"[..]));
-        // Who promises more and has nothing is at the end.
-        listing.add_page(2, page(&[], true));
-        assert_eq!(listing.wanted(2), None);
-        assert_eq!(listing.take_next().as_deref(), Some(&b"e"[..]));
-        assert_eq!((listing.wanted(2), listing.take_next()), (None, None));
-    }
-
-    #[test]
-    fn other_items_of_a_key_are_left_out() {
-        let key = |key: &'static str, sort: &'static str| Address::new("t".into(), key.into(), sort.into()).unwrap();
-        let item = |address: &Address| ItemKey::new(address, KeyHash::of(address, 7)).as_bytes().clone();
-        let mut keys: Vec<Bytes> = ["", "1", "2"].iter().map(|sort| item(&key("k", sort))).collect();
-        keys.push(item(&key("other", "")));
-        keys.sort();
-        let mut listing = Listing::default();
-        listing.add(0);
-        listing.add_page(0, ScanReply { more: false, keys: keys.clone() });
-        let mut found = Vec::new();
-        while let Some(next) = listing.take_next() {
-            let (_, address) = ItemKey::from_bytes(next).unwrap().parts().unwrap();
-            listing.skip_key(&address, 7);
-            found.push(address.key().clone());
-        }
-        found.sort();
-        assert_eq!(found, ["k", "other"]);
-    }
 
     #[test]
     fn cursor_comes_back_from_its_text_and_from_no_other() {

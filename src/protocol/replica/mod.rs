@@ -19,7 +19,7 @@ pub use key::{
     FILLED_UNSURE, FILLED_WHOLE, ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, hint_prefix, holding_key, lies_with_hints,
     sort_key_behind,
 };
-pub use listing::{KeysCursor, Listing, Wanted};
+pub use listing::{KeysCursor, Listable, Listing};
 pub use page::{RangePage, RangeRow};
 pub use partition::Partition;
 pub use storage::{

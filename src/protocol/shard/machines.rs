@@ -80,9 +80,9 @@ impl Machines {
     fn take_note(&mut self, copies: &mut Copies<'_>, note: Note) {
         match note {
             Note::Disturbed(pair) => self.exchanges.disturb(copies.now, pair),
-            Note::Elsewhere { source, frame, partition, owner } => {
+            Note::Elsewhere { source, frame, partition } => {
                 let correlation = frame.header.correlation;
-                let begun = self.requests.begin_relay(copies, source, frame, (partition, Strictness::Strict), owner);
+                let begun = self.requests.begin_relay(copies, source, frame, (partition, Strictness::Strict));
                 if let Err(failure) = begun {
                     copies.ground.reply_failure(source, correlation, &failure);
                 }
@@ -107,6 +107,7 @@ impl Machines {
     fn begin_again(&mut self, copies: &mut Copies<'_>, partition: PartitionId) {
         Renewal(&mut self.requests).begin_again(copies, partition);
         self.ranges.begin_again(copies, partition);
+        self.scans.begin_again(copies, partition);
     }
 
     /// Takes a frame in which somebody asks something of this node.
@@ -138,7 +139,7 @@ impl Machines {
             Some(Kind::Put) => self.requests.accept_put(copies, source, frame),
             Some(Kind::Range) => self.ranges.accept(copies, source, frame),
             Some(Kind::Stretch) => self.ranges.accept_stretch(copies, source, frame),
-            Some(Kind::Scan) => self.scans.accept_scan(copies, source, frame),
+            Some(Kind::Scan) => self.scans.accept(copies, source, frame),
             Some(Kind::Inspect) => self.serving.accept_inspect(copies, source, frame),
             Some(Kind::Read) => self.serving.accept_read(copies, source, frame),
             Some(Kind::Consult) => self.serving.accept_consult(copies, source, frame),
@@ -168,6 +169,7 @@ impl Machines {
         match Correlation::of(frame.header.correlation) {
             Correlation::Operation(_) | Correlation::Relay(_) => self.requests.handle_answer(copies, peer, frame),
             Correlation::Range(number) => self.ranges.handle_answer(copies, peer, number, Some(&frame)),
+            Correlation::Scan(number) => self.scans.handle_answer(copies.ground, peer, number, Some(&frame)),
             Correlation::Question(question) => self.handle_question(copies, peer, question, Some(&frame)),
             Correlation::Errand(errand) => self.handoff.handle_answer(copies, peer, errand, &frame),
         }
@@ -178,6 +180,7 @@ impl Machines {
         match Correlation::of(correlation) {
             Correlation::Operation(id) | Correlation::Relay(id) => self.requests.handle_failure(copies, peer, id),
             Correlation::Range(number) => self.ranges.handle_answer(copies, peer, number, None),
+            Correlation::Scan(number) => self.scans.handle_answer(copies.ground, peer, number, None),
             Correlation::Question(question) => self.handle_question(copies, peer, question, None),
             Correlation::Errand(_) => Handoff::handle_failure(copies, peer),
         }
@@ -220,13 +223,14 @@ impl Machines {
         let background = background.chain(Sweeping::next_wake(ground, held));
         let moves = self.moving.next_wake().into_iter().chain(self.filling.next_wake(held));
         let moves = moves.chain(self.comparing.next_wake());
-        requests.chain(hints).chain(background).chain(moves).min()
+        requests.chain(self.scans.next_wake()).chain(hints).chain(background).chain(moves).min()
     }
 
     /// Lets every machine do what is due.
     pub(super) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
         self.requests.handle_tick(copies);
         self.ranges.handle_tick(copies);
+        self.scans.handle_tick(copies.ground, copies.now.instant);
         self.adoption.handle_tick(copies);
         self.handoff.handle_tick(copies);
         self.moving.handle_tick(copies);

@@ -283,7 +283,7 @@ impl Shard {
 
     /// Takes the page of a scan that the storage was asked for.
     pub fn handle_scan(&mut self, id: ReadId, result: Result<ScanPage, ReadError>) {
-        self.machines.scans.handle_scan(&mut self.ground, id, result);
+        self.machines.scans.handle_page(&mut self.ground, id, result);
     }
 
     /// Takes a page of items that the storage was asked for.

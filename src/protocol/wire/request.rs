@@ -150,7 +150,7 @@ pub struct PutReply {
     pub stored: Stored,
 }
 
-/// Lists the addresses that one replica of a partition holds, in key order.
+/// Lists the addresses that a partition has, in key order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanRequest {
     /// Which partition.
@@ -161,9 +161,9 @@ pub struct ScanRequest {
     pub table: Bytes,
     /// After this item key; empty for the beginning.
     pub after: Bytes,
-    /// Which owner of the partition is to list, from 1; the node that is asked passes it on. 0 for that node itself,
-    /// which is all that nodes of version 0.1 know, and what a list is asked for with on its way between nodes.
-    pub owner: u8,
+    /// As a quorum of its owners has them, whichever node is asked. Else as that node alone has, which is all that
+    /// version 0.1 knows, and what owners ask each other.
+    pub of_quorum: bool,
 }
 
 /// A page of item keys.
@@ -395,8 +395,8 @@ impl Body for ScanRequest {
         out.put_u16(self.limit);
         put_bytes_u16(out, &self.table);
         put_bytes_u16(out, &self.after);
-        if self.owner > 0 {
-            out.put_u8(self.owner);
+        if self.of_quorum {
+            out.put_u8(1);
         }
     }
 }
@@ -410,7 +410,7 @@ impl ScanRequest {
             limit: reader.u16("limit")?,
             table: reader.bytes_u16("table")?,
             after: reader.bytes_u16("cursor")?,
-            owner: if reader.is_at_end() { 0 } else { reader.u8("owner")? },
+            of_quorum: !reader.is_at_end() && reader.u8("quorum")? != 0,
         };
         reader.finish()?;
         Ok(out)
@@ -428,12 +428,13 @@ impl Body for ScanReply {
 }
 
 impl ScanReply {
-    /// Whether the keys rise, from behind the one that was named: an owner that does not go on would be asked for the
-    /// same page for ever.
-    pub fn check_order(&self, after: &Bytes) -> Result<(), WireError> {
-        let goes_on = self.keys.first().is_none_or(|first| first > after);
-        match goes_on && self.keys.windows(2).all(|pair| matches!(pair, [a, b] if a < b)) {
-            true => Ok(()),
+    /// Reads the answer to a request. Its keys have to rise, from behind the one that was named: an owner that does not
+    /// go on would be asked for the same page for ever.
+    pub fn answering(request: &ScanRequest, body: Bytes) -> Result<Self, WireError> {
+        let page = Self::decode(body)?;
+        let goes_on = page.keys.first().is_none_or(|first| *first > request.after);
+        match goes_on && page.keys.is_sorted_by(|a, b| a < b) {
+            true => Ok(page),
             false => Err(WireError::Field { what: "order of keys", found: 0 }),
         }
     }

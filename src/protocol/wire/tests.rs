@@ -102,7 +102,7 @@ proptest! {
         prop_assert_eq!(GetReply::decode(reply.to_body()).unwrap(), reply.clone());
         prop_assert_eq!(PutReply::decode(put_reply.to_body()).unwrap(), put_reply);
         let (partition, table) = (PartitionId::new(9), Bytes::from_static(b"t"));
-        let scan = ScanRequest { partition, limit: 7, table, after, owner: r };
+        let scan = ScanRequest { partition, limit: 7, table, after, of_quorum: r % 2 == 0 };
         prop_assert_eq!(ScanRequest::decode(scan.to_body()).unwrap(), scan.clone());
         let scanned = ScanReply { more: true, keys: keys.clone() };
         prop_assert_eq!(ScanReply::decode(scanned.to_body()).unwrap(), scanned);

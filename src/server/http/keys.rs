@@ -12,7 +12,7 @@
 //! last key.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::State;
@@ -36,18 +36,14 @@ use super::response::json;
 use super::routes::Route;
 use super::{Door, Visitor, path};
 use crate::model::items::{ItemsPage, read_page};
-use crate::protocol::replica::{ItemKey, KeysCursor, Listing, Wanted};
-use crate::protocol::ring::{KeyHash, partition_of};
-use crate::protocol::shard::View;
-use crate::protocol::types::{Address, PartitionId, TableName};
-use crate::protocol::wire::{Body as _, Cursor, FailureCode, Kind, RangeRequest, ScanReply, ScanRequest};
+use crate::protocol::replica::{KeysCursor, Listable, Listing};
+use crate::protocol::types::Address;
+use crate::protocol::wire::{Body as _, Cursor, FailureCode, Kind, RangeRequest, ScanReply};
 
 /// Keys of a page when nothing is said.
 const KEYS_DEFAULT: u16 = 100;
 /// Keys that are looked at at once.
 const AT_ONCE: usize = 32;
-/// Items that one question lists: an answer of about 30 KiB.
-const LISTED_MAX: u16 = 1_024;
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "KeysPage")]
@@ -103,9 +99,15 @@ async fn list<D: Door>(desk: &Arc<Desk<D>>, parts: &Parts) -> Result<Response, R
         let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
         return Err(Refusal::failed(FailureCode::Uninitialised, text));
     };
-    let until = Instant::now() + budget;
-    let tour = Tour { desk, who: visitor(parts)?, view: &view, table, until, partitions: Vec::new(), current: None };
-    let (keys, next) = tour.behind(after.as_ref())?.page(usize::from(limit)).await?;
+    let mut listing = Listing::new(&view.layout, Some(&table));
+    if let Some(last) = after.as_ref().map(KeysCursor::last) {
+        if *last.table() != table {
+            return Err(bad(format!("the cursor is one of the table {}; send it there", last.table().as_str())));
+        }
+        listing.skip_key(last);
+    }
+    let tour = Tour { desk, who: visitor(parts)?, until: Instant::now() + budget, listing };
+    let (keys, next) = tour.page(usize::from(limit)).await?;
     let body = KeysJson { keys: keys.iter().map(KeyJson::of).collect(), next: next.map(|next| next.to_string()) };
     Ok(json(axum::http::StatusCode::OK, &body))
 }
@@ -114,33 +116,11 @@ async fn list<D: Door>(desk: &Arc<Desk<D>>, parts: &Parts) -> Result<Response, R
 struct Tour<'a, D> {
     desk: &'a Arc<Desk<D>>,
     who: &'a Visitor,
-    view: &'a View,
-    table: TableName,
     until: Instant,
-    /// Those that were not begun, the next one last.
-    partitions: Vec<PartitionId>,
-    current: Option<(PartitionId, Listing)>,
+    listing: Listing,
 }
 
 impl<D: Door> Tour<'_, D> {
-    /// Begins behind an earlier page.
-    fn behind(mut self, after: Option<&KeysCursor>) -> Result<Self, Refusal> {
-        self.partitions = self.view.layout.partitions().collect();
-        if let Some(last) = after.map(KeysCursor::last) {
-            if *last.table() != self.table {
-                return Err(bad(format!("the cursor is one of the table {}; send it there", last.table().as_str())));
-            }
-            let seed = self.view.layout.parameters().hash_seed;
-            let partition = partition_of(KeyHash::of(last, seed), self.view.layout.partition_bits());
-            self.partitions.retain(|later| *later > partition);
-            let mut listing = Listing::default();
-            listing.skip_key(last, seed);
-            self.current = Some((partition, listing));
-        }
-        self.partitions.reverse();
-        Ok(self)
-    }
-
     /// As many keys as are asked for, and where the next page begins.
     async fn page(mut self, limit: usize) -> Result<(Vec<Bytes>, Option<KeysCursor>), Refusal> {
         let (mut keys, mut last) = (Vec::new(), None);
@@ -174,72 +154,22 @@ impl<D: Door> Tour<'_, D> {
 
     /// The next key that some owner has items of, deleted ones included: as the address of its first possible item.
     async fn next_key(&mut self) -> Result<Next, Refusal> {
-        let seed = self.view.layout.parameters().hash_seed;
-        loop {
-            if Instant::now() >= self.until {
-                return Ok(Next::Late);
-            }
-            let Some((partition, mut listing)) = self.current.take() else {
-                let Some(next) = self.partitions.pop() else { return Ok(Next::End) };
-                self.current = Some((next, Listing::default()));
-                continue;
+        while Instant::now() < self.until {
+            let request = match self.listing.take_next() {
+                Listable::End => return Ok(Next::End),
+                Listable::Ask(request) => request,
+                Listable::Item(address) => {
+                    self.listing.skip_key(&address);
+                    let (table, key) = (address.table().as_bytes().clone(), address.key().clone());
+                    return Ok(Next::Key(path::address(table, key, Bytes::new())?));
+                }
             };
-            if let Err(refusal) = self.fill(partition, &mut listing).await {
-                // What was left of the time was too little for its owners: the page ends before it.
-                return if Instant::now() >= self.until { Ok(Next::Late) } else { Err(refusal) };
-            }
-            let Some(key) = listing.take_next() else { continue };
-            let found = ItemKey::parts_of(&key);
-            if let Some((_, address)) = &found {
-                listing.skip_key(address, seed);
-            }
-            self.current = Some((partition, listing));
-            if let Some((_, address)) = found {
-                return Ok(Next::Key(path::address(
-                    self.table.as_bytes().clone(),
-                    address.key().clone(),
-                    Bytes::new(),
-                )?));
-            }
-            tracing::warn!(%partition, "a node listed a key that is none; it is left out");
+            // Not what is left of the page's time: that would fail the last question, and with it the page.
+            let kinds = (Kind::Scan, Kind::ScanReply);
+            let answer = ask(self.desk, self.who, kinds, request.to_body(), self.desk.request_timeout).await?;
+            self.listing.add_page(ScanReply::answering(&request, answer).map_err(senseless)?);
         }
-    }
-
-    /// Asks owners until enough of them have told what comes next.
-    async fn fill(&self, partition: PartitionId, listing: &mut Listing) -> Result<(), Refusal> {
-        let replicas = usize::from(self.view.layout.parameters().replicas);
-        let needed = (replicas + 1).saturating_sub(usize::from(self.view.write_quorum)).clamp(1, replicas);
-        // Their places among the owners, from 1 as the node counts them.
-        let mut others = (1..=replicas).filter(|place| !listing.has(*place)).collect::<Vec<_>>().into_iter();
-        let mut trouble = None;
-        while let Some(wanted) = listing.wanted(needed) {
-            match wanted {
-                Wanted::Page(owner) => match self.ask_owner(partition, owner, listing.reached()).await {
-                    Ok(page) => listing.add_page(owner, page),
-                    Err(refusal) => {
-                        listing.remove(owner);
-                        trouble = Some(refusal);
-                    }
-                },
-                Wanted::Owner => match others.next() {
-                    Some(owner) => listing.add(owner),
-                    None => return Err(incomplete(partition, listing.owners(), needed, trouble)),
-                },
-            }
-        }
-        Ok(())
-    }
-
-    async fn ask_owner(&self, partition: PartitionId, owner: usize, after: &Bytes) -> Result<ScanReply, Refusal> {
-        let (table, owner) = (self.table.as_bytes().clone(), u8::try_from(owner).unwrap_or(u8::MAX));
-        let request = ScanRequest { partition, limit: LISTED_MAX, table, after: after.clone(), owner };
-        let message = request.to_body();
-        // Half of the time: another owner may have to be asked instead.
-        let budget = (self.until.saturating_duration_since(Instant::now()) / 2).max(Duration::from_millis(1));
-        let answer = ask(self.desk, self.who, (Kind::Scan, Kind::ScanReply), message, budget).await?;
-        let page = ScanReply::decode(answer).map_err(senseless)?;
-        page.check_order(after).map_err(senseless)?;
-        Ok(page)
+        Ok(Next::Late)
     }
 
     /// Whether some item of a key shows a value.
@@ -264,16 +194,6 @@ enum Next {
     End,
     /// There may be, and no time for it.
     Late,
-}
-
-/// Too few owners of a partition have told.
-fn incomplete(partition: PartitionId, told: usize, needed: usize, trouble: Option<Refusal>) -> Refusal {
-    let why = trouble.map_or_else(String::new, |refusal| format!(" ({})", refusal.message));
-    let text = format!(
-        "{told} of {needed} owners of partition {partition} have told which keys it has{why}; ask again with the \
-         same cursor"
-    );
-    Refusal::failed(FailureCode::QuorumNotMet, text)
 }
 
 fn bad(message: String) -> Refusal {

@@ -1,7 +1,7 @@
 //! Notes: what one machine of a shard has to tell another, which it does not know.
 
 use crate::protocol::anti_entropy::{Outcome, Pair};
-use crate::protocol::shard::ground::{PeerIndex, Source};
+use crate::protocol::shard::ground::Source;
 use crate::protocol::types::PartitionId;
 use crate::protocol::wire::Frame;
 
@@ -10,8 +10,8 @@ use crate::protocol::wire::Frame;
 pub(crate) enum Note {
     /// A write may have missed an owner: an exchange compares the two soon.
     Disturbed(Pair),
-    /// A request that this node cannot carry out itself, for another owner: for any, unless one is named.
-    Elsewhere { source: Source, frame: Frame, partition: PartitionId, owner: Option<PeerIndex> },
+    /// A request that this node cannot carry out itself, for another owner.
+    Elsewhere { source: Source, frame: Frame, partition: PartitionId },
     /// This node goes by another holding of a partition, or has a place for it, or none any more.
     Moved(PartitionId),
     /// A member that knew other owners of a partition knows the present ones now.

@@ -18,6 +18,8 @@ pub enum Broken {
     ForgetWrites,
     /// A range shows what its coordinator holds, and asks nobody else.
     TrustOwnPage,
+    /// A scan lists what the first owner has who tells.
+    ListByOneOwner,
     /// Rules 4 and 5: the head of an item is taken for the item.
     TrustHead,
     /// Rule 4: an exchange counts before what it brought is fsynced.
@@ -82,7 +84,7 @@ pub enum Broken {
 
 impl Broken {
     /// Every one of them.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 38] = [
         Self::JoinByNewPolicy,
         Self::KeepStandInActor,
         Self::KeepActorOfLostRecord,
@@ -90,6 +92,7 @@ impl Broken {
         Self::ReplaceOwnCopy,
         Self::ForgetWrites,
         Self::TrustOwnPage,
+        Self::ListByOneOwner,
         Self::TrustHead,
         Self::CompareBeforeFsync,
         Self::CountGoneCopies,

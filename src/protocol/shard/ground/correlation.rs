@@ -11,6 +11,8 @@ const ERRAND: u64 = 1 << 62;
 const QUESTION: u64 = 1 << 61;
 /// Set in the correlations of what ranges ask: both bits, which nothing else has.
 const RANGE: u64 = ERRAND | QUESTION;
+/// Set beside those in what scans ask.
+const SCAN: u64 = 1 << 60;
 
 /// Whose frame it was that is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +23,8 @@ pub(crate) enum Correlation {
     Relay(u64),
     /// A range's, by its number.
     Range(u64),
+    /// A scan's, by its number.
+    Scan(u64),
     /// Of an exchange or a round of reaping, or for an item to be restored, by its number.
     Question(u64),
     /// A hint's on its way home, by its number; 0 when nobody waits for the answer.
@@ -34,6 +38,7 @@ impl Correlation {
             return Self::Relay(correlation);
         }
         match correlation & RANGE {
+            RANGE if correlation & SCAN != 0 => Self::Scan(correlation & (SCAN - 1)),
             RANGE => Self::Range(correlation & !RANGE),
             QUESTION => Self::Question(correlation & (QUESTION - 1)),
             ERRAND => Self::Errand(correlation & (QUESTION - 1)),
@@ -54,5 +59,10 @@ impl Correlation {
     /// The correlation of what a range asks.
     pub(crate) const fn range(number: u64) -> u64 {
         RANGE | number
+    }
+
+    /// The correlation of what a scan asks.
+    pub(crate) const fn scan(number: u64) -> u64 {
+        RANGE | SCAN | number
     }
 }

@@ -76,7 +76,7 @@ impl Requests {
         let request = GetRequest::decode(body.clone()).map_err(|error| refusal(&error))?;
         match copies.ground.place(source, &request.address, frame)? {
             Destination::Here(partition, _, header) if copies.ground.yields(partition) => {
-                self.begin_relay(copies, source, Frame::new(header, body), (partition, request.strictness), None)
+                self.begin_relay(copies, source, Frame::new(header, body), (partition, request.strictness))
             }
             Destination::Here(partition, _, header) if copies.reads_elsewhere(partition, &header) => {
                 let (frame, place) = (Frame::new(header, body), (partition, request.strictness));
@@ -86,7 +86,7 @@ impl Requests {
                 self.begin_get(copies, source, header, request, (partition, Role::Owner), hash)
             }
             Destination::OtherNode(partition, frame) => {
-                self.begin_relay(copies, source, frame, (partition, request.strictness), None)
+                self.begin_relay(copies, source, frame, (partition, request.strictness))
             }
             Destination::Done => Ok(()),
         }
@@ -98,13 +98,13 @@ impl Requests {
         check_table(&request.address, &frame.header)?;
         match copies.ground.place(source, &request.address, frame)? {
             Destination::Here(partition, _, header) if copies.ground.yields(partition) => {
-                self.begin_relay(copies, source, Frame::new(header, body), (partition, request.strictness), None)
+                self.begin_relay(copies, source, Frame::new(header, body), (partition, request.strictness))
             }
             Destination::Here(partition, hash, header) => {
                 self.begin_put(copies, source, header, request, (partition, Role::Owner), hash)
             }
             Destination::OtherNode(partition, frame) => {
-                self.begin_relay(copies, source, frame, (partition, request.strictness), None)
+                self.begin_relay(copies, source, frame, (partition, request.strictness))
             }
             Destination::Done => Ok(()),
         }
@@ -233,16 +233,15 @@ impl Requests {
         }
     }
 
-    /// Passes a client's request on to an owner of its partition; to one that is named, or to nobody.
+    /// Passes a client's request on to an owner of its partition.
     pub(super) fn begin_relay(
         &mut self,
         copies: &mut Copies<'_>,
         source: Source,
         frame: Frame,
         place: (PartitionId, Strictness),
-        owner: Option<PeerIndex>,
     ) -> Result<(), Failure> {
-        self.relaying.begin_relay(&mut self.ledger, copies, source, frame, place, owner)
+        self.relaying.begin_relay(&mut self.ledger, copies, source, frame, place)
     }
 
     /// Stands in where no owner took what was relayed.

@@ -47,11 +47,11 @@ pub(crate) struct Ranges {
     last: u64,
 }
 
-/// Who waits for a page.
+/// Who waits for a page. It may be as old as the question, so a doubt of then holds for it though it has ended since.
 #[derive(Debug)]
 enum Reader {
-    Own(u64),
-    Peer { partition: PartitionId, source: Source, correlation: u64, hash: u64 },
+    Own { number: u64, doubted: bool },
+    Peer { partition: PartitionId, source: Source, correlation: u64, hash: u64, doubted: bool },
 }
 
 /// A range that this shard coordinates.
@@ -104,13 +104,13 @@ impl Ranges {
             Destination::Done => Ok(()),
             // A stand-in knows nothing of what it was not told, so that nobody stands in.
             Destination::OtherNode(partition, frame) => {
-                copies.held.notes.push(Note::Elsewhere { source, frame, partition, owner: None });
+                copies.held.notes.push(Note::Elsewhere { source, frame, partition });
                 Ok(())
             }
             Destination::Here(partition, _, header)
                 if copies.ground.yields(partition) || copies.reads_elsewhere(partition, &header) =>
             {
-                copies.held.notes.push(Note::Elsewhere { source, frame: kept, partition, owner: None });
+                copies.held.notes.push(Note::Elsewhere { source, frame: kept, partition });
                 Ok(())
             }
             Destination::Here(partition, hash, _) => {
@@ -137,7 +137,7 @@ impl Ranges {
         let deadline = deadline_of(source, &frame.header);
         let (id, number) = (copies.held.items.next_read(), self.last + 1);
         self.last = number;
-        self.reads.insert(id, Reader::Own(number));
+        self.reads.insert(id, Reader::Own { number, doubted: copies.doubts(partition) });
         copies.storage.range(id, range.clone());
         let ranged = Ranged {
             source,
@@ -170,20 +170,21 @@ impl Ranges {
                 let failure = Failure::new(FailureCode::Unreadable, error.to_string());
                 copies.ground.reply_failure(source, correlation, &failure);
             }
-            (Some(Reader::Peer { partition, source, correlation, hash }), Ok(page)) => {
+            (Some(Reader::Peer { partition, source, correlation, hash, doubted }), Ok(page)) => {
                 copies.ground.counters.stretch_rows += page.len() as u64;
-                let reply = StretchReply { unverified: copies.doubts(partition), keys: keys_of(&page, hash) };
+                let unverified = doubted || copies.doubts(partition) || !copies.ground.owns(partition);
+                let reply = StretchReply { unverified, keys: keys_of(&page, hash) };
                 let header = copies.ground.answer(Kind::StretchReply, correlation);
                 let bytes = Frame::of(header, &reply);
                 copies.ground.reply(source, bytes);
             }
-            (Some(Reader::Own(number)), Err(error)) => self.range_elsewhere(copies, number, &error),
-            (Some(Reader::Own(number)), Ok(page)) => {
+            (Some(Reader::Own { number, .. }), Err(error)) => self.range_elsewhere(copies, number, &error),
+            (Some(Reader::Own { number, doubted }), Ok(page)) => {
                 copies.ground.counters.range_rows += page.len() as u64;
                 let Some(ranged) = self.under_way.get_mut(&number) else { return };
                 // A range that was passed on to an owner in doubt is read there all the same: what others have is
                 // compared with its page, which says nothing itself.
-                let doubts = copies.doubts(ranged.range.partition);
+                let doubts = doubted || copies.doubts(ranged.range.partition);
                 ranged.answered = ranged.asked;
                 ranged.counted = if doubts { Slots::default() } else { ranged.asked };
                 ranged.page = page;
@@ -200,7 +201,7 @@ impl Ranges {
             let failure = Failure::new(FailureCode::Unreadable, error.to_string());
             return copies.ground.reply_failure(source, frame.header.correlation, &failure);
         }
-        copies.held.notes.push(Note::Elsewhere { source, frame, partition: range.partition, owner: None });
+        copies.held.notes.push(Note::Elsewhere { source, frame, partition: range.partition });
     }
 
     /// Asks as many more owners as the quorum needs whether they have the same, the most willing first.
@@ -286,7 +287,7 @@ impl Ranges {
         self.admit()?;
         let id = copies.held.items.next_read();
         let correlation = header.correlation;
-        self.reads.insert(id, Reader::Peer { partition, source, correlation, hash });
+        self.reads.insert(id, Reader::Peer { partition, source, correlation, hash, doubted: copies.doubts(partition) });
         let (limit, bytes) = (usize::MAX, usize::MAX);
         copies.storage.range(
             id,

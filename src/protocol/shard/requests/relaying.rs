@@ -31,7 +31,7 @@ pub(super) struct Relaying {
 }
 
 impl Relaying {
-    /// Passes a client's request on to an owner of its partition; to one that is named, or to nobody.
+    /// Passes a client's request on to an owner of its partition.
     pub(super) fn begin_relay(
         &mut self,
         ledger: &mut Ledger,
@@ -39,7 +39,6 @@ impl Relaying {
         source: Source,
         frame: Frame,
         (partition, strictness): (PartitionId, Strictness),
-        owner: Option<PeerIndex>,
     ) -> Result<(), Failure> {
         // Whoever passed it on knows other owners.
         if frame.header.forwarded() {
@@ -54,7 +53,7 @@ impl Relaying {
             kind,
             frame.body,
             partition,
-            owner.map_or_else(|| candidates(copies, partition), |owner| vec![owner]),
+            candidates(copies, partition),
             deadline,
         );
         (relay.strictness, relay.expiries) = (strictness, expiries);

@@ -12,7 +12,8 @@ use crate::protocol::membership::Walls;
 use crate::protocol::merkle::{Listed, item_hash};
 use crate::protocol::replica::{
     Batch, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, LOG_BYTES_MAX, Lookup, PartitionImage,
-    RANGE_ROWS_MAX, RangePage, ReadError, ReadId, ScanRange, Storage, hint_prefix, holding_key, lies_with_hints,
+    RANGE_ROWS_MAX, RangePage, ReadError, ReadId, ScanPage, ScanRange, Storage, hint_prefix, holding_key,
+    lies_with_hints,
 };
 use crate::protocol::ring::{Crew, Holding, KeyHash, Member, Parameters, Roster, partition_of};
 use crate::protocol::shard::{
@@ -25,7 +26,7 @@ use crate::protocol::types::{
 use crate::protocol::version::{ConflictPolicy, Siblings, checksum, first_expiry, is_reapable, shows_nothing};
 use crate::protocol::wire::{
     Body, Creation, Failure, Frame, FrameDecoder, GetReply, GetRequest, Header, InspectReply, InspectRequest, Kind,
-    PutReply, PutRequest, RangeReply, TableRecord, Want, decode_control,
+    PutReply, PutRequest, RangeReply, ScanReply, TableRecord, Want, decode_control,
 };
 
 /// An ordered map per partition.
@@ -45,6 +46,7 @@ pub(super) struct Disk {
     pub(super) lists: Vec<(ReadId, ItemRange)>,
     /// Ranges to be answered.
     pub(super) ranges: Vec<(ReadId, KeyRange)>,
+    scans: Vec<(ReadId, ScanPage)>,
     /// Keys whose reads fail.
     pub(super) broken: Vec<Bytes>,
     /// How often it was told that what it holds is not what was written.
@@ -167,7 +169,12 @@ impl Storage for Disk {
         self.distrusted += 1;
     }
 
-    fn scan(&mut self, _id: ReadId, _partition: PartitionId, _range: ScanRange) {}
+    fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
+        let here = self.items.keys().filter(|(of, key)| *of == partition && key[0] == 1).map(|(_, key)| key);
+        let mut keys = here.filter(|key| range.after.as_ref().is_none_or(|after| *key > after.as_bytes())).cloned();
+        self.scans
+            .push((id, ScanPage { keys: keys.by_ref().take(range.limit).collect(), more: keys.next().is_some() }));
+    }
 
     fn items(&mut self, id: ReadId, range: ItemRange) {
         self.lists.push((id, range));
@@ -239,6 +246,7 @@ pub(super) enum Told {
     Put(PutReply),
     Inspected(InspectReply),
     Ranged(RangeReply),
+    Scanned(ScanReply),
     Failed(Failure),
     Other(Kind),
 }
@@ -411,6 +419,7 @@ impl Cluster {
                 let page = node.disk.page_of_key(&range);
                 shard.handle_range(now, id, Ok(page), &mut node.disk);
             }
+            node.disk.scans.drain(..).for_each(|(id, page)| shard.handle_scan(id, Ok(page)));
             let more = shard.has_turn();
             for output in outputs {
                 self.carry_out(at, output);
@@ -458,6 +467,7 @@ impl Cluster {
                     Some(Kind::PutReply) => Told::Put(PutReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::InspectReply) => Told::Inspected(InspectReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::RangeReply) => Told::Ranged(RangeReply::decode(frame.body.clone()).unwrap()),
+                    Some(Kind::ScanReply) => Told::Scanned(ScanReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::Error) => Told::Failed(decode_control(&frame.body, "error").unwrap()),
                     kind => Told::Other(kind.unwrap()),
                 };

@@ -19,6 +19,7 @@ mod ranging;
 mod reaping;
 mod replacing;
 mod rules;
+mod scanning;
 mod serving;
 mod slow;
 mod strays;

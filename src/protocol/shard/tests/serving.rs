@@ -7,9 +7,9 @@ use proptest::prelude::*;
 
 use super::cluster::{Cluster, Flight, address, put_of, values};
 use crate::protocol::ring::LayoutId;
+use crate::protocol::types::Durability;
 use crate::protocol::types::limits::VERSIONS_MAX;
-use crate::protocol::types::{Durability, PartitionId};
-use crate::protocol::wire::{Body, FailureCode, Frame, Header, Kind, PutRequest, ScanRequest};
+use crate::protocol::wire::{Body, FailureCode, Frame, Header, Kind, PutRequest};
 
 fn three() -> Cluster {
     Cluster::new(3, 3, Durability::Os)
@@ -41,26 +41,6 @@ fn value_over_the_limit_is_refused_with_the_limit() {
     let failure = cluster.put(0, &put_of(&address("k"), 1, &"x".repeat(10_001), &none())).failed();
     assert_eq!(failure.code, FailureCode::TooLarge);
     assert!(failure.message.contains("10001 bytes") && failure.message.contains("is 10000"), "{failure}");
-}
-
-/// Two of three lists are counted as having every acknowledged item among them: one that may lack some would hide them.
-#[test]
-fn owner_in_doubt_lists_nothing_also_when_another_node_passes_the_question_on() {
-    let mut cluster = three();
-    let ask = |cluster: &mut Cluster, node: usize, owner: u8| {
-        let (partition, limit) = (PartitionId::new(0), 9);
-        let mut body = Vec::new();
-        ScanRequest { partition, limit, table: none(), after: none(), owner }.encode(&mut body);
-        let id = cluster.request(node, Kind::Scan, body);
-        cluster.settle();
-        cluster.told.remove(&id).map(|told| told.failed().code)
-    };
-    cluster.nodes[2].shard.as_mut().unwrap().set_unverified(true);
-    assert_eq!([0, 1, 2].map(|node| ask(&mut cluster, node, 0)), [None, None, Some(FailureCode::Unreadable)]);
-    let mut told = [1, 2, 3].map(|owner| ask(&mut cluster, 0, owner));
-    told.sort_by_key(Option::is_some);
-    assert_eq!(told, [None, None, Some(FailureCode::Unreadable)], "each place among the owners is another node");
-    assert_eq!(ask(&mut cluster, 0, 4), Some(FailureCode::BadInput));
 }
 
 #[test]
