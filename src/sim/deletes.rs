@@ -66,6 +66,10 @@ pub(super) fn committed(
             let known = |dot| before.versions().iter().any(|version| version.dot == dot);
             let swept = after.versions().iter().filter(|version| version.ends().is_some() && !known(version.dot));
             world.tally.swept += swept.count() as u64;
+            if after.is_dead() {
+                let deletes = after.versions().iter().map(|version| version.dot).collect();
+                world.oracle.items[at].graves.entry(deletes).or_default().join(after.vector());
+            }
         }
     }
     match (at, before, stored) {
@@ -174,7 +178,10 @@ fn ignorant(world: &World, number: u16, (at, copy): (usize, &Siblings), past: &[
     let lacks = |owner: u16| {
         let node = &world.nodes[usize::from(owner)];
         let held = item.past_of(node.disk.held(item.partition, item.key.as_bytes()))?;
-        let missing = past.iter().find(|dot| !held.covers(**dot) && !item.is_over(**dot))?;
+        // The clock of one whose process has ended since it was asked is not at hand.
+        let clock = shard_of(node, item.partition).and_then(|shard| shard.clock(item.partition));
+        let refuses = |dot: Dot| item.is_buried(dot) && clock.is_none_or(|clock| clock.covers(dot));
+        let missing = past.iter().find(|dot| !held.covers(**dot) && !item.is_over(**dot) && !refuses(**dot))?;
         (!node.damaged).then(|| (owner, format!("does not know {missing}; it has {held:?}")))
     };
     let among = |owners: &[u16]| owners.iter().copied().filter(|owner| *owner != number).find_map(lacks);

@@ -72,6 +72,8 @@ pub(super) struct Item {
     pub(super) floor: VersionVector,
     /// What some owner has reaped: deleted, and forgotten since (rule 8).
     pub(super) gone: VersionVector,
+    /// The pasts of copies that had nothing but tombstones, by the dots of those.
+    pub(super) graves: BTreeMap<Vec<Dot>, VersionVector>,
     /// What some owner has stripped from the item's past (rule 13).
     pub(super) stripped: VersionVector,
     /// Some owner has stripped an entry, also one that a newer version of its actor stands in for.
@@ -141,6 +143,17 @@ impl Item {
     /// Whether an owner may know nothing of a dot any more: it was deleted and reaped, or replaced and stripped.
     pub(super) fn is_over(&self, dot: Dot) -> bool {
         self.gone.covers(dot) || self.is_stripped(dot)
+    }
+
+    /// Whether a dot gave way to tombstones that are all reaped, perhaps from copies that had not met it: a twin that
+    /// came late (seed 772945588565414).
+    ///
+    /// A clock may cover it without a copy. It was replaced, as `dominated` has checked of the copy that said so: to
+    /// refuse it is right. And who has reaped those tombstones refuses them as well (rule 8), so that nothing is left
+    /// there in whose past it could stand. It is not `gone`: an owner that has not heard of it may still take it.
+    pub(super) fn is_buried(&self, dot: Dot) -> bool {
+        let are_reaped = |deletes: &[Dot]| !deletes.is_empty() && deletes.iter().all(|it| self.gone.covers(*it));
+        self.graves.iter().any(|(deletes, past)| past.covers(dot) && are_reaped(deletes))
     }
 
     /// Whether some owner has stripped a dot's entry from the item's past.

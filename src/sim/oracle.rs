@@ -133,6 +133,7 @@ impl Oracle {
             places: BTreeMap::new(),
             floor: VersionVector::new(),
             gone: VersionVector::new(),
+            graves: BTreeMap::new(),
             stripped: VersionVector::new(),
             shortened: false,
             spared: BTreeSet::new(),

@@ -131,7 +131,8 @@ fn unfounded(world: &World, number: u16, item: &Item) -> Option<String> {
     let node = &world.nodes[usize::from(number)];
     let clock = shard_of(node, item.partition)?.clock(item.partition)?;
     let held = item.past_of(node.disk.held(item.partition, item.key.as_bytes()))?;
-    let dot = item.all_dots().find(|dot| !held.covers(*dot) && clock.covers(*dot) && !item.is_over(*dot))?;
+    let is_obsolete = |dot: Dot| item.is_over(dot) || item.is_buried(dot);
+    let dot = item.all_dots().find(|dot| !held.covers(*dot) && clock.covers(*dot) && !is_obsolete(*dot))?;
     Some(format!("the clock of n{} covers {dot} of {:?}, which its copy does not know", number + 1, item.address))
 }
 
