@@ -148,6 +148,9 @@ fn check_copies(world: &mut World, id: u64, item: usize, reply: &PutReply) {
         };
         let owners = world.owners_by(PeerIndex::as_u16(peer.unwrap_or(PeerIndex::new(0))), seen);
         let mut owners = owners.into_iter().map(|owner| &world.nodes[usize::from(owner)]);
+        // Nobody tells a stand-in of a move. An owner that it knows may have taken the hint, given it to the next ones
+        // and dropped its copy (H9), all while the answer was on its way (seed 9310069381).
+        let has_moved = world.options.moves() && owners.clone().any(|owner| !owner.disk.has_place(seen.partition));
         let found = match copy.primary {
             true => knows(node, seen.key.as_bytes()),
             // A hint, or what became of it; or the copy of an owner that stood in for one of another crew.
@@ -155,6 +158,7 @@ fn check_copies(world: &mut World, id: u64, item: usize, reply: &PutReply) {
                 knows(node, seen.key.as_bytes())
                     || node.disk.stored_hints().any(hinted)
                     || owners.any(|owner| knows(owner, seen.key.as_bytes()) || owner.damaged)
+                    || has_moved && world.nodes.iter().any(|heir| knows(heir, seen.key.as_bytes()))
             }
         };
         if !found {
