@@ -61,6 +61,7 @@ const FOUND: &[(u64, &str)] = &[
     (9_200_000_887, "an owner that had missed a move settled the way back alone, on a node that had nothing"),
     (772_945_588_565_414, "the checker of clocks missed a twin that gave way to a tombstone reaped elsewhere"),
     (9_310_069_381, "the checker sought a delivered hint with an owner that had handed its partition on"),
+    (9_310_095_550, "the checker did not wait for a tombstone, and then took its reaping for idle talk"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.

@@ -285,8 +285,9 @@ pub(super) fn check_quiet(world: &mut World, before: &Tally, stamped_ahead: u64)
     });
     let n = u64::from(world.options.n);
     let comparisons = u64::from(world.options.partitions) * n * (n - 1) * COMPARISONS_MAX;
-    // Whoever reaps an item asks every member, and may begin with it in this very second.
-    let asked = stamped_ahead * u64::from(world.options.nodes);
+    // Whoever reaps an item asks every member, and may begin with it in this very second. Each of its N owners
+    // does so by its own timer, and knows nothing of the rounds of the others (seed 9310095550).
+    let asked = stamped_ahead * n * u64::from(world.options.nodes);
     // And members hear who owns a partition when one of them has reason to ask.
     let told = u64::from(world.options.partitions) * u64::from(world.options.nodes) * u64::from(world.options.moves());
     let frames_max = FRAMES_FREE + (comparisons + asked + told) * FRAMES_PER_COMPARISON;

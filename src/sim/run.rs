@@ -170,13 +170,14 @@ impl Run {
                 // First: whoever is held unreachable is not compared with, nor given its hints.
                 gossip::check_detectors(world, CONVERGENCE_NS_MAX);
                 convergence::check(world);
+                // What is not waited for now is reaped later, also if the clocks pass its stamp before it is quiet.
+                self.stamped_ahead = convergence::count_stamped_ahead(world);
                 world.phase = Phase::Ebb;
                 EBB_NS
             }
             Phase::Ebb => {
                 world.phase = Phase::Quiet;
                 self.settled = world.tally;
-                self.stamped_ahead = convergence::count_stamped_ahead(world);
                 QUIET_NS
             }
             Phase::Quiet => {
