@@ -62,6 +62,7 @@ const FOUND: &[(u64, &str)] = &[
     (772_945_588_565_414, "the checker of clocks missed a twin that gave way to a tombstone reaped elsewhere"),
     (9_310_069_381, "the checker sought a delivered hint with an owner that had handed its partition on"),
     (9_310_095_550, "the checker did not wait for a tombstone, and then took its reaping for idle talk"),
+    (9_310_036_233, "the checker held a read at R = 1 to its promise at an owner that a move had left behind"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.

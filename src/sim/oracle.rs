@@ -88,6 +88,8 @@ pub(super) struct Oracle {
     moves: bool,
     /// What tables do with concurrent versions changes.
     turns: bool,
+    /// Partitions that moved without so many owners as answer a request alone: there a read may miss a write.
+    pub(super) outrun: BTreeSet<PartitionId>,
     /// What the nodes' clocks say.
     pub(super) walls: Walls,
 }
@@ -286,7 +288,10 @@ impl Oracle {
             let text = format!("{who} was shown write {} of {:?} twice", version.write_id, item.address);
             return Err(siblings(&text));
         }
-        if let Some(missing) = floor.iter().find(|dot| !context.vector.covers(*dot) && !item.is_over(*dot)) {
+        let quorums_meet = !self.outrun.contains(&item.partition);
+        if quorums_meet
+            && let Some(missing) = floor.iter().find(|dot| !context.vector.covers(*dot) && !item.is_over(*dot))
+        {
             let known = item.places.get(&missing).and_then(|place| item.dots.get(*place));
             let write = known.map(|seen| seen.write_id.to_string()).unwrap_or_default();
             let acked = known.and_then(|seen| self.writes.get(&seen.write_id)).is_some_and(|w| !w.acked.is_empty());
@@ -303,6 +308,7 @@ impl Oracle {
             return Err(Finding::new(checker, text));
         }
         if let Some(modifiers) = item.modifiers
+            && quorums_meet
             && versions.len() > modifiers + item.unknown
         {
             let text = format!(

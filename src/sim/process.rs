@@ -306,6 +306,7 @@ fn commit(world: &mut World, number: u16, mut batch: Batch) -> Option<u64> {
 fn commit_now(world: &mut World, number: u16, batch: Batch) -> Option<()> {
     for mutation in &batch.mutations {
         deletes::check_heir(world, number, mutation);
+        stores::note_outrun(world, number, mutation);
         world.trace(|| Some(format!("n{} writes {}", number + 1, trace::of_write(mutation)?)));
     }
     let named = world.identity(number);

@@ -81,7 +81,9 @@ pub(super) fn scanned(world: &mut World, id: u64, reply: &ScanReply) {
 
 fn check_left_out(world: &mut World, known: &Expected, walls: Walls, who: &str) {
     let item = &world.oracle.items[known.item];
-    if let Some(dot) = item.must_show(&known.floor, walls) {
+    if !world.oracle.outrun.contains(&item.partition)
+        && let Some(dot) = item.must_show(&known.floor, walls)
+    {
         let text = format!("{who} leaves out {:?}, whose value {dot} was known before and stands", item.address);
         world.find(Checker::AckedWrites, text);
     }

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use super::finding::{Checker, Finding};
 use super::history::Item;
-use super::node::shard_of;
+use super::node::{Node, shard_of};
 use super::options::Fault;
 use super::world::World;
-use crate::protocol::replica::{ItemKey, open_copy};
+use crate::protocol::replica::{ItemKey, KeyKind, Mutation, open_copy};
+use crate::protocol::ring::Holding;
 use crate::protocol::types::{NodeId, PartitionId, WriteId};
 use crate::protocol::version::{Dot, VersionVector};
 
@@ -24,6 +25,28 @@ pub(super) fn check_owners(world: &mut World) {
     if differs || short.is_some() {
         let text = format!("the nodes' layouts differ ({differs}) or {short:?} has fewer than N distinct owners");
         world.finding = Some(Finding::new(Checker::Owners, text));
+    }
+}
+
+/// A node writes down who owns a partition: perhaps that a crew has settled without owners that were away.
+///
+/// H5 leaves fewer than half of a crew behind, who make no majority. But R or W may be as few: those answer alone,
+/// under the old name, and nothing that they know could tell them not to. What such requests promise ends there
+/// (`deploy/README.md`, seed 9310036233). That no write is lost is checked all the same.
+pub(super) fn note_outrun(world: &mut World, number: u16, Mutation { partition, key, value }: &Mutation) {
+    let few = usize::from(world.options.r.min(world.options.w));
+    if 2 * few >= usize::from(world.options.n) || key.first() != Some(&(KeyKind::Holding as u8)) {
+        return;
+    }
+    let holding = |node: &Node| Holding::from_record(node.disk.held_durably(*partition, key)?).ok();
+    let after = value.as_ref().and_then(|record| Holding::from_record(record).ok());
+    let (Some(before), Some(after)) = (holding(&world.nodes[usize::from(number)]), after) else { return };
+    let is_behind = |node: &&Node| {
+        let is_old = |its: Holding| its.owners().contains(&node.view.me) && its.clone().join(before.clone()) != its;
+        !node.gone && holding(node).is_some_and(is_old)
+    };
+    if before.settled() != after.settled() && world.nodes.iter().filter(is_behind).count() >= few {
+        world.oracle.outrun.insert(*partition);
     }
 }
 
