@@ -261,7 +261,8 @@ impl Filling {
         self.fills.remove(&partition);
         copies.held.unfilled.remove(&partition);
         if copies.held.partitions.contains_key(&partition) {
-            let whole = if copies.held.forgotten.contains(&partition) { FILLED_UNSURE } else { FILLED_WHOLE };
+            let is_unsure = copies.held.forgotten.contains(&partition) || copies.held.to_doubt.contains(&partition);
+            let whole = if is_unsure { FILLED_UNSURE } else { FILLED_WHOLE };
             copies.held.batch.mutations.push(filled(partition, Bytes::from_static(whole)));
         }
         copies.held.notes.extend(pairs_of(copies.ground, partition).map(Note::Disturbed));

@@ -428,6 +428,7 @@ impl Moving {
         let is_witness = |node: &NodeId| *node != me && copies.ground.view.register.gone(*node).is_none();
         let is_unsure = settled.contains(&me) && (is_news || !mover.was_ready && settled.iter().any(is_witness));
         if is_unsure {
+            copies.held.to_doubt.insert(partition);
             let is_filled = !is_news && !copies.held.unfilled.contains_key(&partition);
             copies
                 .held

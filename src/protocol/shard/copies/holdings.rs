@@ -37,6 +37,8 @@ pub(crate) struct Holdings {
     /// Those of them that this node owns by others' word: its disk had forgotten that, and what was acknowledged with
     /// it. No word about the disk ends such a doubt, and no end of the process.
     pub(crate) forgotten: BTreeSet<PartitionId>,
+    /// Those whose doubt is written down, and begins with its fsync: nothing may call them whole meanwhile.
+    pub(crate) to_doubt: BTreeSet<PartitionId>,
     /// Pairs whose next exchange a move waits for.
     pub(crate) awaited: BTreeSet<Pair>,
     /// Partitions of which not everything is here yet, and up to which item key it is: they are copied in pages before
@@ -95,6 +97,7 @@ impl Holdings {
             lives: PartitionLives::default(),
             unverified: BTreeMap::new(),
             forgotten: BTreeSet::new(),
+            to_doubt: BTreeSet::new(),
             awaited: BTreeSet::new(),
             unfilled,
             reapable: Candidates::new(ground.config.settling),
@@ -201,6 +204,7 @@ impl Holdings {
     /// This node owns a partition, and did not know it. Where nobody can give it back only its operator ends that
     /// doubt.
     pub(crate) fn doubt_forgotten(&mut self, ground: &Ground, partition: PartitionId) {
+        self.to_doubt.remove(&partition);
         if ground.config.accept_loss && ground.witnesses(partition).next().is_none() {
             return self.batch.mutations.push(filled(partition, Bytes::from_static(FILLED_WHOLE)));
         }
@@ -215,10 +219,10 @@ impl Holdings {
 
     /// Whatever is in doubt no more is written down as whole.
     pub(crate) fn end_doubts(&mut self) {
-        let Self { forgotten, unverified, batch, .. } = self;
+        let Self { forgotten, to_doubt, unverified, batch, .. } = self;
         forgotten.retain(|partition| {
             let stays = unverified.contains_key(partition);
-            if !stays {
+            if !stays && !to_doubt.contains(partition) {
                 batch.mutations.push(filled(*partition, Bytes::from_static(FILLED_WHOLE)));
             }
             stays

@@ -367,6 +367,21 @@ fn rule_4_a_partition_that_was_forgotten_is_in_doubt_over_restarts_until_it_is_c
     assert_eq!(cluster.copy(1, &k), cluster.copy(0, &k));
 }
 
+/// Its filling ended, with nobody to ask yet, and wrote "whole" over the doubt that was waiting for its fsync.
+#[test]
+fn rule_4_a_doubt_that_is_being_written_down_outlasts_the_end_of_the_filling() {
+    let mut cluster = three_of(4);
+    cluster.crash(1);
+    (cluster.nodes[1].disk, cluster.nodes[1].hold_fsync) = (Disk::default(), true);
+    cluster.boot(1, false);
+    quieten(&mut cluster);
+    cluster.crash(1);
+    cluster.boot(1, false);
+    let partition = PartitionId::new(0);
+    assert_eq!(owners(&cluster, 1, partition), [0, 1, 2]);
+    assert!(shard(&cluster, 1).held.unverified.contains_key(&partition));
+}
+
 /// Whoever goes by other owners applies nothing, and is not counted: its copy may be compared with nobody any more.
 #[test]
 fn an_answer_under_another_name_does_not_count() {
