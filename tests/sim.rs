@@ -57,6 +57,7 @@ const FOUND: &[(u64, &str)] = &[
     (5_810_000_162, "the checker took questions about what may be reaped to be shorter than they are"),
     (7_000_000_150, "an owner that alone had a value and those who were taking over waited for each other for ever"),
     (569_593_763_303_445, "the checker of deletes asked one that became an owner after the round of reaping"),
+    (9_310_050_541, "a refused tombstone waited for an owner that was gone, and a move for the tombstone"),
     (5_400_000_560, "a damaged copy waited for an owner that was gone, and a move for the copy"),
     (9_200_000_887, "an owner that had missed a move settled the way back alone, on a node that had nothing"),
     (772_945_588_565_414, "the checker of clocks missed a twin that gave way to a tombstone reaped elsewhere"),

@@ -22,7 +22,7 @@
 //! owner that lost a record without noticing says so too, but an owner that counts (rule 4) and still holds the same
 //! record contradicts it: then the record is sent back to the one that refused it, marked as contested, and stored
 //! there. Of several that came back with old disks none is a witness for the others: there it is enough that one owner
-//! that counts says `Obsolete`, and none says otherwise.
+//! that counts says `Obsolete`, and none says otherwise. An owner that is gone for ever is not asked.
 //!
 //! *Why a new value stays.* In a last-writer-wins table a value that is written after the item was reaped must have a
 //! later stamp than the tombstone had, for an owner that has not reaped it yet lets the later one win. Nobody remembers
@@ -228,6 +228,13 @@ impl Reaping {
         Some(peers.filter(|peer| copies.ground.peers.is_up(*peer)).map(PeerIndex::as_u16).collect())
     }
 
+    /// Whom a settled owner asks about what was refused. Not those who are gone, while another is left: the move that
+    /// replaces them waits for the answer.
+    fn judges(ground: &Ground, partition: PartitionId) -> Vec<u16> {
+        let left: Vec<u16> = ground.witnesses(partition).collect();
+        if left.is_empty() { ground.other_owners(partition) } else { left }
+    }
+
     /// Whether this node itself keeps hints for a partition: from before it owned it.
     fn keeps_hints(copies: &Copies<'_>, partition: PartitionId) -> bool {
         copies.held.hints.count_of(partition) > 0 && !copies.ground.breaks(Broken::ReapDespiteHints)
@@ -275,7 +282,7 @@ impl Reaping {
         let are_there = match &witnesses {
             // So many that the others make no quorum.
             Some(witnesses) => witnesses.len() * 2 > copies.ground.owners(partition).settled().count(),
-            None if refused => copies.ground.other_owners(partition).iter().all(is_up),
+            None if refused => Self::judges(copies.ground, partition).iter().all(is_up),
             None => Self::others(copies).iter().all(is_up),
         };
         if !are_there {
@@ -387,7 +394,11 @@ impl Reaping {
         let partition = round.partition;
         let items = round.reapable();
         let witnesses = Self::witnesses(copies, partition);
-        let mut owners = witnesses.unwrap_or_else(|| copies.ground.other_owners(partition));
+        let refused = round.items.values().any(|weighed| weighed.candidate.refused);
+        let mut owners = witnesses.unwrap_or_else(|| match refused {
+            true => Self::judges(copies.ground, partition),
+            false => copies.ground.other_owners(partition),
+        });
         match copies.ground.broken {
             Some(Broken::StripUnproven) => owners.clear(),
             Some(Broken::ReapTooEarly) => drop(owners.pop()),
@@ -483,6 +494,8 @@ impl Reaping {
         let Some(round) = &mut self.round else { return };
         let doubts = copies.held.unverified.contains_key(&partition);
         let settled: Vec<u16> = copies.ground.coordinators(partition).map(PeerIndex::as_u16).collect();
+        // One that was given up may live, and have the value: no reaping begins while it is in a crew.
+        let is_whole = copies.ground.witnesses(partition).eq(copies.ground.other_owners(partition));
         let mut dropped = Vec::new();
         let mut blocked = Vec::new();
         for (key, weighed) in std::mem::take(&mut round.items) {
@@ -502,7 +515,7 @@ impl Reaping {
                 !weighed.item.is_dead() && by_settled.next().is_some_and(is_obsolete) && by_settled.all(is_obsolete);
             if witnessed && (refused && (doubts || is_settled) || all(&[Confirmed::Obsolete])) {
                 dropped.push((key, weighed.hash));
-            } else if confirmed && !doubts {
+            } else if confirmed && !doubts && (is_whole || weighed.candidate.refused) {
                 round.items.insert(key, weighed);
             } else {
                 blocked.push((key, weighed));
@@ -616,7 +629,7 @@ impl Reaping {
             };
             items.push((Reaped { key: key.as_bytes().clone(), hash: weighed.hash, stripped }, end, weighed.answers));
         }
-        for peer in copies.ground.other_owners(partition) {
+        for peer in Self::judges(copies.ground, partition) {
             let holds = |answers: &BTreeMap<u16, Confirmed>| answers.get(&peer) != Some(&Confirmed::Obsolete);
             let theirs = items.iter().filter(|(_, _, answers)| holds(answers)).map(|(reaped, _, _)| reaped.clone());
             let request = ReapRequest { partition, items: theirs.collect() };

@@ -9,7 +9,7 @@ use super::cluster::{Cluster, Disk, address, put_of, values};
 use super::exchanges::{place, rot, shard};
 use super::failures::{hints, quieten, sloppy};
 use super::moving::{hear, owners, settle, three_of, want};
-use super::reaping::delete_of;
+use super::reaping::{delete, delete_of};
 use crate::protocol::ring::{Charter, Gone, LayoutId, Register, Roster, Seat, Word};
 use crate::protocol::types::{Durability, NodeId};
 use crate::protocol::wire::{Kind, PutRequest};
@@ -183,6 +183,24 @@ fn doubt_does_not_wait_for_who_is_gone() {
     part_with(&mut cluster, &[2], &Word::Admin("ann".to_owned()));
     quieten(&mut cluster);
     assert!(!shard(&cluster, 1).is_unverified());
+}
+
+/// Seeds 9310050541 and 9310067448: no exchange counted before all owners were asked about what one of them had
+/// refused, so neither a doubt ended, nor the move that replaces the one that is gone.
+#[test]
+fn what_was_refused_is_dropped_without_an_owner_that_is_gone() {
+    let (mut cluster, k) = (three_of(4), address("k"));
+    cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
+    let backup = cluster.nodes[1].disk.clone();
+    delete(&mut cluster, 0, &k, 2);
+    quieten(&mut cluster);
+    (1..3).for_each(|at| cluster.crash(at));
+    part_with(&mut cluster, &[2], &Word::Admin("ann".to_owned()));
+    cluster.nodes[1].disk = backup;
+    cluster.boot(1, true);
+    assert!(cluster.copy(0, &k).is_empty() && !cluster.copy(1, &k).is_dead());
+    quieten(&mut cluster);
+    assert!(cluster.copy(1, &k).is_empty() && !shard(&cluster, 1).is_unverified());
 }
 
 /// Seed 5400000560: it stayed unreadable, and held up each stage of the move that replaces the owner.
