@@ -58,6 +58,8 @@ const FOUND: &[(u64, &str)] = &[
     (7_000_000_150, "an owner that alone had a value and those who were taking over waited for each other for ever"),
     (569_593_763_303_445, "the checker of deletes asked one that became an owner after the round of reaping"),
     (9_310_050_541, "a refused tombstone waited for an owner that was gone, and a move for the tombstone"),
+    (9_310_086_076, "each stage of a move waited for two damaged copies, and then for its back-off"),
+    (9_310_022_851, "the same, and for one more back-off after the doubt of an owner had ended"),
     (5_400_000_560, "a damaged copy waited for an owner that was gone, and a move for the copy"),
     (9_200_000_887, "an owner that had missed a move settled the way back alone, on a node that had nothing"),
     (772_945_588_565_414, "the checker of clocks missed a twin that gave way to a tombstone reaped elsewhere"),

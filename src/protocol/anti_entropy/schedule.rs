@@ -84,6 +84,16 @@ impl Schedule {
         }
     }
 
+    /// A pair that is not running is due by then at the latest, however often it has failed.
+    pub fn hasten(&mut self, pair: Pair, by: Instant) {
+        if let Some(entry) = self.pairs.get_mut(&pair)
+            && self.waiting.remove(&(entry.due, pair))
+        {
+            entry.due = entry.due.min(by);
+            self.waiting.insert((entry.due, pair));
+        }
+    }
+
     /// The next pair to compare, if one that can be is due and there is room; it is running from here on. Of those that
     /// are due the awaited come first, for reads or a move wait for them; then the disturbed, and those that waited for
     /// a whole round, so that a stream of disturbances starves nobody.

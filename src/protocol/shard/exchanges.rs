@@ -33,6 +33,8 @@ const STEP_PACE: Duration = Duration::from_millis(1);
 /// For so long what the other owner cannot read may be a disk that fails for a moment. After that it is damage, and
 /// counts as compared: two damaged nodes must not wait for each other.
 const UNREADABLE_FOR: Duration = Duration::from_secs(15);
+/// An owner in doubt for which a move waits is compared with again after so long: it tells nobody when its doubt ends.
+const DOUBTFUL_AGAIN: Duration = Duration::from_secs(3);
 
 /// A settlement that is not answered by then is left to the next exchange.
 const SETTLED_WITHIN: Duration = Duration::from_secs(5);
@@ -567,6 +569,9 @@ impl Exchanges {
 
     /// A replica in doubt was made equal to another owner's: once all that it got is safe, that counts.
     pub(super) fn believe(&mut self, copies: &mut Copies<'_>, pair: Pair, outcome: Outcome, with_doubtful: bool) {
+        if with_doubtful && copies.held.awaited.contains(&pair) {
+            self.schedule.hasten(pair, copies.now.instant.after(DOUBTFUL_AGAIN));
+        }
         if !self.waits_for_disk(copies.now, pair, outcome) {
             copies.when_all_is_safe(pair, with_doubtful);
         }
@@ -580,7 +585,12 @@ impl Exchanges {
             return false;
         }
         let since = *self.unreadable_since.entry(pair).or_insert(now.instant);
-        now.instant.since(since) < UNREADABLE_FOR
+        let waits = now.instant.since(since) < UNREADABLE_FOR;
+        if waits {
+            // By then the back-off is as long again, and a move waits so at each of its stages.
+            self.schedule.hasten(pair, since.after(UNREADABLE_FOR));
+        }
+        waits
     }
 
     fn end_exchange(&mut self, copies: &mut Copies<'_>, number: u64, outcome: Outcome) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::cluster::{Cluster, address, put_of, table_address, values};
-use super::exchanges::{place, shard};
+use super::exchanges::{place, rot, shard};
 use super::failures::{hints, quieten, sloppy};
 use super::moving::{hear, owners, settle, three_of, want};
 use super::reaping::delete_of;
@@ -27,6 +27,47 @@ fn node_whose_disk_is_full_does_not_take_a_partition_over() {
     cluster.nodes[3].shard.as_mut().unwrap().set_room(Room::Plenty, Space::default());
     settle(&mut cluster);
     assert!(!cluster.copy(3, &k).is_empty());
+}
+
+/// How long it takes until nothing moves any more.
+fn time_to_settle(cluster: &mut Cluster) -> Duration {
+    let began = cluster.now.instant;
+    settle(cluster);
+    cluster.now.instant.since(began)
+}
+
+/// Seed 9310086076. Two damaged copies are never restored. Guest, newcomer and leaver each give them 15 s, and each
+/// found out that these were over only when its back-off was, which had grown as long meanwhile.
+#[test]
+fn damage_holds_up_each_stage_of_a_move_no_longer_than_a_disk_is_waited_for() {
+    let (mut cluster, k) = (three_of(4), address("k"));
+    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+    quieten(&mut cluster);
+    for at in 0..2 {
+        rot(&mut cluster, at, &k);
+        cluster.crash(at);
+        cluster.boot(at, false);
+    }
+    want(&mut cluster, &[0, 1, 3]);
+    let took = time_to_settle(&mut cluster);
+    assert!((3 * 15..3 * 18).contains(&took.as_secs()), "{took:?}");
+}
+
+/// Seed 9310022851. An exchange with an owner in doubt does not count, and the next was up to 30 s later.
+#[test]
+fn move_goes_on_soon_after_the_doubt_of_an_owner_has_ended() {
+    let mut cluster = three_of(4);
+    cluster.lose = Box::new(|flight| (flight.from, flight.to) == (0, 1));
+    cluster.crash(0);
+    cluster.boot(0, true);
+    want(&mut cluster, &[0, 1, 3]);
+    quieten(&mut cluster);
+    assert!(shard(&cluster, 0).is_unverified());
+    cluster.lose = Box::new(|_| false);
+    cluster.peer(0, 1, false);
+    cluster.peer(0, 1, true);
+    let took = time_to_settle(&mut cluster);
+    assert!(took < Duration::from_secs(8), "{took:?}");
 }
 
 #[test]
