@@ -154,9 +154,15 @@ impl Ownership {
     }
 
     /// The newest layout that this node knows gives the partition to this crew. One that is older changes nothing.
+    /// Where a guest becomes one that leaves, or the reverse, no exchange counts that was begun before: the one has to
+    /// take everything, the other to give it.
     pub fn handle_layout(&mut self, wanted: Crew) {
+        let before = self.part();
         if wanted > self.wanted {
             self.wanted = wanted;
+        }
+        if self.part() != before {
+            self.compared.clear();
         }
     }
 

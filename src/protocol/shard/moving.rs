@@ -152,7 +152,15 @@ impl Moving {
             {
                 continue;
             }
-            self.mover(copies, partition).ownership.handle_layout(wanted);
+            let ownership = &mut self.mover(copies, partition).ownership;
+            let before = ownership.part();
+            ownership.handle_layout(wanted);
+            // The name of the holding stays, so it does not tell the exchanges of a guest from those of who leaves.
+            if has_place && ownership.part() != before {
+                copies.held.awaited.retain(|pair| pair.partition != partition);
+                copies.held.release.forget_compared(partition);
+                copies.held.notes.push(Note::Moved(partition));
+            }
             self.step(copies, partition);
         }
     }

@@ -6,7 +6,7 @@ use crate::protocol::anti_entropy::Pair;
 use crate::protocol::replica::ItemKey;
 use crate::protocol::ring::LayoutId;
 use crate::protocol::shard::ground::{Output, Ticket};
-use crate::protocol::types::Durability;
+use crate::protocol::types::{Durability, PartitionId};
 
 /// Something that waits for a commit or an fsync.
 #[derive(Debug)]
@@ -120,6 +120,14 @@ impl Release {
             }
         }
         Some(waiters)
+    }
+
+    /// No exchange of a partition that still waits here is going to count.
+    pub(crate) fn forget_compared(&mut self, partition: PartitionId) {
+        let committed = self.fsync.iter_mut().map(|(_, waiters, _)| waiters);
+        for waiters in committed.chain([&mut self.turn, &mut self.wanted]) {
+            waiters.retain(|waiter| !matches!(waiter, Waiter::Compared(pair, _) if pair.partition == partition));
+        }
     }
 
     /// The turn could not be committed: nobody goes on.

@@ -86,6 +86,32 @@ fn pause_stops_the_copying_and_resume_goes_on_with_it() {
     }
 }
 
+/// What it agreed on as a guest, before or after the fsync, was taken for the last exchange of one that leaves (H9).
+#[test]
+fn guest_that_is_wanted_no_more_is_compared_anew_before_it_drops_its_copy() {
+    for hold_fsync in [false, true] {
+        let (mut cluster, k) = (Cluster::new(4, 3, Durability::Sync), address("k"));
+        want(&mut cluster, &[0, 1, 2]);
+        settle(&mut cluster);
+        cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+        let before = cluster.view[0].layout.clone();
+        cluster.nodes[3].hold_fsync = hold_fsync;
+        cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Hold));
+        want(&mut cluster, &[0, 1, 3]);
+        quieten(&mut cluster);
+        cluster.lose = Box::new(|flight| flight.from == 3);
+        let undone = cluster.view[0].layout.back_to(&before, "ann").unwrap();
+        (0..4).for_each(|at| hear(&mut cluster, at, &undone));
+        cluster.nodes[3].hold_fsync = false;
+        cluster.fsync(3);
+        quieten(&mut cluster);
+        assert!(!cluster.copy(3, &k).is_empty(), "fsync held: {hold_fsync}");
+        cluster.lose = Box::new(|_| false);
+        settle(&mut cluster);
+        assert!(cluster.nodes[3].disk.partitions.is_empty());
+    }
+}
+
 /// Nobody asks a guest what it has before something is reaped.
 #[test]
 fn value_that_was_reaped_while_a_guest_copied_it_does_not_come_back_with_one_old_owner_away() {
