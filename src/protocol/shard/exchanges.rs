@@ -55,6 +55,8 @@ struct Running {
     has_clock: bool,
     /// The other one may lack acknowledged writes itself.
     with_doubtful: bool,
+    /// The other one had no room for something: this replica gets all that it has, but not the other way round.
+    is_one_way: bool,
 }
 
 /// What an answer will be to.
@@ -63,7 +65,7 @@ enum Asked {
     Compare { exchange: u64 },
     Keys { exchange: u64 },
     Fetch { exchange: u64, key: ItemKey },
-    Give { exchange: u64, key: ItemKey, then: Moved },
+    Give { exchange: u64, key: ItemKey, then: Moved, is_news: bool },
     Settle { pair: Pair, life: u64, clock: PartitionClock, until: Instant },
 }
 
@@ -277,6 +279,7 @@ impl Exchanges {
             clocks,
             has_clock,
             with_doubtful: false,
+            is_one_way: false,
         };
         self.running.insert(number, running);
         self.drive(copies, number);
@@ -401,6 +404,7 @@ impl Exchanges {
     ) {
         // Rot is repaired by its own way; this exchange cannot say that the two agree.
         let Ok(ours) = copy else { return self.moved(copies, number, Moved::Unreadable) };
+        let is_news = self.is_news(number, ours.as_ref(), theirs.as_ref());
         let (theirs, retired) = match theirs {
             Some(theirs) => {
                 let (theirs, retired) = copies.without_obsolete((partition, key), ours.as_ref(), theirs);
@@ -435,10 +439,31 @@ impl Exchanges {
         }
         let Some(pair) = pair else { return };
         let request = MergeRequest { address: address.clone(), record: held.record };
-        let asked = Asked::Give { exchange: number, key: key.clone(), then };
+        let asked = Asked::Give { exchange: number, key: key.clone(), then, is_news };
         copies.ground.counters.items_given += 1;
         let question = copies.ground.ask(copies.now, pair, Kind::Merge, &request);
         self.asked.insert(question, asked);
+    }
+
+    /// Whether the other side's clock covers no version that only this side has. Any other may be obsolete, and who has
+    /// no room for the rest of the item does not say so.
+    fn is_news(&self, number: u64, ours: Option<&Held>, theirs: Option<&Held>) -> bool {
+        let clocks = self.running.get(&number).map(|running| &running.clocks);
+        let Some((_, clock)) = clocks.and_then(|clocks| clocks.theirs.as_ref()) else { return false };
+        let mut dots = ours.iter().flat_map(|held| held.item.versions()).map(|version| version.dot);
+        dots.all(|dot| !clock.covers(dot) || theirs.is_some_and(|held| held.item.knows(dot)))
+    }
+
+    /// The other side has no room for an item. Who catches up goes on, for it only has to take, and may be there to
+    /// relieve that very disk. Who leaves has to give.
+    fn go_one_way(&mut self, copies: &Copies<'_>, number: u64, then: Moved) -> Moved {
+        let Some(running) = self.running.get_mut(&number) else { return Moved::Failed };
+        let (pair, held) = (running.pair, &*copies.held);
+        // Only where it is going to count: all that the other one lacks is sent in vain.
+        let ends_doubt = held.unverified.get(&pair.partition).is_some_and(|waiting| waiting.contains(&pair.peer));
+        let counts = ends_doubt || held.awaited.contains(&pair) && !running.with_doubtful;
+        running.is_one_way = true;
+        if counts && !is_leaving(copies, pair.partition) { then } else { Moved::Failed }
     }
 
     /// A peer answered, or could not be asked.
@@ -489,7 +514,7 @@ impl Exchanges {
                 copies.ground.counters.items_fetched += 1;
                 self.exchange_with_copy(copies, exchange, partition, &key, &address, theirs);
             }
-            Asked::Give { exchange, key, then } => {
+            Asked::Give { exchange, key, then, is_news } => {
                 let reply = (kind == Some(Kind::MergeReply)).then(|| MergeReply::decode(body()).ok()).flatten();
                 let refused = reply.map(|reply| reply.refused).unwrap_or_default();
                 let partition = self.running.get(&exchange).map(|running| running.pair.partition);
@@ -500,7 +525,7 @@ impl Exchanges {
                     (Some(Kind::MergeReply), _) if noted == Some(false) => Moved::Failed,
                     (Some(Kind::MergeReply), _) if refused.any && then == Moved::Equal => Moved::Obsolete,
                     (Some(Kind::MergeReply), _) => then,
-                    // Not `DiskFull`: a newcomer would count without the clock of an owner that had no room.
+                    (_, Some(FailureCode::DiskFull)) if is_news => self.go_one_way(copies, exchange, then),
                     (_, Some(FailureCode::Unreadable)) => Moved::Unreadable,
                     _ => Moved::Failed,
                 };
@@ -594,7 +619,8 @@ impl Exchanges {
     }
 
     fn end_exchange(&mut self, copies: &mut Copies<'_>, number: u64, outcome: Outcome) {
-        let Some(Running { pair, clocks, exchange, has_clock, with_doubtful, .. }) = self.running.remove(&number)
+        let Some(Running { pair, clocks, exchange, has_clock, with_doubtful, is_one_way, .. }) =
+            self.running.remove(&number)
         else {
             return;
         };
@@ -603,7 +629,7 @@ impl Exchanges {
             copies.held.trees.verify(pair.partition);
         }
         self.asked.retain(|_, asked| asked.exchange() != Some(number));
-        let agrees = matches!(outcome, Outcome::Completed { unreadable: 0, obsolete: 0, .. });
+        let agrees = !is_one_way && matches!(outcome, Outcome::Completed { unreadable: 0, obsolete: 0, .. });
         let jitter = u32::try_from(copies.ground.rng.next_u64() & 1_023).unwrap_or(0);
         self.schedule.finish(pair, agrees, copies.now.instant, jitter);
         self.look_by(copies.now.instant);
@@ -625,17 +651,19 @@ impl Exchanges {
         // it could take for ever: two owners that lost their clocks and hold what all others have reaped need clocks
         // again before either can end it.
         if can_settle {
-            self.settle(copies, pair, clocks);
+            self.settle(copies, pair, clocks, is_one_way);
         }
     }
 
-    /// An exchange left both sides equal, but for what one of them knows to be obsolete.
-    fn settle(&mut self, copies: &mut Copies<'_>, pair: Pair, clocks: Clocks) {
+    /// An exchange left both sides equal, but for what one of them knows to be obsolete, or had no room for.
+    fn settle(&mut self, copies: &mut Copies<'_>, pair: Pair, clocks: Clocks, is_one_way: bool) {
         let Some((life, theirs)) = clocks.theirs else { return };
         if theirs == clocks.ours || clocks.our_life != copies.held.lives.of(pair.partition) {
             return;
         }
-        let request = SettleRequest { partition: pair.partition, life, clock: clocks.ours.to_record(0) };
+        // This clock would call obsolete what they had no room for. They only say that they have lost nothing since.
+        let ours = if is_one_way { PartitionClock::default() } else { clocks.ours };
+        let request = SettleRequest { partition: pair.partition, life, clock: ours.to_record(0) };
         let until = copies.now.instant.after(SETTLED_WITHIN);
         let asked = Asked::Settle { pair, life: clocks.our_life, clock: theirs, until };
         let question = copies.ground.ask(copies.now, pair, Kind::Settle, &request);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::cluster::{Cluster, address, put_of, table_address, values};
-use super::exchanges::{place, rot, shard};
+use super::exchanges::{clock, place, rot, shard};
 use super::failures::{hints, quieten, sloppy};
 use super::moving::{hear, owners, settle, three_of, want};
 use super::reaping::delete_of;
@@ -232,7 +232,7 @@ fn read_shows_nothing_that_it_could_store_with_the_old_crew_only() {
     }
 }
 
-/// It gave nothing of an item that it had no room to join. While it is a settled owner, the move waits for room.
+/// It gave nothing of an item that it had no room to join. And the move that was to relieve it waited for room.
 #[test]
 fn owner_whose_disk_is_full_gives_what_only_it_has() {
     let mut cluster = three_of(4);
@@ -255,13 +255,29 @@ fn owner_whose_disk_is_full_gives_what_only_it_has() {
         }
         cluster.boot(2, false);
         cluster.nodes[2].shard.as_mut().unwrap().set_room(Room::Emergency, Space::default());
-        if is_away {
-            settle(&mut cluster);
-        } else {
-            quieten(&mut cluster);
-        }
+        settle(&mut cluster);
         assert_eq!(cluster.copy(3, &k).versions().len(), 2, "away: {is_away}");
     }
+}
+
+/// The full one stays an owner. Its clock must not cover what it had no room for, and who leaves must keep that.
+#[test]
+fn newcomer_takes_the_clock_of_a_full_owner_and_does_not_give_it_its_own() {
+    let (mut cluster, k) = (three_of(4), address("k"));
+    cluster.nodes[1].shard.as_mut().unwrap().set_room(Room::Emergency, Space::default());
+    let large = cluster.put(0, &put_of(&k, 1, &"v".repeat(5_000), &Bytes::new())).put();
+    let partition = place(&cluster, &k).0;
+    cluster.lose = Box::new(|flight| flight.from == 1 && flight.frame.kind() == Some(Kind::Settled));
+    want(&mut cluster, &[0, 1, 3]);
+    (0..2).for_each(|_| quieten(&mut cluster));
+    assert_eq!(owners(&cluster, 0, partition), [0, 1, 2], "not without its clock");
+    cluster.lose = Box::new(|_| false);
+    (0..3).for_each(|_| quieten(&mut cluster));
+    assert_eq!(owners(&cluster, 0, partition), [0, 1, 3]);
+    assert!(!clock(&cluster, 1, &k).covers(large.dot) && !cluster.copy(2, &k).is_empty());
+    cluster.nodes[1].shard.as_mut().unwrap().set_room(Room::Plenty, Space::default());
+    settle(&mut cluster);
+    assert_eq!(cluster.copy(1, &k), cluster.copy(0, &k));
 }
 
 /// Its disk is from before the move. That it is to own the partition it hears from one who missed the end.
