@@ -125,7 +125,7 @@ impl Adoption {
         for (key, record) in page.hints {
             let Some((_, partition, item_key)) = key.hint_parts() else { continue };
             let Some((_, address)) = item_key.parts() else { continue };
-            if self.search.removed.contains(&key) {
+            if self.search.removed.contains(&key) || copies.held.hints.strays.has_changed(&key) {
                 continue;
             }
             let Ok(item) = open_copy(&address, &record) else {

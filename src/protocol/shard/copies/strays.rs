@@ -38,6 +38,8 @@ pub(crate) struct Strays {
     stocks: BTreeMap<(NodeId, PartitionId), Stock>,
     /// Written since the last search began.
     changed: BTreeSet<ItemKey>,
+    /// No strays for a while since then: what became of their hints meanwhile was not noted here.
+    taken: BTreeSet<(NodeId, PartitionId)>,
     /// What is to be told.
     pub(crate) told: Vec<StrayHint>,
 }
@@ -60,7 +62,9 @@ impl Strays {
 
     /// Takes out all that is kept for a home in a partition.
     pub(super) fn take(&mut self, home: NodeId, partition: PartitionId) -> Option<Stock> {
-        self.stocks.remove(&(home, partition))
+        let stock = self.stocks.remove(&(home, partition))?;
+        self.taken.insert((home, partition));
+        Some(stock)
     }
 
     /// Notes that one is another than it was.
@@ -70,12 +74,13 @@ impl Strays {
 
     /// Whether what was read of one may not be all of it.
     pub(crate) fn has_changed(&self, key: &ItemKey) -> bool {
-        self.changed.contains(key)
+        self.changed.contains(key) || key.hint_parts().is_some_and(|(home, of, _)| self.taken.contains(&(home, of)))
     }
 
     /// Nothing that was read before now is of interest any more.
     pub(crate) fn forget_changes(&mut self) {
         self.changed.clear();
+        self.taken.clear();
     }
 
     pub(crate) fn is_empty(&self) -> bool {

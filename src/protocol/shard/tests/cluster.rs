@@ -145,7 +145,7 @@ impl Disk {
         page
     }
 
-    fn page(&self, range: &HintRange) -> HintPage {
+    pub(super) fn page(&self, range: &HintRange) -> HintPage {
         let prefix = hint_prefix(range.home, range.partition);
         let after = |key: &ItemKey| range.after.as_ref().is_none_or(|after| key > after);
         let mut hints = self.hints();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::cluster::{Cluster, values};
+use super::cluster::{Cluster, Flight, values};
 use super::exchanges::{exchange, place, shard};
 use super::failures::{Place, five, hints, quieten, sloppy};
 use super::moving::{hear, settle, three_of, want};
@@ -10,7 +10,7 @@ use super::reaping::{counters, delete_of};
 use crate::protocol::replica::{ItemKey, KeyKind};
 use crate::protocol::shard::Why;
 use crate::protocol::types::{Address, NodeId};
-use crate::protocol::wire::{Body, Header, Kind, PutRequest};
+use crate::protocol::wire::{Body, Frame, Header, HoldRequest, Kind, PutRequest};
 
 /// What a disk does to a record: all hints of a node have a flipped bit. How many there are.
 fn rot_hints(cluster: &mut Cluster, at: usize) -> usize {
@@ -116,6 +116,45 @@ fn hint_whose_home_owns_its_partition_again_is_kept() {
     cluster.nodes[keeper].disk.holds_pages = false;
     cluster.turn(keeper);
     assert_eq!(hints(&cluster), 1, "it waits for its home");
+}
+
+/// While the page was on its way the home owned the partition for a while, and a second write was joined to the hint.
+#[test]
+fn old_page_of_strays_does_not_remove_a_newer_hint() {
+    let Place { mut cluster, k, owners, fallbacks } = five();
+    let (home, keeper, partition) = (owners[2], fallbacks[0], place(&cluster, &k).0);
+    let move_to = |cluster: &mut Cluster, third: usize| {
+        let mut nodes = [owners[0], owners[1], third].map(|at| u16::try_from(at).unwrap());
+        nodes.sort_unstable();
+        want(cluster, &nodes);
+        settle(cluster);
+        let holding = shard(cluster, owners[0]).holding(partition).clone();
+        let header = Header::new(Kind::Hold, 1, 1_000, holding.name());
+        let request = HoldRequest { partition, from: cluster.view[owners[0]].me, claim: None, holding };
+        cluster.deliver(Flight { from: owners[0], to: keeper, frame: Frame::new(header, request.to_body()) });
+        quieten(cluster);
+    };
+    let write = |cluster: &mut Cluster, id| {
+        [home, fallbacks[1]].into_iter().for_each(|at| cluster.crash(at));
+        cluster.put(owners[0], &PutRequest { w: 3, ..sloppy(&k, id, "v", &Bytes::new()) }).put();
+        [home, fallbacks[1]].into_iter().for_each(|at| cluster.boot(at, false));
+    };
+    cluster.nodes[keeper].disk.holds_pages = true;
+    write(&mut cluster, 1);
+    move_to(&mut cluster, fallbacks[1]);
+    let (id, range) = cluster.nodes[keeper].disk.pages.pop().unwrap();
+    let page = cluster.nodes[keeper].disk.page(&range);
+    move_to(&mut cluster, home);
+    write(&mut cluster, 2);
+    move_to(&mut cluster, fallbacks[1]);
+    let (now, node) = (cluster.now, &mut cluster.nodes[keeper]);
+    let newer = node.disk.hints().remove(0);
+    node.shard.as_mut().unwrap().handle_hints(now, id, Ok(page), &mut node.disk);
+    cluster.turn(keeper);
+    assert!(cluster.nodes[keeper].disk.hints().contains(&newer));
+    cluster.nodes[keeper].disk.holds_pages = false;
+    (0..2).for_each(|_| quieten(&mut cluster));
+    assert_eq!((hints(&cluster), shard(&cluster, keeper).hint_stock()), (0, (0, 0)));
 }
 
 /// A hint for a node that no roster knows, such as one of a directory that was copied: it blocked all reaping of the
