@@ -28,6 +28,14 @@ pub(crate) struct Candidate {
     pub(crate) gap: bool,
 }
 
+impl Candidate {
+    /// The owners did not say what they have: what one of them refused is as doubtful as before, and this node is not
+    /// to be believed because it has asked often.
+    pub(crate) fn unanswered(self) -> Self {
+        if self.refused { Self { failures: self.failures.min(1), ..self } } else { self }
+    }
+}
+
 /// All of them.
 #[derive(Debug)]
 pub(crate) struct Candidates {

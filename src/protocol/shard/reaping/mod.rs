@@ -103,10 +103,17 @@ struct Round {
     waiting: BTreeSet<u16>,
     /// Who mints for the partition in some running process.
     actors: BTreeSet<ActorId>,
+    /// An owner keeps hints: what is obsolete is dropped all the same, and nothing is reaped.
+    is_hinted: bool,
     deadline: Instant,
 }
 
 impl Round {
+    /// Whether another owner refused one of its items.
+    fn has_refused(&self) -> bool {
+        self.items.values().any(|weighed| weighed.candidate.refused)
+    }
+
     /// What the others are asked about.
     fn reapable(&self) -> Vec<Reapable> {
         let reapable = |(key, weighed): (&ItemKey, &Weighed)| Reapable {
@@ -154,8 +161,7 @@ impl Reaping {
     /// Whether another owner refused something of a partition that was not looked at well enough yet.
     pub(super) fn has_refused(&self, held: &Holdings, partition: PartitionId) -> bool {
         let asked = self.round.as_ref().filter(|round| round.partition == partition);
-        asked.is_some_and(|round| round.items.values().any(|weighed| weighed.candidate.refused))
-            || held.reapable.has_refused(partition)
+        asked.is_some_and(Round::has_refused) || held.reapable.has_refused(partition)
     }
 
     /// Items of the round that is under way.
@@ -257,6 +263,7 @@ impl Reaping {
             items: BTreeMap::new(),
             waiting: BTreeSet::new(),
             actors: BTreeSet::new(),
+            is_hinted: false,
             deadline: copies.now.instant.after(PATIENCE),
         };
         let refused = items.iter().any(|(_, candidate)| candidate.refused);
@@ -465,7 +472,8 @@ impl Reaping {
         let Some(reply) = reply.filter(|reply| reply.answers.len() == expected) else {
             return self.block_round(copies, "silent");
         };
-        if reply.hints > 0 && copies.ground.broken != Some(Broken::ReapDespiteHints) {
+        round.is_hinted |= reply.hints > 0 && copies.ground.broken != Some(Broken::ReapDespiteHints);
+        if round.is_hinted && !(round.stage == Stage::Owners && round.has_refused()) {
             return self.block_round(copies, "hints");
         }
         round.actors.extend(reply.actor);
@@ -532,6 +540,9 @@ impl Reaping {
             self.round = None;
             return;
         }
+        if round.is_hinted {
+            return self.block_round(copies, "hints");
+        }
         (round.stage, round.deadline) = (Stage::Members, copies.now.instant.after(PATIENCE));
         let items = round.reapable();
         let owners = copies.ground.other_owners(partition);
@@ -556,7 +567,11 @@ impl Reaping {
             if is_over {
                 self.end_here(copies, (partition, &key), weighed.hash, End::Drop);
             } else if weighed.answers.values().any(|answer| *answer == Confirmed::Unsure) {
-                copies.held.reapable.again(copies.now.instant, partition, key, weighed.candidate);
+                // A value for which nobody speaks may have been reaped.
+                let is_open = !weighed.item.is_dead()
+                    && weighed.answers.values().all(|answer| is_obsolete(answer) || *answer == Confirmed::Unsure);
+                let candidate = if is_open { weighed.candidate.unanswered() } else { weighed.candidate };
+                copies.held.reapable.again(copies.now.instant, partition, key, candidate);
             }
         }
     }
@@ -663,12 +678,8 @@ impl Reaping {
         let Some(round) = self.round.take() else { return };
         *copies.ground.counters.reaping_blocked.entry(why).or_default() += round.items.len() as u64;
         for (key, weighed) in round.items {
-            let mut candidate = weighed.candidate;
-            // The owners did not say what they have: what one of them refused is as doubtful as before, and this node
-            // is not to be believed because it has asked often.
-            if candidate.refused && matches!(why, "unreachable" | "silent") {
-                candidate.failures = candidate.failures.min(1);
-            }
+            // Hints are in the way of what was refused only once the owners have confirmed it.
+            let candidate = if why == "hints" { weighed.candidate } else { weighed.candidate.unanswered() };
             copies.held.reapable.again(copies.now.instant, round.partition, key, candidate);
         }
     }
