@@ -118,7 +118,8 @@ fn unreaped(world: &World) -> Option<String> {
 }
 
 /// Whether a node's clock is not past the stamp of an item yet that a last write has deleted, by as much as clocks
-/// jump and half of that: a request may have waited for so long.
+/// jump and half of that: a request may have waited for so long. So with any delete in a table that may have had
+/// last writes: reaped earlier, what it replaced could win against a later write (seed 9310035968).
 fn is_stamp_near(world: &World, node: &Node, item: &Item) -> bool {
     let skew = world.options.nemesis.wall_ms_max;
     let wall = node.clocks(world.now).wall.as_millis().saturating_sub(skew + skew / 2);
@@ -126,7 +127,8 @@ fn is_stamp_near(world: &World, node: &Node, item: &Item) -> bool {
     let held = record.and_then(|record| open_copy(&item.address, record).ok());
     let near = |held: &Siblings| held.is_dead() && !held.hlc().ahead_of(WallTime::from_millis(wall)).is_zero();
     let is_last = |version: &Version| item.policy_of(version) == ConflictPolicy::LastWriterWins;
-    held.is_some_and(|held| near(&held) && held.versions().iter().any(is_last))
+    let may_have_turned = node.view.may_have_last_writes(item.address.table());
+    held.is_some_and(|held| near(&held) && (may_have_turned || held.versions().iter().any(is_last)))
 }
 
 /// Deleted items that some owner leaves alone until its clock has passed their stamps.

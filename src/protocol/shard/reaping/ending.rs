@@ -8,6 +8,9 @@ use crate::protocol::types::{Address, PartitionId, WallTime};
 use crate::protocol::version::{ConflictPolicy, VersionVector};
 
 /// Whether somebody's clock may still give a stamp that is not above that of a last write, which deleted the item.
+///
+/// Or of a delete that was written as a sibling, in a table that may have been another kind and may be so again: it is
+/// above the last writes that it replaced (`stamping`), which a guest or an old disk may still have.
 pub(super) fn is_stamp_near(copies: &Copies<'_>, key: &ItemKey, held: Option<&Held>) -> bool {
     let Some(Held { item, .. }) = held else { return false };
     let skew = copies.ground.config.skew_max + copies.ground.config.waited_max();
@@ -15,7 +18,8 @@ pub(super) fn is_stamp_near(copies: &Copies<'_>, key: &ItemKey, held: Option<&He
     let sure = WallTime::from_millis(copies.now.wall.as_millis().saturating_sub(skew));
     let counts = |(_, address): (_, Address)| {
         let first = copies.ground.first_policy(address.table());
-        item.versions().iter().any(|version| version.policy(first) == ConflictPolicy::LastWriterWins)
+        copies.ground.view.may_have_last_writes(address.table())
+            || item.versions().iter().any(|version| version.policy(first) == ConflictPolicy::LastWriterWins)
     };
     item.is_dead() && !item.hlc().ahead_of(sure).is_zero() && key.parts().is_some_and(counts)
 }
