@@ -414,7 +414,14 @@ impl Exchanges {
         };
         // What is left of theirs once the obsolete is out is not what they have.
         let their_item = theirs.as_ref().filter(|_| retired.versions == 0).map(|theirs| theirs.item.clone());
-        let joined = theirs.and_then(|theirs| copies.joined((partition, key, address), ours.as_ref(), theirs));
+        let joined = theirs.and_then(|theirs| match (self.running.get(&number), &ours) {
+            // Twins wait until that is out: what was reaped there would seem to have replaced them, and be taken back
+            // (`has_lost_a_write`).
+            (Some(running), Some(ours)) if running.clocks.is_refused(&ours.item, &theirs.item) => {
+                copies.joined_beside_twins(address, Some(ours), theirs)
+            }
+            _ => copies.joined((partition, key, address), ours.as_ref(), theirs),
+        });
         let pair = self.running.get(&number).map(|running| running.pair);
         // What it comes to once the other side has all of it.
         let mut then = Moved::Equal;

@@ -56,6 +56,12 @@ impl Clocks {
         self.fingerprint
     }
 
+    /// Whether the other side, which has that copy, is going to call a version of ours obsolete.
+    pub(crate) fn is_refused(&self, ours: &Siblings, theirs: &Siblings) -> bool {
+        let Some((_, clock)) = &self.theirs else { return false };
+        ours.versions().iter().any(|held| clock.covers_up_to(held.dot) && !theirs.knows(held.dot))
+    }
+
     /// Takes what the answer to the first question says of the other side's clock. False when it makes no sense, or is
     /// of another life than an earlier answer.
     pub(crate) fn hear(&mut self, reply: &CompareReply) -> bool {

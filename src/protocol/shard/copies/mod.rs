@@ -312,10 +312,20 @@ impl Copies<'_> {
         ours: Option<&Held>,
         theirs: Held,
     ) -> Option<Held> {
+        let mut joined = self.joined_beside_twins(address, ours, theirs)?;
+        let first = self.ground.first_policy(address.table());
+        if self.retire_twins((partition, key), first, &mut joined.item, &Context::default()) {
+            joined.record = joined.item.to_record();
+        }
+        Some(joined)
+    }
+
+    /// The same, whatever the log knows of twins.
+    pub(super) fn joined_beside_twins(&self, address: &Address, ours: Option<&Held>, theirs: Held) -> Option<Held> {
         let first = self.ground.first_policy(address.table());
         let are_siblings =
             |item: &Siblings| item.versions().iter().all(|it| it.policy(first) == ConflictPolicy::Siblings);
-        let mut joined = match ours {
+        Some(match ours {
             None if theirs.item.is_empty() => return None,
             Some(ours) if ours.item == theirs.item => return None,
             None => theirs,
@@ -328,11 +338,7 @@ impl Copies<'_> {
                 let record = if item == theirs.item { theirs.record } else { item.to_record() };
                 Held { item, record }
             }
-        };
-        if self.retire_twins((partition, key), first, &mut joined.item, &Context::default()) {
-            joined.record = joined.item.to_record();
-        }
-        Some(joined)
+        })
     }
 
     /// Joins what a read found into this node's copy, when the client has its answer already.
