@@ -9,11 +9,11 @@ use super::history::Walls;
 use super::network::frame_of;
 use super::objects::{Answer, Keepers};
 use super::world::World;
-use super::{ranging, talk};
+use super::{ranging, talk, twin};
 use crate::protocol::replica::ItemKey;
 use crate::protocol::shard::PeerIndex;
 use crate::protocol::types::Strictness;
-use crate::protocol::version::Siblings;
+use crate::protocol::version::{Siblings, VersionVector};
 use crate::protocol::wire::{Failure, FailureCode, GetReply, Kind, PutReply, RangeReply, ScanReply, decode_control};
 
 /// How often the final read of an item through one node is tried.
@@ -62,9 +62,8 @@ fn got(world: &mut World, keepers: &Keepers, id: u64, reply: GetReply) {
     let address = world.oracle.items[item].address.clone();
     world.log(|| format!("{who} read {address:?}: {} versions, past {:?}", reply.versions.len(), context.vector));
     let walls = Walls { latest: world.walls().latest, ..operation.walls };
-    if let Err(finding) =
-        world.oracle.read(item, &reply.versions, &context, (&operation.floor, &operation.gone), walls, &who)
-    {
+    let gone = if twin::reads_alone(world, operation.node) { VersionVector::new() } else { operation.gone };
+    if let Err(finding) = world.oracle.read(item, &reply.versions, &context, (&operation.floor, &gone), walls, &who) {
         world.finding.get_or_insert(finding);
     }
     if world.options.reads_are_monotonic() && operation.strictness == Strictness::Strict && !world.has_split_owner(item)

@@ -9,6 +9,7 @@ use super::finding::Checker;
 use super::history::Walls;
 use super::objects::{Answer, Keepers};
 use super::talk;
+use super::twin;
 use super::world::World;
 use crate::protocol::version::{ConflictPolicy, VersionVector};
 use crate::protocol::wire::{RangeReply, ScanReply};
@@ -34,7 +35,8 @@ pub(super) fn ranged(world: &mut World, keepers: &Keepers, id: u64, reply: Range
         let context = talk::context_of(world, item, &got.token);
         let known = expected.iter().find(|known| known.item == item);
         let none = VersionVector::new();
-        let bounds = known.map_or((&none, &none), |known| (&known.floor, &known.gone));
+        let (floor, gone) = known.map_or((&none, &none), |known| (&known.floor, &known.gone));
+        let bounds = (floor, if twin::reads_alone(world, operation.node) { &none } else { gone });
         if let Err(finding) = world.oracle.read(item, &got.versions, &context, bounds, walls, &who) {
             world.finding.get_or_insert(finding);
         }

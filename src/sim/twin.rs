@@ -57,6 +57,16 @@ pub(super) fn begin(world: &mut World, of: u16, lasts: u64) {
     world.heap.push(world.now + lasts, Event::Undo(Undo::Twin { keep }));
 }
 
+/// Whether a read at a process may be answered by one of two disks of a node, and by nothing else.
+///
+/// Such a read may show what was reaped (seed 9310020073). The other disk confirmed the delete in the name of both.
+/// This one, if it has heard of nobody since, has had the very inputs of a node that was started again while all others
+/// are off: that one has to serve R = 1 (`protocol::lives`), so no rule can have this one refuse.
+pub(super) fn reads_alone(world: &World, number: u16) -> bool {
+    // A twin that has ended since is no node any more.
+    world.options.r == 1 && world.nodes.get(usize::from(number)).is_none_or(|node| node.split)
+}
+
 /// One of the two processes ends for good. With `keep` it is the original: the node goes on with the copy.
 pub(super) fn end(world: &mut World, keep: bool) {
     let Some(of) = world.twin_of else { return };
