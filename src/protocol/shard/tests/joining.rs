@@ -1,5 +1,6 @@
 //! Nodes that become owners: what they must have before they count, and what they must not bring along.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,11 +8,14 @@ use bytes::Bytes;
 use super::cluster::{Cluster, address, put_of, table_address, values};
 use super::exchanges::{clock, place, rot, shard};
 use super::failures::{hints, quieten, sloppy};
+use super::field::turn_clocks;
 use super::moving::{hear, owners, settle, three_of, want};
-use super::reaping::delete_of;
-use crate::protocol::ring::Seat;
+use super::reaping::{delete, delete_of};
+use crate::protocol::replica::ItemKey;
+use crate::protocol::ring::{Charter, Seat, TableSettings};
 use crate::protocol::shard::{Broken, Room, Space};
-use crate::protocol::types::{Durability, NodeId};
+use crate::protocol::types::{Address, Durability, NodeId};
+use crate::protocol::version::ConflictPolicy;
 use crate::protocol::wire::{Kind, PutRequest};
 
 /// What it had no room for was taken for damage, and after 15 s for compared.
@@ -112,18 +116,106 @@ fn guest_that_is_wanted_no_more_is_compared_anew_before_it_drops_its_copy() {
     }
 }
 
+/// n4 copies what there is as a guest, and is compared with nobody.
+fn copy_as_guest(cluster: &mut Cluster) {
+    cluster.lose = Box::new(|flight| flight.from == 3 && flight.frame.kind() == Some(Kind::Compare));
+    want(cluster, &[0, 1, 3]);
+    quieten(cluster);
+}
+
 /// Nobody asks a guest what it has before something is reaped.
+fn reap_behind_guest(cluster: &mut Cluster, k: &Address) {
+    copy_as_guest(cluster);
+    delete(cluster, 0, k, 99);
+    quieten(cluster);
+    assert!((0..3).all(|at| cluster.copy(at, k).is_empty()) && !cluster.copy(3, k).is_dead());
+}
+
+/// n3 is in doubt for 35 s, or keeps a hint. After three rounds without an answer the guest was believed.
+fn guest_drops_before_it_owns(keeps_hint: bool) {
+    let (mut cluster, k) = (three_of(4), address("k"));
+    let partition = place(&cluster, &k).0;
+    cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
+    reap_behind_guest(&mut cluster, &k);
+    cluster.crash(2);
+    if keeps_hint {
+        let hint = ItemKey::from_bytes(cluster.item_key(&k)).unwrap().hinted(NodeId::new(1), partition);
+        let record = cluster.copy(3, &k).to_record();
+        cluster.nodes[2].disk.items.insert((partition, hint.as_bytes().clone()), record);
+        cluster.nodes[2].disk.holds_pages = true;
+    }
+    cluster.boot(2, !keeps_hint);
+    for step in 0..400 {
+        cluster.lose =
+            Box::new(move |flight| step < 140 && flight.from == 2 && flight.frame.kind() == Some(Kind::Compare));
+        cluster.pass(Duration::from_millis(250));
+        cluster.settle();
+        assert!(cluster.copy(3, &k).is_empty() || owners(&cluster, 3, partition) == [0, 1, 2]);
+    }
+    settle(&mut cluster);
+    assert!((0..4).all(|at| cluster.copy(at, &k).is_empty()));
+}
+
+#[test]
+fn guest_does_not_take_over_with_a_reaped_value_of_which_an_owner_was_unsure_for_long() {
+    guest_drops_before_it_owns(false);
+}
+
+#[test]
+fn guest_drops_a_reaped_value_though_an_owner_keeps_a_hint() {
+    guest_drops_before_it_owns(true);
+}
+
+/// Only the guest's log knew that a late retry was a twin. To the owners its reaped value had replaced that: they took
+/// it for a write that their disks had lost (seed 9310095077).
+#[test]
+fn guest_that_knows_a_twin_does_not_bring_a_reaped_value_back() {
+    let (mut cluster, k) = (three_of(4), address("k"));
+    let retried = put_of(&k, 1, "retried", &Bytes::new());
+    let first = cluster.put(0, &retried).put();
+    cluster.put(1, &put_of(&k, 2, "deleted", &Bytes::new())).put();
+    reap_behind_guest(&mut cluster, &k);
+    turn_clocks(&mut cluster, 20);
+    cluster.put(2, &put_of(&k, 3, "new", &first.token)).put();
+    assert_ne!(cluster.put(2, &retried).put().dot, first.dot, "the owners have forgotten it");
+    cluster.lose = Box::new(|_| false);
+    settle(&mut cluster);
+    let shown = values(&cluster.get(0, &k, 3).got());
+    assert!(shown.contains(&"new".to_owned()) && !shown.contains(&"deleted".to_owned()), "{shown:?}");
+}
+
+/// The delete was reaped at once, and the guest's value won by its stamp (seed 9310035968).
+#[test]
+fn last_write_that_was_deleted_while_its_table_kept_siblings_does_not_beat_a_later_one() {
+    let (mut cluster, k) = (three_of(4), table_address("latest", "k"));
+    let turn_table = |cluster: &mut Cluster, conflicts| {
+        let (view, settings) = (cluster.view[0].clone(), TableSettings { conflicts, ..TableSettings::default() });
+        let tables = view.tables().change(k.table(), Some(settings), "ann", cluster.now.wall).unwrap();
+        let charter = Charter::new(view.register.clone(), view.layout.clone()).unwrap().with_tables(tables);
+        for at in 0..4 {
+            cluster.view[at] = Arc::new(cluster.view[at].following(&charter));
+            hear(cluster, at, &view.layout);
+        }
+    };
+    cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
+    copy_as_guest(&mut cluster);
+    turn_table(&mut cluster, ConflictPolicy::Siblings);
+    delete(&mut cluster, 0, &k, 2);
+    quieten(&mut cluster);
+    turn_table(&mut cluster, ConflictPolicy::LastWriterWins);
+    turn_clocks(&mut cluster, -4);
+    cluster.put(1, &put_of(&k, 3, "new", &Bytes::new())).put();
+    cluster.lose = Box::new(|_| false);
+    settle(&mut cluster);
+    assert_eq!(values(&cluster.get(0, &k, 3).got()), ["new"]);
+}
+
 #[test]
 fn value_that_was_reaped_while_a_guest_copied_it_does_not_come_back_with_one_old_owner_away() {
     let mut cluster = three_of(4);
     let k = address("k");
-    let first = cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
-    cluster.lose = Box::new(|flight| flight.from == 3 && flight.frame.kind() == Some(Kind::Compare));
-    want(&mut cluster, &[0, 1, 3]);
-    quieten(&mut cluster);
-    cluster.put(0, &delete_of(&k, 2, &first.token)).put();
-    quieten(&mut cluster);
-    assert!((0..3).all(|at| cluster.copy(at, &k).is_empty()) && !cluster.copy(3, &k).is_dead());
+    cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
+    reap_behind_guest(&mut cluster, &k);
     cluster.crash(2);
     cluster.lose = Box::new(|_| false);
     settle(&mut cluster);
