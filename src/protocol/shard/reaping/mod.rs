@@ -287,8 +287,12 @@ impl Reaping {
         // Without all members nothing is reaped, and without all owners nothing is dropped: not a byte is read or sent.
         let is_up = |peer: &u16| copies.ground.peers.is_up(PeerIndex::new(*peer));
         let are_there = match &witnesses {
-            // So many that the others make no quorum.
-            Some(witnesses) => witnesses.len() * 2 > copies.ground.owners(partition).settled().count(),
+            // So many that the others make no quorum, or all that are left.
+            Some(witnesses) => {
+                let left = copies.ground.coordinators(partition).filter(|peer| !copies.ground.is_gone(*peer)).count();
+                witnesses.len() * 2 > copies.ground.owners(partition).settled().count()
+                    || witnesses.len() >= left.max(1)
+            }
             None if refused => Self::judges(copies.ground, partition).iter().all(is_up),
             None => Self::others(copies).iter().all(is_up),
         };
@@ -401,8 +405,7 @@ impl Reaping {
         let partition = round.partition;
         let items = round.reapable();
         let witnesses = Self::witnesses(copies, partition);
-        let refused = round.items.values().any(|weighed| weighed.candidate.refused);
-        let mut owners = witnesses.unwrap_or_else(|| match refused {
+        let mut owners = witnesses.unwrap_or_else(|| match round.has_refused() {
             true => Self::judges(copies.ground, partition),
             false => copies.ground.other_owners(partition),
         });

@@ -124,7 +124,7 @@ fn copy_as_guest(cluster: &mut Cluster) {
 }
 
 /// Nobody asks a guest what it has before something is reaped.
-fn reap_behind_guest(cluster: &mut Cluster, k: &Address) {
+pub(super) fn reap_behind_guest(cluster: &mut Cluster, k: &Address) {
     copy_as_guest(cluster);
     delete(cluster, 0, k, 99);
     quieten(cluster);

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use super::cluster::{Cluster, Disk, address, put_of, values};
 use super::exchanges::{place, rot, shard};
 use super::failures::{hints, quieten, sloppy};
+use super::joining::reap_behind_guest;
 use super::moving::{hear, owners, settle, three_of, want};
 use super::reaping::{delete, delete_of};
 use crate::protocol::ring::{Charter, Gone, LayoutId, Register, Roster, Seat, Word};
-use crate::protocol::types::{Durability, NodeId};
+use crate::protocol::types::{Address, Durability, NodeId};
 use crate::protocol::wire::{Kind, PutRequest};
 
 /// Everybody knows that these are gone.
@@ -38,10 +39,7 @@ fn give_up(cluster: &mut Cluster, nodes: &[u16], gone: &Gone) {
     }
 }
 
-/// A node that is away keeps deletes from being forgotten, until an administrator says that it never comes back. Then
-/// nobody asks it anything any more, and no later roster makes it a member again.
-#[test]
-fn rule_11_gone_is_for_ever() {
+fn deleted_and_moved_without_n3() -> (Cluster, Address) {
     let mut cluster = three_of(4);
     let k = address("k");
     let first = cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
@@ -49,6 +47,14 @@ fn rule_11_gone_is_for_ever() {
     cluster.put(0, &delete_of(&k, 2, &first.token)).put();
     want(&mut cluster, &[0, 1, 3]);
     settle(&mut cluster);
+    (cluster, k)
+}
+
+/// A node that is away keeps deletes from being forgotten, until an administrator says that it never comes back. Then
+/// nobody asks it anything any more, and no later roster makes it a member again.
+#[test]
+fn rule_11_gone_is_for_ever() {
+    let (mut cluster, k) = deleted_and_moved_without_n3();
     quieten(&mut cluster);
     assert!(!cluster.copy(0, &k).is_empty(), "its tombstone waits for who is away");
     part_with(&mut cluster, &[2], &Word::Admin("ann".to_owned()));
@@ -325,13 +331,7 @@ fn node_just_added_does_not_say_that_it_is_gone() {
 
 #[test]
 fn deleted_value_on_an_owner_that_was_away_and_is_leaving_stays_deleted() {
-    let mut cluster = three_of(4);
-    let k = address("k");
-    let first = cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
-    cluster.crash(2);
-    cluster.put(0, &delete_of(&k, 2, &first.token)).put();
-    want(&mut cluster, &[0, 1, 3]);
-    settle(&mut cluster);
+    let (mut cluster, k) = deleted_and_moved_without_n3();
     cluster.lose = Box::new(|flight| flight.from == 2 && flight.frame.kind() == Some(Kind::Compare));
     cluster.boot(2, false);
     quieten(&mut cluster);
@@ -339,4 +339,18 @@ fn deleted_value_on_an_owner_that_was_away_and_is_leaving_stays_deleted() {
     cluster.lose = Box::new(|_| false);
     (0..4).for_each(|_| quieten(&mut cluster));
     assert!((0..4).all(|at| cluster.copy(at, &k).is_empty()));
+}
+
+/// It waited for a majority of owners of whom most never come back.
+#[test]
+fn guest_drops_a_reaped_value_by_the_word_of_the_last_owner() {
+    let (mut cluster, k) = (three_of(4), address("k"));
+    cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
+    reap_behind_guest(&mut cluster, &k);
+    (1..3).for_each(|at| cluster.crash(at));
+    want(&mut cluster, &[0, 3]);
+    give_up(&mut cluster, &[1, 2], &Gone { word: Word::Admin("ann".to_owned()), accept_loss: true });
+    cluster.lose = Box::new(|_| false);
+    settle(&mut cluster);
+    assert!([0, 3].iter().all(|at| cluster.copy(*at, &k).is_empty()));
 }
