@@ -20,6 +20,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Args;
+use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 
 use super::address::table_name;
@@ -37,7 +38,8 @@ use crate::protocol::types::{Address, TableName};
 /// Lines have "table", "key", "sort" (unless it is empty) and "value"; what is not UTF-8 stands in `key_base64`,
 /// `sort_base64` and `value_base64`. `expires_at` is when a value is over, null for one that never is: an import keeps
 /// both. An item with siblings is one line for each, with the same "context". The order is the same in every export of
-/// one cluster. It is no snapshot: what is written meanwhile may be in it or not.
+/// one cluster. It is no snapshot: what is written meanwhile may be in it or not, and so may what stand-ins keep for an
+/// owner that is away: a warning says when there is any.
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     /// Only this table.
@@ -62,6 +64,7 @@ pub struct ExportArgs {
 pub fn run(args: ExportArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let in_flight = usize::from(args.in_flight);
     contact.with_client(Some(args.timeout), async |client| {
+        let hints = tokio::spawn(count_hints(client.clone()));
         let count = match &args.output {
             None => export(client, args.table, in_flight, &mut BufWriter::new(io::stdout().lock())).await?,
             Some(path) => {
@@ -75,8 +78,25 @@ pub fn run(args: ExportArgs, contact: &Contact) -> anyhow::Result<Outcome> {
             }
         };
         screen::note(&format!("exported {} items, {} of them with siblings", count.items, count.with_siblings));
+        if let hints @ 1.. = hints.await? {
+            screen::note(&format!(
+                "warning: stand-ins kept {hints} hints when this began, and writes that have not reached their owners \
+                 may be missing; export again when `quorate status` shows none"
+            ));
+        }
         Ok(Outcome::Done)
     })
+}
+
+/// A member that has not told of its hints by then is away, which no export waits for.
+const STATUS_WITHIN: Duration = Duration::from_secs(2);
+
+/// Hints of the members that answer: a scan asks owners only.
+async fn count_hints(client: Client) -> u64 {
+    let view = client.view();
+    let members = view.roster.members().iter();
+    let asked = members.map(|member| tokio::time::timeout(STATUS_WITHIN, client.status(&member.name)));
+    join_all(asked).await.into_iter().flatten().flatten().map(|status| status.hints).sum()
 }
 
 /// Where the file is while it is not complete.

@@ -243,12 +243,14 @@ impl Scanned {
     }
 }
 
-/// N - W + 1 by the W of the cluster: what a client wants for its own writes says nothing of those of others.
+/// N - W + 1 by the W of the cluster: what a client wants for its own writes says nothing of those of others. And no
+/// fewer than a get asks.
 fn needed(ground: &Ground) -> u8 {
     if ground.breaks(Broken::ListByOneOwner) {
         return 1;
     }
-    ground.view.layout.parameters().replicas.saturating_sub(ground.view.write_quorum) + 1
+    let view = &ground.view;
+    view.read_quorum.max(view.layout.parameters().replicas.saturating_sub(view.write_quorum) + 1)
 }
 
 /// One page of several lists.
