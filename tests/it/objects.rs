@@ -203,5 +203,5 @@ fn import_writes_behind_buckets_only_when_it_is_told_to() {
     run("object info photos/cat").expect_code(4);
     run("import all.jsonl --objects").expect_code(0);
     run("object info photos/cat").expect_code(0);
-    run("table drop quorate.objects --yes").expect_code(1).complains(&["nothing was changed"]);
+    run("table drop quorate.objects --yes --admin ops").expect_code(1).complains(&["nothing was changed"]);
 }
