@@ -59,7 +59,8 @@ struct CreateTableArgs {
 /// Change the settings of a table; what is not named stays.
 ///
 /// Of two changes at different members the later one holds everywhere. From siblings to lww it says how many values
-/// that would drop, and asks: of each item that has several the latest stays.
+/// that would drop, and asks: of each item that has several the latest stays. It is written once more for that,
+/// and wins against a write or a delete of that very item in the same moment.
 #[derive(Debug, Args)]
 struct SetArgs {
     /// Its name.
