@@ -95,6 +95,8 @@ fn passes(seed: u64) -> Report {
 fn side_by_side<Job: Sync, Done: Send>(jobs: &[Job], work: impl Fn(&Job) -> Done + Sync) -> Vec<Done> {
     let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let turn = || {
+        // Tests of real processes run beside these and mostly wait: when they do not, the processors are theirs.
+        rustix::process::nice(19).expect("any thread may give way");
         while let Some((at, job)) = Some(next.fetch_add(1, Ordering::Relaxed)).and_then(|at| Some((at, jobs.get(at)?)))
         {
             let result = work(job);

@@ -112,8 +112,8 @@ fn writes_go_on_without_two_of_five_and_every_copy_gets_home() {
 fn export_goes_on_without_a_node_and_warns_of_what_stand_ins_keep() {
     let mut cluster = Cluster::start(Shape::FIVE);
     cluster.nodes[4].kill();
-    write(&cluster.door(0), 0..50, &mut BTreeMap::new());
-    until("a status has the hints", || {
+    until("somebody has stood in", || {
+        write(&cluster.door(0), 0..50, &mut BTreeMap::new());
         let ran = cluster.quorate().args(["export"]).run().expect_code(0);
         let is_whole = ran.text().lines().count() == 50;
         if is_whole && ran.stderr.contains("warning: stand-ins kept") { Ok(()) } else { Err(ran.stderr) }
