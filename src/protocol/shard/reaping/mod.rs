@@ -235,7 +235,8 @@ impl Reaping {
     }
 
     /// Whom a settled owner asks about what was refused. Not those who are gone, while another is left: the move that
-    /// replaces them waits for the answer.
+    /// replaces them waits for the answer. The price, as with two copies: where the only judge has lost a record
+    /// without noticing, nobody contradicts it.
     fn judges(ground: &Ground, partition: PartitionId) -> Vec<u16> {
         let left: Vec<u16> = ground.witnesses(partition).collect();
         if left.is_empty() { ground.other_owners(partition) } else { left }
@@ -526,7 +527,7 @@ impl Reaping {
                 !weighed.item.is_dead() && by_settled.next().is_some_and(is_obsolete) && by_settled.all(is_obsolete);
             if witnessed && (refused && (doubts || is_settled) || all(&[Confirmed::Obsolete])) {
                 dropped.push((key, weighed.hash));
-            } else if confirmed && !doubts && (is_whole || weighed.candidate.refused) {
+            } else if confirmed && !doubts && (is_whole || weighed.candidate.refused && witnessed) {
                 round.items.insert(key, weighed);
             } else {
                 blocked.push((key, weighed));
