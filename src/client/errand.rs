@@ -32,7 +32,7 @@ use super::node::PATIENCE;
 use super::shared::Shared;
 use crate::protocol::types::{Address, PartitionId, WriteId, backoff};
 use crate::protocol::version::Dot;
-use crate::protocol::wire::{Body, Failure, FailureCode, Kind, WireError};
+use crate::protocol::wire::{Body, FailureCode, Kind, WireError};
 use crate::transport::CallError;
 
 /// The wait after the first round in vain, before jitter.
@@ -223,14 +223,12 @@ impl<'a> Errand<'a> {
         let node = || candidate.node.name.clone();
         self.last = Some(format!("{}: {error}", candidate.node.name));
         match error {
-            // Another owner may know what this one does not.
-            CallError::Refused(failure) if failure.is_of_unknown_expiry() => {
-                let failure = Failure::of_unknown_expiry(&candidate.node.name);
+            CallError::Refused(failure) if !failure.code.is_retryable() => {
+                let Some(failure) = failure.of_old_version(self.asked.kind, &candidate.node.name) else {
+                    return Err(ClientError::Refused { node: node(), failure });
+                };
                 self.account = Some(ClientError::Refused { node: node(), failure });
                 self.is_final |= candidate.slot.is_some();
-            }
-            CallError::Refused(failure) if !failure.code.is_retryable() => {
-                return Err(ClientError::Refused { node: node(), failure });
             }
             CallError::Refused(failure) => {
                 let code = failure.code;
@@ -241,7 +239,8 @@ impl<'a> Errand<'a> {
                 self.account = Some(ClientError::Refused { node: node(), failure });
                 let is_account =
                     matches!(code, FailureCode::QuorumNotMet | FailureCode::TimedOut | FailureCode::DiskFull);
-                self.is_final |= is_account && candidate.slot.is_some();
+                // Hours of an export may hang on one page: that is asked for as long as there is time.
+                self.is_final |= is_account && candidate.slot.is_some() && self.asked.kind != Kind::Scan;
                 if code == FailureCode::Stale && self.refreshed().await {
                     // Other owners, or the same ones by another name.
                     self.tried = Tried::default();

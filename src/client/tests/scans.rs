@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::fixture::*;
 use crate::client::*;
 use crate::protocol::types::{Address, TableName};
+use crate::protocol::wire::FailureCode;
 
 async fn all(client: &Client, table: Option<&'static str>) -> Vec<Address> {
     let mut scan = client.scan(table.map(|table| TableName::new(table.into()).unwrap()).as_ref());
@@ -69,4 +70,11 @@ async fn only_the_asked_table_is_listed() {
     client.put(address("mine"), "x").send().await.unwrap();
     client.put(other.clone(), "x").send().await.unwrap();
     assert_eq!(all(&client, Some("other")).await, [other]);
+}
+
+#[tokio::test]
+async fn quorum_that_is_missed_for_a_moment_does_not_end_a_scan() {
+    let (fake, client, items) = fifty().await;
+    fake.nodes.iter().for_each(|node| node.feel(Mood::RefusesOne(FailureCode::QuorumNotMet)));
+    assert_eq!(all(&client, None).await.len(), items.len());
 }

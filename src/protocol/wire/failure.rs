@@ -5,6 +5,7 @@ use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::codec::WireError;
+use super::kind::Kind;
 use super::request::{EXPIRY_BYTES, StoredCopy};
 
 /// What kind of failure it was. The HTTP door maps it to a status, the command line to an exit code.
@@ -116,20 +117,21 @@ impl Failure {
         Self { code, message: message.into(), stored: Vec::new(), retry_after_ms: 0 }
     }
 
-    /// A node refuses a write because it knows no values that are over some time.
+    /// The same in words that help, if it is what a node of version 0.1 says to a put with an expiry, or to a scan by a
+    /// quorum: there those requests end earlier. Another owner may know them.
     #[must_use]
-    pub fn of_unknown_expiry(name: &str) -> Self {
-        let text = format!(
-            "{name} runs version 0.1, which knows no values that are over some time, and no other owner could take the \
-             write; nothing was written; upgrade the cluster, or leave the ttl out"
-        );
-        Self::new(FailureCode::Unsupported, text)
-    }
-
-    /// Whether it is what version 0.1 says to a put with an expiry: there a put ends before that.
-    #[must_use]
-    pub fn is_of_unknown_expiry(&self) -> bool {
-        self.code == FailureCode::BadInput && self.message == WireError::Trailing(EXPIRY_BYTES).to_string()
+    pub fn of_old_version(&self, asked: Kind, name: &str) -> Option<Self> {
+        let (beyond, lacks) = match asked {
+            Kind::Put => (
+                EXPIRY_BYTES,
+                "knows no values that are over some time, and no other owner could take the write; nothing was \
+                 written; upgrade the cluster, or leave the ttl out",
+            ),
+            Kind::Scan => (1, "lists for its own clients only; upgrade the cluster, or use the client of that version"),
+            _ => return None,
+        };
+        let is_old = self.code == FailureCode::BadInput && self.message == WireError::Trailing(beyond).to_string();
+        is_old.then(|| Self::new(FailureCode::Unsupported, format!("{name} runs version 0.1, which {lacks}")))
     }
 
     /// There is too much to do: nothing was applied, and this is when to ask again.

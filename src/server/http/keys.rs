@@ -164,9 +164,10 @@ impl<D: Door> Tour<'_, D> {
                     return Ok(Next::Key(path::address(table, key, Bytes::new())?));
                 }
             };
-            // Not what is left of the page's time: that would fail the last question, and with it the page.
+            // Too little time would fail the last question, and with it the page.
+            let budget = self.desk.request_timeout.max(self.until.saturating_duration_since(Instant::now()));
             let kinds = (Kind::Scan, Kind::ScanReply);
-            let answer = ask(self.desk, self.who, kinds, request.to_body(), self.desk.request_timeout).await?;
+            let answer = ask(self.desk, self.who, kinds, request.to_body(), budget).await?;
             self.listing.add_page(ScanReply::answering(&request, answer).map_err(senseless)?);
         }
         Ok(Next::Late)

@@ -191,7 +191,7 @@ impl Relaying {
             self.relay_next(ledger, copies, id);
             return;
         }
-        if let Some(failure) = knows_no_expiry(relay, &frame, &copies.ground.view) {
+        if let Some(failure) = too_old(relay, &frame, &copies.ground.view) {
             relay.last_failure = Some(failure);
             return self.relay_next(ledger, copies, id);
         }
@@ -246,13 +246,11 @@ fn body_of_before(relay: &Relay, answer: &Frame) -> Option<Bytes> {
     Some(body)
 }
 
-/// Why an owner of version 0.1 does not coordinate a write whose value is to be over some time. It keeps the time with
-/// the copy that others send it, so any other owner will do; without the time the value would stay for ever.
-fn knows_no_expiry(relay: &Relay, answer: &Frame, view: &View) -> Option<Failure> {
-    let failure = (answer.kind() == Some(Kind::Error) && relay.kind == Kind::Put)
-        .then(|| decode_control::<Failure>(&answer.body, "error").ok())?;
-    failure.filter(Failure::is_of_unknown_expiry)?;
-    Some(Failure::of_unknown_expiry(&view.name_of(relay.to)))
+/// Why an owner of version 0.1 does not coordinate a request. It takes part when another one does, and keeps the end of
+/// a value with the copy that it is sent; asked without that end, the value would stay for ever.
+fn too_old(relay: &Relay, answer: &Frame, view: &View) -> Option<Failure> {
+    let failure = (answer.kind() == Some(Kind::Error)).then(|| decode_control::<Failure>(&answer.body, "error"))?;
+    failure.ok()?.of_old_version(relay.kind, &view.name_of(relay.to))
 }
 
 /// The other owners, the most willing last.
