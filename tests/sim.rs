@@ -68,6 +68,7 @@ const FOUND: &[(u64, &str)] = &[
     (9_200_000_887, "an owner that had missed a move settled the way back alone, on a node that had nothing"),
     (772_945_588_565_414, "the checker of clocks missed a twin that gave way to a tombstone reaped elsewhere"),
     (9_310_069_381, "the checker sought a delivered hint with an owner that had handed its partition on"),
+    (9_410_011_765, "the checker sought a hint under a key that was not fsynced yet, and not under the old one"),
     (9_310_095_550, "the checker did not wait for a tombstone, and then took its reaping for idle talk"),
     (9_310_036_233, "the checker held a read at R = 1 to its promise at an owner that a move had left behind"),
 ];
@@ -315,7 +316,7 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::Shard(Broken::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 400),
     (Mutation::Shard(Broken::ReadyWithoutClock), &[Checker::Deletes], 400),
     (Mutation::Shard(Broken::JoinerJudges), &[Checker::Deletes], 100),
-    // Two newcomers that ask each other what is over wait for ever.
+    // It takes over with the value, or never agrees with the owners.
     (Mutation::Shard(Broken::KeepReaped), &[Checker::Deletes, Checker::Convergence], 200),
     (Mutation::Shard(Broken::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 100),
     (Mutation::Shard(Broken::LeaveAtOnce), &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes], 400),

@@ -10,7 +10,6 @@ use super::network::frame_of;
 use super::objects::{Answer, Keepers};
 use super::world::World;
 use super::{ranging, talk, twin};
-use crate::protocol::replica::ItemKey;
 use crate::protocol::shard::PeerIndex;
 use crate::protocol::types::Strictness;
 use crate::protocol::version::{Siblings, VersionVector};
@@ -141,10 +140,9 @@ fn check_copies(world: &mut World, id: u64, item: usize, reply: &PutReply) {
             let item = held.and_then(|record| Siblings::decode(record).ok());
             item.is_some_and(|item| item.knows(reply.dot) || covers(&item))
         };
-        let hinted = |(key, _): (&Bytes, &Bytes)| {
-            let parts = ItemKey::from_hint_bytes(key.clone()).and_then(|key| key.hint_parts());
-            parts.is_some_and(|(_, _, item)| item == seen.key) && knows(node, key)
-        };
+        // For any home: one that is passed on to another (H10) lies on the platter under its old key until the batch
+        // that does both is fsynced (seed 9410011765).
+        let hinted = |home: &super::node::Node| knows(node, seen.key.hinted(home.view.me, seen.partition).as_bytes());
         let owners = world.owners_by(PeerIndex::as_u16(peer.unwrap_or(PeerIndex::new(0))), seen);
         let mut owners = owners.into_iter().map(|owner| &world.nodes[usize::from(owner)]);
         // Nobody tells a stand-in of a move. An owner that it knows may have taken the hint, given it to the next ones
@@ -155,7 +153,7 @@ fn check_copies(world: &mut World, id: u64, item: usize, reply: &PutReply) {
             // A hint, or what became of it; or the copy of an owner that stood in for one of another crew.
             false => {
                 knows(node, seen.key.as_bytes())
-                    || node.disk.stored_hints().any(hinted)
+                    || world.nodes.iter().any(hinted)
                     || owners.any(|owner| knows(owner, seen.key.as_bytes()) || owner.damaged)
                     || has_moved && world.nodes.iter().any(|heir| knows(heir, seen.key.as_bytes()))
             }

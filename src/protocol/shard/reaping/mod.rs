@@ -224,9 +224,6 @@ impl Reaping {
     fn witnesses(copies: &Copies<'_>, partition: PartitionId) -> Option<Vec<u16>> {
         let (owners, me) = (copies.ground.owners(partition), copies.ground.view.my_number());
         let settled = owners.settled();
-        if copies.ground.breaks(Broken::KeepReaped) {
-            return None;
-        }
         if owners.slot_of(me).is_some_and(|slot| settled.has(slot)) {
             return None;
         }
@@ -252,7 +249,7 @@ impl Reaping {
         let witnesses = Self::witnesses(copies, partition);
         if witnesses.is_some() {
             // What may be reaped is for those who have all of it. It is looked for again when this node is one of them.
-            items.retain(|(_, candidate)| candidate.refused);
+            items.retain(|(_, candidate)| candidate.refused && !copies.ground.breaks(Broken::KeepReaped));
         }
         self.next += 1;
         let number = self.next;
