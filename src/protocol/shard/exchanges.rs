@@ -41,6 +41,7 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(5);
 
 /// An exchange under way.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "facts of which any may come with any other")]
 struct Running {
     pair: Pair,
     exchange: Exchange,

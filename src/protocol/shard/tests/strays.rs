@@ -135,9 +135,13 @@ fn old_page_of_strays_does_not_remove_a_newer_hint() {
         quieten(cluster);
     };
     let write = |cluster: &mut Cluster, id| {
-        [home, fallbacks[1]].into_iter().for_each(|at| cluster.crash(at));
+        for at in [home, fallbacks[1]] {
+            cluster.crash(at);
+        }
         cluster.put(owners[0], &PutRequest { w: 3, ..sloppy(&k, id, "v", &Bytes::new()) }).put();
-        [home, fallbacks[1]].into_iter().for_each(|at| cluster.boot(at, false));
+        for at in [home, fallbacks[1]] {
+            cluster.boot(at, false);
+        }
     };
     cluster.nodes[keeper].disk.holds_pages = true;
     write(&mut cluster, 1);
