@@ -239,9 +239,14 @@ fn backup_of_a_large_tree_comes_back_byte_by_byte() {
 #[ignore = "needs s3s-e2e: make soak-s3"]
 fn tests_of_s3s_find_what_clients_expect_of_amazon() {
     let doors = Doors::open(Shape::SMALL);
-    for suite in ["Basic", "Advanced/Multipart", "Advanced/ListPagination", "Advanced/PresignedUrl"] {
+    let suites =
+        [("Basic", 12), ("Advanced/Multipart", 1), ("Advanced/ListPagination", 1), ("Advanced/PresignedUrl", 2)];
+    for (suite, cases) in suites {
         let line = format!("AWS_REGION=us-east-1 AWS_ENDPOINT_URL={} s3s-e2e --filter {suite}/", doors.endpoint(0));
-        println!("{}", doors.run(&line).expect_code(0).text());
+        let told = doors.run(&line).expect_code(0).text();
+        println!("{told}");
+        // It exits with 0 also where a suite could not be set up, and ran nothing.
+        assert_eq!(told.lines().filter(|line| line.contains("PASSED") && line.contains("/test_")).count(), cases);
     }
 }
 
