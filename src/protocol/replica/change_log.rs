@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Entries of format 1 have no marks ([`Mark`]); they are read until they are trimmed. What was *heard* are writes that
-//! other owners stored before this replica became one: their retries may come to it.
+//! other owners stored before this replica became one, or replaced before it got them: their retries may come to it.
 //!
 //! One entry per turn and partition, in the batch of the items that it describes. Three read it: the partition clock,
 //! rebuilt from the entries after its last record; retries, which find a write id that is in no version any more

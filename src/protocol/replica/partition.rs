@@ -178,6 +178,13 @@ impl Partition {
         }
     }
 
+    /// Notes what another owner says that a write id was used for at an item. Returns whether it was news.
+    pub fn hear_use(&mut self, key: &ItemKey, write_id: WriteId, (dot, mark): (Dot, Mark)) -> bool {
+        let is_news = self.uses_of(write_id, key).all(|(known, _)| known != dot);
+        self.pending.heard.extend(is_news.then(|| WriteUse { write_id, dot, mark, key: hash_of(key) }));
+        is_news
+    }
+
     /// Notes a write that comes late: the item knows it as replaced already. Returns whether it was news.
     pub fn note_overtaken(&mut self, key: &ItemKey, version: &Version) -> bool {
         let dot = version.dot;

@@ -143,7 +143,7 @@ impl Machines {
             Some(Kind::Inspect) => self.serving.accept_inspect(copies, source, frame),
             Some(Kind::Read) => self.serving.accept_read(copies, source, frame),
             Some(Kind::Consult) => self.serving.accept_consult(copies, source, frame),
-            Some(Kind::Merge) => self.merging.accept_merge(copies, source, frame),
+            Some(Kind::Merge | Kind::Repeat) => self.merging.accept_merge(copies, source, frame),
             Some(Kind::Hint) => self.merging.accept_hint(copies, source, frame),
             Some(Kind::Compare) => Comparing::accept_compare(copies, source, frame),
             Some(Kind::Keys) => self.comparing.accept_keys(copies, source, frame),

@@ -170,6 +170,8 @@ kinds! {
     Log = 72,
     /// The writes that the owner has stored lately.
     LogReply = 73,
+    /// A `Merge` on behalf of a retry whose write is replaced in it; answered as that is.
+    Repeat = 74,
 }
 
 impl Kind {
@@ -204,6 +206,7 @@ impl Kind {
             | Self::Consult
             | Self::Stretch
             | Self::Merge
+            | Self::Repeat
             | Self::Hint
             | Self::Compare
             | Self::Keys

@@ -31,7 +31,7 @@ mod request;
 pub use access::{ACCESS_KEYS_MAX, AccessKey, AccessKeys, AccessKeysRequest, AccessSecret};
 pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, WireError};
-pub use consultation::{ConsultReply, ConsultRequest, USES_MAX};
+pub use consultation::{ConsultReply, ConsultRequest, Repeated, USES_MAX};
 pub use control::{
     Absent, Creation, Hello, Life, NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, Rekey,
     TableChange, TableRecord, ViewReply, Vouch, Vouched, decode_control, decode_with_layout, encode_control,
@@ -76,6 +76,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         ConsultReply::decode(body.clone()).is_ok_and(|reply| ReadReply::decode(reply.read).is_ok()),
         Head::decode(body).is_ok(),
         MergeRequest::decode(body.clone()).is_ok_and(|merge| Siblings::decode(&merge.record).is_ok()),
+        Repeated::decode(body.clone()).is_ok(),
         MergeReply::decode(body.clone()).is_ok(),
         HintRequest::decode(body.clone()).is_ok_and(|hint| Siblings::decode(&hint.record).is_ok()),
         CompareRequest::decode(body.clone()).is_ok(),

@@ -8,7 +8,7 @@ use crate::protocol::ring::{Layout, LayoutId, Member, Parameters, Roster};
 use crate::protocol::types::{
     ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId,
 };
-use crate::protocol::version::{Dot, Mark, Version, VersionVector};
+use crate::protocol::version::{Dot, Mark, Siblings, Version, VersionVector};
 
 fn any_bytes(range: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), range).prop_map(Bytes::from)
@@ -363,12 +363,26 @@ fn frame_that_is_given_up_is_passed_over_and_the_next_one_comes_out_whole() {
 }
 
 #[test]
+fn repeat_is_a_merge_behind_the_name_of_its_write() {
+    let dot = Dot::new(ActorId::new(7), 5);
+    let (repeated, item) = (Repeated { write_id: WriteId::new(9), dot, mark: Mark::new(3, 1) }, Siblings::default());
+    let address = Address::new("t".into(), "k".into(), Bytes::new()).unwrap();
+    let header = Header::new(Kind::Merge, 1, 0, LayoutId::default());
+    let frame = Frame::from_own(repeated.frame_of(header, &address, &item));
+    assert_eq!(frame.kind(), Some(Kind::Repeat));
+    assert!(Repeated::decode(frame.body.slice(..39)).is_err());
+    let merge = MergeRequest { address, record: item.to_record() };
+    assert_eq!(Repeated::decode(frame.body).unwrap(), (repeated, merge));
+}
+
+#[test]
 fn clients_may_not_send_what_replicas_send_each_other() {
     for kind in Kind::ALL {
         assert_eq!(Kind::from_u8(kind.as_u8()), Some(*kind));
         let people_only = matches!(kind, Kind::Inspect);
         assert!(!(people_only && kind.may_ask(Sender::Node)));
-        let replica_only = matches!(kind, Kind::Read | Kind::Consult | Kind::Merge | Kind::Confirm | Kind::Reap);
+        let replica_only =
+            matches!(kind, Kind::Read | Kind::Consult | Kind::Merge | Kind::Repeat | Kind::Confirm | Kind::Reap);
         assert!(!(replica_only && kind.may_ask(Sender::Client)));
         assert!(!(replica_only && kind.may_ask(Sender::Admin)));
         assert!(!(matches!(kind, Kind::Create | Kind::State | Kind::Rekey) && kind.may_ask(Sender::Client)));

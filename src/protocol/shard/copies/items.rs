@@ -43,6 +43,8 @@ pub(crate) struct Items {
     pub(crate) written: BTreeMap<ItemKey, Held>,
     /// Hints and items removed in this turn: reads of the turn do not see them.
     pub(crate) removed: BTreeSet<ItemKey>,
+    /// Items of which this turn logs a write that is in no record: what is said of them waits as if it were.
+    logged: BTreeSet<ItemKey>,
     /// Partitions whose state has something to log.
     pub(crate) touched: BTreeSet<PartitionId>,
     /// Operations behind a read that is under way, in order.
@@ -59,7 +61,7 @@ impl Items {
     }
 
     pub(crate) fn is_written(&self, key: &ItemKey) -> bool {
-        self.written.contains_key(key)
+        self.written.contains_key(key) || self.logged.contains(key)
     }
 
     /// Items of a partition that this turn writes, with the hashes of what is written, 0 for what it removes: a listing
@@ -91,6 +93,12 @@ impl Items {
         self.written.insert(key.clone(), held);
     }
 
+    /// A write of an item is in this turn's entry of the change log, and nowhere else.
+    pub(super) fn note_logged(&mut self, partition: PartitionId, key: &ItemKey) {
+        self.touched.insert(partition);
+        self.logged.insert(key.clone());
+    }
+
     /// The end of a hint or an item is in this turn's batch.
     pub(crate) fn note_removed(&mut self, key: &ItemKey) {
         self.written.remove(key);
@@ -105,7 +113,7 @@ impl Items {
     /// The turn's writes are in the storage now.
     pub(crate) fn committed(&mut self) -> Vec<ItemKey> {
         self.removed.clear();
-        std::mem::take(&mut self.written).into_keys().collect()
+        std::mem::take(&mut self.written).into_keys().chain(std::mem::take(&mut self.logged)).collect()
     }
 }
 

@@ -64,7 +64,7 @@ use crate::protocol::shard::ground::{Broken, Ground, Now, Output, PeerIndex, Sou
 use crate::protocol::types::limits::{VECTOR_ENTRIES_KEPT, VECTOR_ENTRIES_WARN, VERSIONS_WARN};
 use crate::protocol::types::{ActorId, Address, Expiry, PartitionId, WallTime, WriteId};
 use crate::protocol::version::{ConflictPolicy, Context, Dot, Mark, Retired, Siblings};
-use crate::protocol::wire::{Failure, FailureCode, Header};
+use crate::protocol::wire::{Failure, FailureCode, Header, Repeated};
 
 /// Items of a page: a wide key's items share one leaf, and this bounds what is kept of it.
 pub(super) const PAGE_ITEMS: usize = 1_024;
@@ -588,7 +588,16 @@ impl Copies<'_> {
         let overtaken = late.versions().iter().filter(|version| ours.item.has_replaced(version.dot));
         let noted = overtaken.filter(|version| state.note_overtaken(key, version)).count();
         if noted > 0 {
-            self.held.items.touched.insert(partition);
+            self.held.items.note_logged(partition, key);
+        }
+    }
+
+    /// Notes a write of which this replica's copy is counted, though it may never have a version of it.
+    pub(super) fn note_confirmed(&mut self, (partition, key): (PartitionId, &ItemKey), write: Repeated) {
+        let is_logged = !key.is_hint() && !self.ground.breaks(Broken::ConfirmNameless);
+        let state = self.held.partitions.get_mut(&partition).filter(|_| is_logged);
+        if state.is_some_and(|state| state.hear_use(key, write.write_id, (write.dot, write.mark))) {
+            self.held.items.note_logged(partition, key);
         }
     }
 

@@ -16,6 +16,10 @@ pub enum Broken {
     ReplaceOwnCopy,
     /// Rule 3: replicas that are consulted do not say what they know of a write.
     ForgetWrites,
+    /// Rule 3: what they said is believed though the item has been written over since.
+    ConsultOnce,
+    /// Rule 3: a replica confirms a write that is replaced, or loses to a later one, and does not note its id.
+    ConfirmNameless,
     /// A range shows what its coordinator holds, and asks nobody else.
     TrustOwnPage,
     /// A scan lists what the first owner has who tells.
@@ -84,13 +88,15 @@ pub enum Broken {
 
 impl Broken {
     /// Every one of them.
-    pub const ALL: [Self; 38] = [
+    pub const ALL: [Self; 40] = [
         Self::JoinByNewPolicy,
         Self::KeepStandInActor,
         Self::KeepActorOfLostRecord,
         Self::KeepTwins,
         Self::ReplaceOwnCopy,
         Self::ForgetWrites,
+        Self::ConsultOnce,
+        Self::ConfirmNameless,
         Self::TrustOwnPage,
         Self::ListByOneOwner,
         Self::TrustHead,

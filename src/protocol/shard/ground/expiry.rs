@@ -40,7 +40,7 @@ pub(crate) const fn name_of(kind: Kind) -> &'static str {
         Kind::Put => "put",
         Kind::Scan | Kind::Range => "scan",
         Kind::Read | Kind::Consult | Kind::Stretch => "read",
-        Kind::Merge => "merge",
+        Kind::Merge | Kind::Repeat => "merge",
         Kind::Hint => "hint",
         Kind::Compare | Kind::Keys | Kind::Settle => "exchange",
         Kind::Confirm | Kind::Reap => "reap",

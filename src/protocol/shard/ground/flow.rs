@@ -1,15 +1,17 @@
 //! How fast a shard gives whole partitions away while it has clients.
 //!
 //! ```text
-//!   a second without clients or pages            no limit
-//!   no page was given in it                      the least; its p99 says what is calm
-//!   pages were, and p99 > twice the calm one     half as fast, never below the least
-//!   otherwise                                    a quarter faster than it was
+//!   a second without clients                     no limit
+//!   no page was given in it                      half as fast, never below the least; its p99 says what is calm
+//!   pages were, and p99 > twice the calm one     half of what was given
+//!   otherwise                                    a quarter faster, up to four times what was given
 //! ```
 //!
 //! The share of the throttle does not do for pages. It begins whole and gives way after a bad second, and one bad
 //! second is more than the slowest hundredth of most moves. So pages begin slowly, as TCP does, and are at 40 MiB/s
-//! after 14 good seconds. Who gives sets the pace: a new node has no clients by whom it could tell.
+//! after 14 good seconds. Who gives sets the pace: a new node has no clients by whom it could tell. It is
+//! asked in turn with the other owners, for a part of each second only: a pace that followed what it gave would never
+//! rise.
 
 use core::time::Duration;
 
@@ -28,6 +30,11 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
+    /// A second is over in which no request has ended.
+    pub(super) fn release(&mut self) {
+        (self.rate, self.given) = (None, 0);
+    }
+
     /// A second is over, with this 99th percentile if there were enough requests to have one.
     pub(super) fn judge(&mut self, p99: Option<Duration>) {
         let given = std::mem::take(&mut self.given);
@@ -38,7 +45,10 @@ impl Flow {
         // Clients that come in the middle of a move have not shown yet what they are used to.
         let Some(rate) = self.rate else { return self.rate = Some(RATE_MIN) };
         let calm = self.calm.get_or_insert(p99);
-        let next = if p99 > *calm * 2 { given / 2 } else { given + given / 4 };
+        let next = match p99 > *calm * 2 {
+            true => given / 2,
+            false => given.saturating_mul(4).clamp(rate / 2, rate.saturating_add(rate / 4)),
+        };
         // Slowly while the least is given: clients that suffer all the same do so of something else.
         let weight = if given == 0 { Some(8) } else { (rate == RATE_MIN).then_some(64) };
         if let Some(weight) = weight {
@@ -86,6 +96,16 @@ mod tests {
         assert_eq!(seconds(&mut flow, &[5; 6]), [22, 11, 5, 2, 2, 2], "never to nothing");
         flow.judge(None);
         assert_eq!(flow.give(1 << 30), Duration::ZERO, "nobody is left who could notice");
+    }
+
+    #[test]
+    fn owner_that_is_asked_for_a_part_of_each_second_speeds_up_too() {
+        let mut flow = calm_at(2);
+        for _ in 0..14 {
+            flow.give(usize::try_from(flow.rate.unwrap() / 2).unwrap());
+            flow.judge(Some(Duration::from_millis(3)));
+        }
+        assert_eq!(flow.rate.unwrap() >> 20, 45);
     }
 
     #[test]

@@ -88,7 +88,10 @@ impl Throttle {
             return;
         }
         let p99 = self.percentile();
-        self.flow.judge(p99);
+        match self.samples {
+            0 => self.flow.release(),
+            _ => self.flow.judge(p99),
+        }
         let limit = TARGET.max(self.usual * 2);
         self.share = match p99 {
             Some(p99) if p99 > limit => (self.share / 2).max(LEAST),
@@ -229,6 +232,16 @@ mod tests {
         assert_eq!(shares.last(), Some(&WHOLE), "it is not to blame: {shares:?}");
         let shares = seconds(&mut throttle, 63, &[5, 5, 5, 100], 100);
         assert_eq!(shares.last(), Some(&(WHOLE / 2)), "a better second is usual at once: {shares:?}");
+    }
+
+    /// A lost disk was filled at 15 MiB/s by idle nodes, because their clients had been there a moment before.
+    #[test]
+    fn pages_wait_for_nobody_once_the_clients_are_gone() {
+        let mut throttle = Throttle::default();
+        seconds(&mut throttle, 1, &[2], 100);
+        assert!(throttle.flow.give(1 << 20) > Duration::ZERO);
+        throttle.advance(Instant::from_nanos(4_000_000_000));
+        assert!(!throttle.flow.is_limited());
     }
 
     #[test]

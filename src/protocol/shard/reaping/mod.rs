@@ -28,6 +28,8 @@
 //! later stamp than the tombstone had, for an owner that has not reaped it yet lets the later one win. Nobody remembers
 //! that stamp by then but the clock on the wall: so an owner confirms such a tombstone only when its own clock is past
 //! the stamp by as much as clocks may be apart, or jump, and as a request may have waited (`stamping`).
+//! Where one owner has reaped it all the same, by a table or a clock that has changed since, two others wait as long:
+//! one of them that let it go would stamp its writes below what the other still has.
 //!
 //! *Crashes.* An owner that missed the last step keeps its tombstone; the others call it obsolete in that owner's own
 //! round, which ends it. An owner that loses its removal with its power has the tombstone again, and no less.

@@ -21,7 +21,7 @@ use crate::protocol::replica::open_copy;
 use crate::protocol::shard::copies::{Copies, Held, LocalCopy};
 use crate::protocol::shard::ground::{BUDGET_MS_DEFAULT, Broken, PeerIndex, Source, Ticket};
 use crate::protocol::version::{Context, Siblings};
-use crate::protocol::wire::{Failure, Frame, Kind, MergeReply, MergeRequest, Refused};
+use crate::protocol::wire::{Failure, FailureCode, Frame, Kind, MergeReply, MergeRequest, Refused, decode_control};
 
 /// All requests that clients wait for, and those whose owners are late.
 #[derive(Debug)]
@@ -72,7 +72,13 @@ impl Ledger {
             writing.add_result(*slot, Copied::Stored { fsynced });
         }
         let header = operation.question(copies, Kind::Merge);
-        let bytes = MergeRequest::frame_of(header, &operation.address, item);
+        let bytes = match operation.request.repeated(item) {
+            None => MergeRequest::frame_of(header, &operation.address, item),
+            Some(repeated) => {
+                copies.note_confirmed((operation.partition, &operation.key), repeated);
+                repeated.frame_of(header, &operation.address, item)
+            }
+        };
         let record = bytes.slice(bytes.len() - item.record_bytes()..);
         let mut silent_after = None;
         for slot in operation.others().filter(|slot| !holders.contains(slot)) {
@@ -167,6 +173,22 @@ impl Ledger {
         operation.milestones.answer(slot, copies.now);
         writing.add_result(slot, result);
         self.write_further(copies, id);
+    }
+
+    /// An owner that refuses a `Repeat` as unknown runs an older program: it gets the item alone. False when that is not
+    /// what its error is about.
+    pub(super) fn repeat_plainly(&mut self, copies: &mut Copies<'_>, peer: PeerIndex, error: &Frame) -> bool {
+        let writes =
+            |operation: &&mut Operation| operation.writing.is_some() && operation.owners.slot_of(peer).is_some();
+        let Some(operation) = self.operation(error.header.correlation).filter(writes) else { return false };
+        let failure = decode_control::<Failure>(&error.body, "error");
+        if !failure.is_ok_and(|failure| failure.code == FailureCode::Unsupported) {
+            return false;
+        }
+        let request = MergeRequest { address: operation.address.clone(), record: operation.record.clone() };
+        let header = operation.question(copies, Kind::Merge);
+        operation.send(copies, peer, Frame::of(header, &request));
+        true
     }
 
     /// A fallback keeps a hint, or could not.

@@ -41,7 +41,7 @@ use self::operation::{Look, Operation, Purpose, PutWork, Relay, Request, Role};
 use self::operations::is_relay;
 use self::reading::{Next, Reads};
 use self::relaying::{Relaying, relay_timed_out};
-use self::replacing::bound_consultation;
+use self::replacing::{bound_consultation, is_overtaken};
 use self::retrying::recognise_retry;
 use self::stamping::wrong_clock;
 use self::timers::Timer;
@@ -154,6 +154,7 @@ impl Requests {
             w: quorum.w(),
             gathered: None,
             uses: Vec::new(),
+            consulted: Vec::new(),
             forwarded: header.forwarded(),
             minted: None,
         };
@@ -216,7 +217,7 @@ impl Requests {
             return;
         }
         let Some(operation) = ledger.operation(id) else { return };
-        let Request::Put(work) = &operation.request else { return };
+        let Request::Put(work) = &mut operation.request else { return };
         let clock = copies.state_for(operation.partition, &operation.key).map(Partition::clock);
         if work.gathered.is_none() && !knows_all(clock, &item, &work.context) {
             copies.ground.counters.fetches += 1;
@@ -224,6 +225,12 @@ impl Requests {
             return self.go_on(copies, next);
         }
         let policy = copies.ground.view.policy(operation.address.table());
+        if is_overtaken(work, &item, policy) && !copies.ground.breaks(Broken::ConsultOnce) {
+            work.consulted.clear();
+            // Under another name, so that no late answer to the first question passes for one to the second.
+            let id = ledger.operations.rename(id).expect("the operation was just seen");
+            return self.take_up_put(copies, id);
+        }
         if let Some(wrong) = wrong_clock(copies, self.walls, policy) {
             return self.relaying.coordinate_elsewhere(ledger, copies, id, &wrong);
         }
@@ -287,6 +294,7 @@ impl Requests {
             Some(Kind::Consulted) => self.reads.consulted(ledger, copies, peer, &frame),
             Some(Kind::MergeReply) => return ledger.merge_answered(copies, peer, &frame),
             Some(Kind::HintReply) => return ledger.hint_answered(copies, peer, &frame),
+            Some(Kind::Error) if ledger.repeat_plainly(copies, peer, &frame) => return,
             Some(Kind::Error) => self.reads.error_answered(ledger, copies, peer, frame.header.correlation),
             // It knows other owners. When both know the same the request begins again.
             Some(Kind::Held) => return,

@@ -11,8 +11,8 @@ use crate::protocol::shard::copies::{Copies, Held};
 use crate::protocol::shard::ground::{Ground, Now, Output, Owners, PeerIndex, Source, deadline_of, remaining_ms};
 use crate::protocol::types::limits::REPLICAS_MAX;
 use crate::protocol::types::{Address, Instant, PartitionId, Strictness};
-use crate::protocol::version::{Context, Dot, Mark, Siblings};
-use crate::protocol::wire::{Failure, Header, Kind, PutRequest};
+use crate::protocol::version::{Context, Dot, Mark, Siblings, VersionVector};
+use crate::protocol::wire::{Failure, Header, Kind, PutRequest, Repeated};
 
 /// A request that this shard coordinates.
 #[derive(Debug)]
@@ -150,6 +150,14 @@ impl Request {
             Self::Put(_) => Verb::Put,
         }
     }
+
+    /// The write, if it has its dot and is none of an item's versions: a retry of one that was replaced.
+    pub(super) fn repeated(&self, item: &Siblings) -> Option<Repeated> {
+        let Self::Put(work) = self else { return None };
+        let dot = work.minted.as_ref().map(|(dot, _, _)| *dot)?;
+        let is_replaced = item.versions().iter().all(|version| version.dot != dot);
+        is_replaced.then(|| Repeated { write_id: work.request.write_id, dot, mark: work.mark() })
+    }
 }
 
 /// A write on its way.
@@ -166,10 +174,19 @@ pub(crate) struct PutWork {
     pub(super) gathered: Option<Siblings>,
     /// What they know its id from, as far as what was read bears it out.
     pub(crate) uses: Vec<(Dot, Mark)>,
+    /// What each peer knew of the item when it was first consulted.
+    pub(super) consulted: Vec<VersionVector>,
     /// The request came from a peer that could not coordinate it; it is not passed on again.
     pub(crate) forwarded: bool,
     /// Set once the write has its name: the dot, the answer's token and version count.
     pub(super) minted: Option<(Dot, Bytes, u16)>,
+}
+
+impl PutWork {
+    /// What tells a retry of this request from its id used again.
+    pub(super) fn mark(&self) -> Mark {
+        Mark::new(self.request.checksum, self.sent.fingerprint())
+    }
 }
 
 /// What an operation looks at this node's copy for.

@@ -571,12 +571,19 @@ fn knows_context(operation: &Operation, reading: &Reading) -> bool {
 
 /// What a write wanted to know first is known.
 fn gathered(copies: &mut Copies<'_>, operation: &mut Operation) -> Next {
+    let peers = operation.others();
     let (Some(reading), Request::Put(work)) = (operation.reading.take(), &mut operation.request) else {
         return Next::Wait;
     };
-    let merged = readable(&reading, operation.me);
-    if reading.purpose == Purpose::Replace {
-        copies.ground.counters.unread_replaces += u64::from(reading.get.enough() != Enough::Met);
+    let mut merged = readable(&reading, operation.me);
+    let is_unread = reading.purpose == Purpose::Replace && reading.get.enough() != Enough::Met;
+    copies.ground.counters.unread_replaces += u64::from(is_unread);
+    if let Some(first) = work.gathered.take() {
+        // They were asked again about the write alone: what raced with it is not replaced for that.
+        merged.join(&first, copies.ground.first_policy(operation.address.table()));
+    } else if reading.purpose == Purpose::Replace {
+        let counted = peers.filter(|slot| reading.get.counted(*slot));
+        work.consulted = counted.filter_map(|slot| reading.get.copy_of(slot)).map(Siblings::context).collect();
         // One that says what it has seen replaces that, and wanted to know only whether it was made before.
         if work.request.want.reads_first() {
             work.context = Context::of(&merged);

@@ -71,6 +71,7 @@ impl Renewal<'_> {
             Request::Put(work) => {
                 (work.gathered, work.context) = (None, work.sent.clone());
                 work.uses.clear();
+                work.consulted.clear();
                 self.0.take_up_put(copies, id);
             }
         }

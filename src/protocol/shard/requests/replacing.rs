@@ -18,22 +18,27 @@
 //! That is why in a last-writer-wins table all writes are asked for, whatever context they have: there a first attempt
 //! that is found late would be the last write.
 //!
+//! Two attempts may also be under way at once, for whoever waits too long asks another owner. Then an answer may be
+//! older than the other attempt, and what is about to be replaced younger: so where an answer knew nothing of that,
+//! the owners are consulted once more ([`is_overtaken`]).
+//!
 //! *Caveats.* A first attempt that failed may be known to nobody who is asked: its retry then is a new write, and
 //! replaces what came between, as a write that takes long would. The same holds for what is trimmed from the logs (15
-//! minutes, 1 MiB a partition), and where no quorum can answer.
+//! minutes, 1 MiB a partition), and where no quorum can answer. And where the last write wins, for an attempt that is
+//! overtaken in both consultations: a third would have no end on a key that is written all the time.
 
 use core::time::Duration;
 
 use bytes::Bytes;
 
 use super::ledger::Ledger;
-use super::operation::{Operation, Purpose, Reading, Request};
+use super::operation::{Operation, Purpose, PutWork, Reading, Request};
 use super::timers::Timer;
 use crate::protocol::coordinator::Slot;
 use crate::protocol::shard::copies::Copies;
 use crate::protocol::shard::ground::remaining_ms;
 use crate::protocol::types::Strictness;
-use crate::protocol::version::Siblings;
+use crate::protocol::version::{ConflictPolicy, Siblings};
 use crate::protocol::wire::{ConsultRequest, Frame, Header, Kind, ReadRequest, Want};
 
 /// An owner that is consulted looks at its disk: it is silent after so many times as long as one that is given a copy.
@@ -75,6 +80,17 @@ pub(super) fn question(purpose: Purpose, request: &Request, header: Header, read
 /// Whether a write is not refused where no quorum can say what it replaces.
 pub(super) fn goes_without_quorum(operation: &Operation) -> bool {
     matches!(&operation.request, Request::Put(work) if work.request.want != Want::DeleteSeen)
+}
+
+/// Whether a write is about to replace something that one of those who were consulted did not know. That may have been
+/// written after another attempt of this one was confirmed, and both after the answer was given. `item` is all that is
+/// known here by now: a last write goes above that, any other replaces what was read.
+pub(super) fn is_overtaken(work: &PutWork, item: &Siblings, policy: ConflictPolicy) -> bool {
+    let replaced = match policy {
+        ConflictPolicy::LastWriterWins => Some(item),
+        ConflictPolicy::Siblings => work.gathered.as_ref(),
+    };
+    replaced.is_some_and(|replaced| work.consulted.iter().any(|known| !known.descends(&replaced.context())))
 }
 
 /// What was read with all its values. Where a head is all that came of some version, this node's own copy is the rest.

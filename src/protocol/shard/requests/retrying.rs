@@ -112,7 +112,7 @@ fn known(operation: &Operation, state: Option<&Partition>, item: &Siblings) -> K
     let uses: Vec<(Dot, Mark)> = held.chain(logged.filter(|(dot, _)| stands(*dot))).chain(told).collect();
     let left = || item.versions().iter().any(|version| work.sent.covers(version.dot));
     let is_done = || !left() && knows_all(state.map(Partition::clock), item, &work.sent);
-    recognise(&uses, Mark::new(work.request.checksum, work.sent.fingerprint()), &work.sent, is_done)
+    recognise(&uses, work.mark(), &work.sent, is_done)
 }
 
 /// `is_done`: all that the client has seen is replaced.

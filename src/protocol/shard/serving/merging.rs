@@ -7,7 +7,7 @@ use crate::protocol::shard::ground::{Destination, Questions, Source, Ticket, ref
 use crate::protocol::types::{Address, PartitionId};
 use crate::protocol::version::Retired;
 use crate::protocol::wire::{
-    Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest, Refused,
+    Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest, Refused, Repeated,
 };
 
 /// A peer's item.
@@ -32,30 +32,24 @@ impl Merging {
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let request = MergeRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        match copies.ground.place_question(source, &request.address, frame)? {
-            Destination::Here(partition, hash, header) => {
-                self.serve_merge(copies, (source, header), request, partition, hash)
-            }
-            Destination::OtherNode(partition, _) => Err(copies.ground.not_an_owner(partition)),
-            Destination::Done => Ok(()),
-        }
-    }
-
-    fn serve_merge(
-        &mut self,
-        copies: &mut Copies<'_>,
-        (source, header): (Source, Header),
-        request: MergeRequest,
-        partition: PartitionId,
-        hash: KeyHash,
-    ) -> Result<(), Failure> {
+        let decoded = match frame.kind() {
+            Some(Kind::Repeat) => Repeated::decode(frame.body.clone()).map(|(write, merge)| (Some(write), merge)),
+            _ => MergeRequest::decode(frame.body.clone()).map(|merge| (None, merge)),
+        };
+        let (repeated, MergeRequest { address, record }) = decoded.map_err(|error| refusal(&error))?;
+        let (partition, hash, header) = match copies.ground.place_question(source, &address, frame)? {
+            Destination::Here(partition, hash, header) => (partition, hash, header),
+            Destination::OtherNode(partition, _) => return Err(copies.ground.not_an_owner(partition)),
+            Destination::Done => return Ok(()),
+        };
         copies.ground.counters.replica_merges += 1;
-        let MergeRequest { address, record } = request;
         // Verified before it is stored (rule 5): a copy that is damaged where it comes from goes no further.
         let item = open_copy(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("the item to join is damaged: {error}")))?;
         let key = ItemKey::new(&address, hash);
+        if let Some(repeated) = repeated {
+            copies.note_confirmed((partition, &key), repeated);
+        }
         self.merge_into(copies, (source, header), (partition, &key, &address), Held { item, record })
     }
 
@@ -154,6 +148,9 @@ impl Merging {
         };
         let before = ours.as_ref().map_or(0, |held| held.record.len());
         copies.note_overtaken(partition, key, ours.as_ref(), &theirs.item);
+        // A last write may lose in the join, and then no record here ever has it.
+        let may_lose = ours.is_some() && copies.ground.view.may_have_last_writes(address.table());
+        let offered: Vec<Repeated> = theirs.item.versions().iter().filter(|_| may_lose).map(Repeated::of).collect();
         let contested = header.is_contested();
         let (theirs, retired) = match contested {
             true => (theirs, Retired::default()),
@@ -170,6 +167,9 @@ impl Merging {
                 return copies.ground.reply_failure(source, header.correlation, &failure);
             }
             copies.store(partition, key, ours.as_ref(), joined);
+        }
+        for write in offered {
+            copies.note_confirmed((partition, key), write);
         }
         let fsynced = copies.held.release.fsyncs() || header.wants_fsync();
         let (kind, refused) = match key.is_hint() {

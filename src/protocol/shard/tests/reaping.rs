@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cluster::{Cluster, Flight, address, put_of, values};
+use super::cluster::{Cluster, Flight, address, put_of, table_address, values};
 use super::exchanges::{assert_equal, clock, exchange, lose_nothing, no_merge_to, place, put, rot, shard, three};
+use super::field::turn_clocks;
 use crate::protocol::merkle::item_hash;
 use crate::protocol::shard::{Broken, Counters};
 use crate::protocol::types::{ActorId, Address, Durability, Expiry, Hlc, Strictness, WriteId};
@@ -59,7 +60,7 @@ pub(super) fn exchange_for_long(cluster: &mut Cluster) {
 }
 
 /// Lets time pass until a frame of a kind is on its way to a node.
-fn until(cluster: &mut Cluster, kind: Kind, to: usize) -> Flight {
+pub(super) fn until(cluster: &mut Cluster, kind: Kind, to: usize) -> Flight {
     for _ in 0..2_000 {
         let on_its_way = |flight: &Flight| flight.to == to && flight.frame.kind() == Some(kind);
         if cluster.flights.iter().any(on_its_way) {
@@ -263,7 +264,32 @@ fn rule_8_an_owner_that_missed_the_reaping_ends_its_tombstone_later() {
     assert_equal(&cluster, &[k]);
 }
 
-/// A restart loses the queue; a scan finds what was in it.
+/// Two owners missed the reaping, and by their clocks it is too early for it, or has become so with a change of the
+/// table (seed 9420004767). They keep the tombstone until it is not: a new value has to be stamped above it.
+#[test]
+fn rule_8_a_tombstone_that_one_owner_has_reaped_waits_for_the_clocks_of_two_others_and_no_longer() {
+    let mut cluster = three(Durability::Os);
+    let k = table_address("latest", "k");
+    let reaper = ranks(&cluster, &k)[0];
+    put(&mut cluster, 0, &k, 1, "v");
+    cluster.lose = Box::new(move |flight: &Flight| match flight.frame.kind() {
+        Some(Kind::Reap | Kind::Compare) => true,
+        Some(Kind::Confirm) => flight.from != reaper,
+        _ => false,
+    });
+    delete(&mut cluster, 0, &k, 2);
+    turn_clocks(&mut cluster, 11);
+    exchange(&mut cluster);
+    assert!((0..3).all(|at| is_stored(&cluster, at, &k) == (at != reaper)));
+    turn_clocks(&mut cluster, -11);
+    lose_nothing(&mut cluster);
+    exchange(&mut cluster);
+    assert!((0..3).all(|at| is_stored(&cluster, at, &k) == (at != reaper)));
+    turn_clocks(&mut cluster, 11);
+    exchange_for_long(&mut cluster);
+    assert!((0..3).all(|at| !is_stored(&cluster, at, &k)), "it is over with all of them");
+}
+
 /// Each of the two would wait for the other to know the past again, and both refuse to learn it while they differ from
 /// the owner that has reaped the item.
 #[test]
@@ -295,6 +321,7 @@ fn rule_8_a_tombstone_that_two_owners_kept_when_they_lost_their_clocks_is_reaped
     assert_equal(&cluster, &[k, other]);
 }
 
+/// A restart loses the queue; a scan finds what was in it.
 #[test]
 fn rule_8_tombstones_are_reaped_after_a_restart_of_all() {
     let mut cluster = three(Durability::Os);

@@ -7,6 +7,8 @@ use bytes::Bytes;
 
 use super::cluster::{Cluster, Flight, address, put_of, table_address, values};
 use super::failures::{Place, five};
+use super::reaping::until;
+use crate::protocol::shard::Broken;
 use crate::protocol::types::{Address, Durability, Strictness};
 use crate::protocol::wire::{FailureCode, Kind, PutReply, PutRequest, Want};
 
@@ -106,6 +108,116 @@ fn late_retry_is_known_by_an_owner_that_got_the_first_attempt_after_its_successo
     cluster.lose = Box::new(|flight| flight.to == 0 || flight.from == 0);
     assert_eq!(cluster.put(2, &first).put().dot, told.dot);
     assert_eq!(values(&cluster.get(1, &k, 2).got()), ["since"]);
+}
+
+/// The first attempt reaches no other owner and is replaced; the second is confirmed by copies that have only what
+/// replaced it. They took a third one for a new write, over an acknowledged value that nobody wanted to replace.
+#[test]
+fn late_retry_is_known_by_owners_that_confirmed_the_write_when_it_was_replaced_already() {
+    for (broken, shown) in [(None, "since"), (Some(Broken::ConfirmNameless), "first")] {
+        let mut cluster = three();
+        cluster.break_rule(broken);
+        let k = address("k");
+        let first = replace(&k, 1, "first");
+        cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Merge));
+        assert_eq!(cluster.put(0, &first).failed().code, FailureCode::QuorumNotMet);
+        cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Compare));
+        cluster.put(0, &replace(&k, 2, "between")).put();
+        cluster.put(0, &first).put();
+        cluster.put(0, &replace(&k, 3, "since")).put();
+        cluster.lose = Box::new(|flight| flight.to == 0 || flight.from == 0);
+        cluster.put(1, &first).put();
+        assert_eq!(values(&cluster.get(2, &k, 2).got()), [shown]);
+    }
+}
+
+/// Confirmed before it is fsynced, the write's id would go with the power of that owner.
+#[test]
+fn retry_of_a_replaced_write_is_confirmed_when_its_id_is_fsynced() {
+    let mut cluster = Cluster::new(3, 3, Durability::Sync);
+    let k = address("k");
+    let first = replace(&k, 1, "first");
+    cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Merge));
+    cluster.put(0, &first).failed();
+    cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Compare));
+    cluster.put(0, &replace(&k, 2, "between")).put();
+
+    let retry = cluster.ask_put(0, &first);
+    let repeat = until(&mut cluster, Kind::Repeat, 1);
+    cluster.flights.clear();
+    cluster.nodes[1].hold_fsync = true;
+    cluster.deliver(repeat);
+    assert!(cluster.flights.is_empty(), "it is only committed: {:?}", cluster.flights);
+    cluster.fsync(1);
+    cluster.settle();
+    assert!(cluster.told_now(retry).put().stored.copies.iter().all(|copy| copy.fsynced));
+}
+
+#[test]
+fn retry_of_a_replaced_write_is_confirmed_by_owners_of_an_older_program() {
+    let mut cluster = three();
+    let k = address("k");
+    let first = replace(&k, 1, "first");
+    let told = cluster.put(0, &first).put();
+    cluster.put(0, &replace(&k, 2, "since")).put();
+    let retry = cluster.ask_put(0, &first);
+    until(&mut cluster, Kind::Repeat, 1);
+    // What a shard does not know it answers in one way.
+    cluster.flights.iter_mut().for_each(|flight| flight.frame.header.kind = Kind::Status.as_u8());
+    cluster.settle();
+    assert_eq!(cluster.told_now(retry).put().dot, told.dot);
+}
+
+/// The second copy of a last write meets a later one there, loses, and is confirmed. Its retry then was a new write to
+/// that owner, and won over all that was acknowledged since.
+#[test]
+fn late_retry_is_known_by_an_owner_at_which_its_first_attempt_lost_to_a_later_write() {
+    for (broken, shown) in [(None, "since"), (Some(Broken::ConfirmNameless), "first")] {
+        let mut cluster = three();
+        cluster.break_rule(broken);
+        let k = table_address("latest", "k");
+        let first = replace(&k, 1, "first");
+        let asked = cluster.ask_put(0, &first);
+        let late = until(&mut cluster, Kind::Merge, 1);
+        cluster.flights.clear();
+        cluster.lose = Box::new(|flight| flight.to == 0 || flight.from == 0);
+        cluster.pass(Duration::from_millis(2));
+        cluster.put(1, &replace(&k, 2, "raced")).put();
+        cluster.lose = Box::new(|_| false);
+        cluster.deliver(late);
+        cluster.settle();
+        cluster.told_now(asked).put();
+        cluster.put(1, &replace(&k, 3, "since")).put();
+        cluster.lose = Box::new(|flight| flight.to == 0 || flight.from == 0);
+        cluster.put(2, &first).put();
+        assert_eq!(values(&cluster.get(2, &k, 2).got()), [shown]);
+    }
+}
+
+/// An owner waits for the answer to its question, so its client asks another one, is told that the write is stored, and
+/// writes again. Then the answer comes, which says that nobody knows the write: it became the last one a second time,
+/// and the acknowledged one after it was gone.
+#[test]
+fn attempt_that_is_overtaken_by_another_one_does_not_win_over_what_came_after_that() {
+    for (broken, shown) in [(None, "since"), (Some(Broken::ConsultOnce), "first")] {
+        let mut cluster = three();
+        cluster.break_rule(broken);
+        let k = table_address("latest", "k");
+        let first = replace(&k, 1, "first");
+        let slow = cluster.ask_put(2, &first);
+        let question = cluster.flights.pop_front().expect("it asks before it writes");
+        cluster.deliver(question);
+        let answers: Vec<Flight> = cluster.flights.drain(..).collect();
+
+        cluster.lose = Box::new(|flight| flight.to == 2 && flight.frame.kind() == Some(Kind::Merge));
+        let told = cluster.put(0, &first).put();
+        cluster.lose = Box::new(|_| false);
+        cluster.put(0, &put_of(&k, 2, "since", &told.token)).put();
+        cluster.flights.extend(answers);
+        cluster.settle();
+        assert_eq!(cluster.told_now(slow).put().dot == told.dot, broken.is_none());
+        assert_eq!(values(&cluster.get(1, &k, 3).got()), [shown]);
+    }
 }
 
 /// With R + W = N an owner may write before it hears of the first attempt. What it hears then is no reason to say that
