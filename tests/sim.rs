@@ -71,6 +71,10 @@ const FOUND: &[(u64, &str)] = &[
     (9_410_011_765, "the checker sought a hint under a key that was not fsynced yet, and not under the old one"),
     (9_310_095_550, "the checker did not wait for a tombstone, and then took its reaping for idle talk"),
     (9_310_036_233, "the checker held a read at R = 1 to its promise at an owner that a move had left behind"),
+    (
+        9_420_004_767,
+        "the checker did not let two owners wait for their clocks with a tombstone that the third had reaped",
+    ),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.
@@ -234,6 +238,7 @@ fn swarm_reaches_what_it_is_for() {
     reached("answered reads", count(&|report| report.tally.gets > 50));
     reached("scans", count(&|report| report.tally.scans > 5));
     reached("ranges", count(&|report| report.tally.ranges > 5));
+    reached("batches", count(&|report| report.tally.batches > 3));
     reached("failures", count(&|report| report.tally.failures > 10));
     reached("timeouts", count(&|report| report.tally.timeouts > 10));
     reached("siblings", count(&|report| report.tally.versions_max > 3));
@@ -300,6 +305,10 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::Shard(Broken::TrustHead), &[Checker::Siblings], 400),
     (Mutation::Shard(Broken::ReplaceOwnCopy), &[Checker::Siblings], 60),
     (Mutation::Shard(Broken::ForgetWrites), &[Checker::Siblings], 400),
+    (Mutation::Shard(Broken::ConsultOnce), &[Checker::Siblings], 400),
+    (Mutation::Shard(Broken::ConfirmNameless), &[Checker::Siblings], 60),
+    (Mutation::Shard(Broken::TrustEarlyCopies), &[Checker::Deletes], 400),
+    (Mutation::Shard(Broken::CountGoneCopies), &[Checker::Durability], 60),
     (Mutation::Shard(Broken::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 60),
     (Mutation::CollectByMajority, &[Checker::AckedWrites], 150),
     (Mutation::Shard(Broken::ListByOneOwner), &[Checker::AckedWrites], 100),
@@ -312,6 +321,10 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::Shard(Broken::AnswerUnderAnyName), &[Checker::Convergence], 60),
     (Mutation::Shard(Broken::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 600),
     (Mutation::Shard(Broken::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 800),
+    (Mutation::Shard(Broken::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 100),
+    (Mutation::Shard(Broken::CompareSettledCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 400),
+    (Mutation::Shard(Broken::DropBeforeLastExchange), &[Checker::AckedWrites], 100),
+    (Mutation::Shard(Broken::TakeLateSettle), &[Checker::Convergence], 60),
     (Mutation::Shard(Broken::ForgetHolding), &[Checker::Bounds, Checker::AckedWrites], 60),
     (Mutation::Shard(Broken::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 400),
     (Mutation::Shard(Broken::ReadyWithoutClock), &[Checker::Deletes], 400),
@@ -333,24 +346,9 @@ const UNSEEN: &[(Mutation, &str)] = &[
          it has forgotten, a copied one for where it lies, and nobody puts a volume's snapshot back here",
     ),
     (
-        Mutation::Shard(Broken::TrustEarlyCopies),
-        "`read_that_takes_long_does_not_show_what_was_deleted_before_it_began`",
-    ),
-    (Mutation::Shard(Broken::CountGoneCopies), "`copy_that_was_lost_before_its_write_had_a_quorum_is_not_counted`"),
-    (
         Mutation::Shard(Broken::ObsoleteOverGaps),
         "`rule_8_what_follows_a_gap_in_the_clock_is_not_obsolete`: it takes a record that is lost without a word",
     ),
-    (
-        Mutation::Shard(Broken::StoreMergeOnOldCrewOnly),
-        "`read_shows_nothing_that_it_could_store_with_the_old_crew_only`",
-    ),
-    (Mutation::Shard(Broken::DropBeforeLastExchange), "`owner_that_was_away_gives_what_only_it_has_before_it_leaves`"),
-    (
-        Mutation::Shard(Broken::CompareSettledCrewOnly),
-        "`each_broken_rule_of_a_move_loses_something`: two layouts at once, and a word that comes late",
-    ),
-    (Mutation::Shard(Broken::TakeLateSettle), "`settlement_with_an_earlier_copy_of_a_partition_is_refused`"),
 ];
 
 #[test]

@@ -102,6 +102,7 @@ fn put(world: &mut World, keepers: &Keepers, id: u64, reply: PutReply) {
     let copies = reply.stored.copies.iter().filter_map(|copy| Some((number(copy.node)?, copy.fsynced))).collect();
     if let Some(write) = world.oracle.writes.get_mut(&write_id) {
         write.acked.push((reply.dot, copies));
+        write.acked_after = (write.asked.len(), world.oracle.items[item].writes());
     }
     let whole = |node| number(node).is_some_and(|at| !world.nodes[usize::from(at)].split);
     let primaries = reply.stored.copies.iter().filter(|copy| copy.primary && whole(copy.node)).count();

@@ -138,6 +138,16 @@ fn stamped_ahead(world: &World) -> impl Iterator<Item = &Item> {
     world.oracle.items.iter().filter(near)
 }
 
+/// Whether some owners have reaped a deleted item, and others wait for their clocks to pass its stamp: its table, or a
+/// clock, has changed in between (seed 9420004767). That wait is a rule (`shard::reaping`), takes as long as clocks
+/// may be apart, which is longer than a run, and shows nothing to anybody: all say that there is no value.
+fn is_half_reaped(world: &World, item: &Item) -> bool {
+    let owners = || item.owners.iter().map(|owner| &world.nodes[usize::from(*owner)]);
+    !item.gone.is_empty()
+        && owners().any(|node| node.disk.held(item.partition, item.key.as_bytes()).is_none())
+        && owners().any(|node| is_stamp_near(world, node, item))
+}
+
 pub(super) fn count_stamped_ahead(world: &World) -> u64 {
     stamped_ahead(world).count() as u64
 }
@@ -199,7 +209,7 @@ fn differing_item(world: &World) -> Option<String> {
         let held: Vec<_> = copies.iter().flatten().map(|(_, copy)| copy.as_ref().ok()).collect();
         let over = held.iter().all(|copy| copy.is_some_and(Siblings::is_dead))
             && held.windows(2).all(|pair| pair[0] == pair[1]);
-        let waits = over && hopeless.contains(&item.partition);
+        let waits = over && (hopeless.contains(&item.partition) || is_half_reaped(world, item));
         !settled && !waits && !is_hopeless(world, item)
     };
     let item = world.oracle.items.iter().find(differs)?;
@@ -294,8 +304,8 @@ pub(super) fn check_quiet(world: &mut World, before: &Tally, stamped_ahead: u64)
     let told = u64::from(world.options.partitions) * u64::from(world.options.nodes) * u64::from(world.options.moves());
     let frames_max = FRAMES_FREE + (comparisons + asked + told) * FRAMES_PER_COMPARISON;
     let bytes_max = (FRAMES_FREE + comparisons + told) * BYTES_PER_COMPARISON + asked * BYTES_PER_QUESTION;
-    // What nobody can restore is found again by every comparison.
-    let settled = !world.oracle.items.iter().any(|item| is_hopeless(world, item));
+    // What nobody can restore, or not everybody reap yet, is found again by every comparison.
+    let settled = !world.oracle.items.iter().any(|item| is_hopeless(world, item) || is_half_reaped(world, item));
     let requests = world.crowd.begun.max(1);
     let text = match busy {
         Some((number, count)) => format!("n{number} still has {count} requests under way long after the last one"),

@@ -94,7 +94,7 @@ impl Event {
             Self::Phase => (16, 0, 0, &[]),
             Self::Letter(letter) => (17, u64::from(letter.from), u64::from(letter.to), &letter.bytes),
             Self::Gossip { node, .. } => (18, u64::from(*node), 0, &[]),
-            Self::Charter { node, charter, .. } => (19, u64::from(*node), charter.digests().1, &[]),
+            Self::Charter { node, charter, .. } => (19, u64::from(*node), charter.layout().id().hash_prefix(), &[]),
         };
         let mut head = [0_u8; 25];
         head[..8].copy_from_slice(&now.to_be_bytes());

@@ -140,6 +140,13 @@ impl Item {
         known.filter(shown).map(|seen| seen.dot).next()
     }
 
+    /// A delete among what is known that replaced a dot, and was reaped with it.
+    pub(super) fn reaped_delete_of(&self, dot: Dot, known: &VersionVector) -> Option<Dot> {
+        let of = self.seen(dot).filter(|_| self.gone.covers(dot))?;
+        let deletes = |by: &&Seen| by.tombstone && by.past.context.vector.covers(dot) && known.covers(by.dot);
+        of.replaced_by.iter().map(|by| &self.dots[*by]).find(deletes).map(|by| by.dot)
+    }
+
     /// Whether an owner may know nothing of a dot any more: it was deleted and reaped, or replaced and stripped.
     pub(super) fn is_over(&self, dot: Dot) -> bool {
         self.gone.covers(dot) || self.is_stripped(dot)
@@ -219,11 +226,13 @@ impl Item {
         }
     }
 
-    /// A late retry must not replace what came since its first attempt was confirmed.
-    pub(super) fn repeats(&self, version: &Version, state: &Siblings, first: Dot) -> Result<(), String> {
+    /// A late retry must not replace what came since its first attempt was confirmed. What another write has replaced
+    /// is in the past of the copy without the retry's doing; and that other write came since as well, and is asked for.
+    /// It may replace the first `raced` writes of the item.
+    pub(super) fn repeats(&self, version: &Version, state: &Siblings, first: Dot, raced: usize) -> Result<(), String> {
         let since =
             |seen: &&Seen| seen.write_id != version.write_id && seen.past.covers(first) && state.has_replaced(seen.dot);
-        match self.dots.iter().find(since) {
+        match self.dots.iter().skip(raced).filter(|seen| seen.replaced_by.is_empty()).find(since) {
             None => Ok(()),
             Some(lost) => Err(format!(
                 "{:?} with {} in place of {} (write {}): that replaced {first}, the confirmed first attempt of the \

@@ -6,7 +6,7 @@ use super::event::{Event, MS};
 use super::finding::Checker;
 use super::input::{Asker, Input, SeatId};
 use super::mutation::Mutation;
-use super::network::{CLIENT_LATENCY_NS_MAX, Fate, Flight, Purpose, Route, frame_of};
+use super::network::{CLIENT_LATENCY_NS_MAX, Fate, Flight, NOTICE_NS_MAX, Purpose, Route, frame_of};
 use super::node::{News, id_of};
 use super::trace;
 use super::world::{Phase, World};
@@ -108,19 +108,10 @@ pub(super) fn deliver(world: &mut World, flight: &Flight) {
         return world.network.strand(flight);
     }
     let piece = world.network.piece(flight.bytes.len());
-    let place = &mut world.nodes[usize::from(flight.to)].seats[usize::from(flight.to_shard)];
-    let (first, rest) = flight.bytes.split_at(piece);
-    place.decoder.extend(first);
-    if !rest.is_empty() {
-        let early = place.decoder.next_frame();
-        assert!(matches!(early, Ok(None)), "a frame is whole only when all of it is there");
-        place.decoder.extend(rest);
-    }
-    let Ok(Some(frame)) = place.decoder.next_frame() else {
-        // A connection that sends what is no frame is closed.
-        place.decoder = FrameDecoder::new(FRAME_BYTES_MAX);
-        return break_link(world, route, MS);
-    };
+    let is_plain = piece == flight.bytes.len() && !flight.garbage;
+    let frame = if is_plain { Some(frame_of(&flight.bytes)) } else { decode_pieces(flight.bytes.split_at(piece)) };
+    // A connection that sends what is no frame is closed.
+    let Some(frame) = frame else { return break_link(world, route, MS) };
     if flight.garbage && world.options.mutation == Some(Mutation::PanicOnGarbage) {
         assert!(decode_any(&frame.body) > 0, "a frame that makes no sense ended the process");
     }
@@ -133,6 +124,17 @@ pub(super) fn deliver(world: &mut World, flight: &Flight) {
         Input::Request { asker, frame, arrived: Instant::from_nanos(world.now) }
     };
     world.hand(SeatId { node: flight.to, shard: flight.to_shard }, input);
+}
+
+/// The frame that a reader makes of two pieces, if they are one.
+fn decode_pieces((first, rest): (&[u8], &[u8])) -> Option<Frame> {
+    let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
+    decoder.extend(first);
+    if !rest.is_empty() {
+        assert!(matches!(decoder.next_frame(), Ok(None)), "a frame is whole only when all of it is there");
+        decoder.extend(rest);
+    }
+    decoder.next_frame().ok()?
 }
 
 /// A connection breaks; its asker notices after a while.
@@ -211,7 +213,7 @@ pub(super) fn break_all_of(world: &mut World, number: u16) {
             own.epoch += 1;
         }
         for theirs in Route::both(other, number) {
-            let notice = world.network.delay(MS, 1_500 * MS);
+            let notice = world.network.delay(MS, NOTICE_NS_MAX);
             break_link(world, theirs, notice);
         }
     }
@@ -231,14 +233,17 @@ pub(super) fn dial_all_of(world: &mut World, number: u16) {
 pub(super) fn cut(world: &mut World, from: u16, to: u16, add: bool) {
     world.network.cut(from, to, add);
     for route in Route::both(from, to).into_iter().chain(Route::both(to, from)) {
-        let (event, low, high) = if add {
-            let epoch = world.network.link(route).epoch;
-            (Event::LinkIdle { route, epoch }, 100 * MS, 3_000 * MS)
+        let link = *world.network.link(route);
+        let (event, after, matters) = if add {
+            (Event::LinkIdle { route, epoch: link.epoch }, world.network.delay(100 * MS, 3_000 * MS), link.alive)
         } else {
-            (Event::LinkTry { route }, MS, 100 * MS)
+            // While another cut lasts, the end of that one is what lets it try again.
+            (Event::LinkTry { route }, world.network.delay(MS, 100 * MS), world.network.open(from, to))
         };
-        let after = world.network.delay(low, high);
-        world.heap.push(world.now + after, event);
+        // The others would be most of the events of a large cluster.
+        if matters {
+            world.heap.push(world.now + after, event);
+        }
     }
 }
 

@@ -15,8 +15,7 @@ use bytes::Bytes;
 use super::draw::Draw;
 use super::options::{GossipOptions, NetworkOptions};
 use crate::protocol::ring::LayoutId;
-use crate::protocol::types::limits::FRAME_BYTES_MAX;
-use crate::protocol::wire::{Frame, FrameDecoder, HEADER_BYTES, Header, Kind};
+use crate::protocol::wire::{Frame, HEADER_BYTES, Header, Kind};
 
 /// A frame on its way.
 #[derive(Debug, Clone)]
@@ -125,6 +124,10 @@ pub(super) enum Fate {
 
 /// Longest way from a client to a node.
 pub(super) const CLIENT_LATENCY_NS_MAX: u64 = 300_000;
+/// Longest time that an asker takes to notice the end of the process that it is connected to.
+pub(super) const NOTICE_NS_MAX: u64 = 1_500_000_000;
+/// Longest time by which a frame straggles.
+const STRAGGLES_NS_MAX: u64 = 4_000_000_000;
 const SHARDS_MAX: usize = 4;
 const LANES_PER_PAIR: usize = SHARDS_MAX * SHARDS_MAX * 4;
 const US: u64 = 1_000;
@@ -186,7 +189,7 @@ impl Network {
         let options = &mut self.options;
         (options.loss, options.duplicate, options.reorder) = (0, 0, 0);
         (options.lane_full, options.garbage, options.tail) = (0, 0, 0);
-        options.resent = 0;
+        (options.resent, options.straggle) = (0, 0);
         self.gossip.calm();
     }
 
@@ -247,6 +250,9 @@ impl Network {
         let arrival = now + travel;
         if self.draw.chance(self.options.reorder) {
             return Fate::Arrives(arrival + self.draw.below(way.latency * 20 + 1));
+        }
+        if self.draw.chance(self.options.straggle) {
+            return Fate::Arrives(arrival + self.draw.below(STRAGGLES_NS_MAX));
         }
         let bulk = flight.bytes.len() > crate::protocol::types::limits::BULK_FRAME_BYTES;
         let shards = usize::from(flight.from_shard) * SHARDS_MAX + usize::from(flight.to_shard);
@@ -320,7 +326,5 @@ fn frame_of_noise(draw: &mut Draw, body: &[u8]) -> Bytes {
 
 /// A frame as its sender made it.
 pub(super) fn frame_of(bytes: &Bytes) -> Frame {
-    let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
-    decoder.extend(bytes);
-    decoder.next_frame().ok().flatten().expect("a frame is whole when it is sent")
+    Frame::from_own(bytes.clone())
 }

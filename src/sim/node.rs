@@ -14,16 +14,13 @@ use crate::protocol::lives::{Lives, Verification};
 use crate::protocol::membership::Membership;
 use crate::protocol::ring::{Charter, Layout};
 use crate::protocol::shard::{Now, Shard, View};
-use crate::protocol::types::limits::FRAME_BYTES_MAX;
 use crate::protocol::types::{Instant, NodeId, PartitionId, WallTime};
-use crate::protocol::wire::FrameDecoder;
 
 /// A shard, its inbox, and who waits for it.
 #[derive(Debug)]
 pub(super) struct Seat {
     pub(super) shard: Option<Shard>,
     pub(super) inbox: VecDeque<Input>,
-    pub(super) decoder: FrameDecoder,
     pub(super) alarm: Alarm,
     /// Who waits, and when the answer is due; `u64::MAX` for a peer's lookups and merges, which wait for the disk.
     pub(super) waiting: BTreeMap<u64, (Asker, u64)>,
@@ -62,6 +59,8 @@ pub(super) struct Node {
     /// Which members answer, as this process sees it.
     pub(super) gossip: Option<Gossip>,
     pub(super) disk: Disk,
+    /// When its last process ended.
+    pub(super) ended_at: u64,
     pub(super) paused_until: u64,
     /// Turns take so many times as long.
     pub(super) slowness: u64,
@@ -94,7 +93,6 @@ impl Node {
         let seat = |_| Seat {
             shard: None,
             inbox: VecDeque::new(),
-            decoder: FrameDecoder::new(FRAME_BYTES_MAX),
             alarm: Alarm::default(),
             waiting: BTreeMap::new(),
             due: BTreeSet::new(),
@@ -110,6 +108,7 @@ impl Node {
             seats: (0..shards).map(seat).collect(),
             gossip: None,
             disk: Disk::new(),
+            ended_at: 0,
             paused_until: 0,
             slowness: 1,
             wall_offset_ms: offset,

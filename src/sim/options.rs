@@ -127,6 +127,8 @@ pub struct LoadOptions {
     pub expiring: u32,
     /// Longest time that such a value lives, milliseconds.
     pub ttl_ms_max: u64,
+    /// Most requests that a session sends as one batch, side by side, where none of them needs another's answer.
+    pub batch_max: u64,
 }
 
 /// The faults of the network. Chances are in a million.
@@ -151,6 +153,9 @@ pub struct NetworkOptions {
     /// Chance that a request which was lost with its connection comes over the next one, perhaps to another process.
     /// Harsher than QUIC.
     pub resent: u32,
+    /// Chance that a frame is overtaken for seconds: items are deleted and reaped, and partitions move, meanwhile.
+    /// Harsher than QUIC.
+    pub straggle: u32,
 }
 
 /// The detectors' pace, and the faults of their datagrams. Chances are in a million.
@@ -470,10 +475,9 @@ impl Options {
 
     /// Whether nothing else happens: every member can be reached all the time.
     pub(super) fn only_moves(&self) -> bool {
-        let (network, gossip) = (&self.network, &self.gossip);
-        let chances =
-            [network.tail, network.loss, network.reorder, network.lane_full, network.garbage, gossip.loss, gossip.late];
-        self.nemesis.kinds == [Fault::Change] && chances == [0; 7]
+        let NetworkOptions { tail, loss, reorder, lane_full, garbage, straggle, .. } = self.network;
+        let chances = [tail, loss, reorder, lane_full, garbage, straggle, self.gossip.loss, self.gossip.late];
+        self.nemesis.kinds == [Fault::Change] && chances == [0; 8]
     }
 
     /// Whether tables do now this and now that with concurrent versions.
@@ -496,7 +500,7 @@ impl Options {
         self.load.answer_loss = 0;
         let network = &mut self.network;
         (network.loss, network.duplicate, network.reorder) = (0, 0, 0);
-        (network.lane_full, network.garbage, network.tail) = (0, 0, 0);
+        (network.lane_full, network.garbage, network.tail, network.straggle) = (0, 0, 0, 0);
         self.gossip.calm();
     }
 }
@@ -560,6 +564,7 @@ fn load(draw: &mut Draw, seed: u64) -> LoadOptions {
         // These came later: a stream of their own leaves the draws of all else what they were.
         expiring: Draw::new(seed, "expiring").pick(&[0, 0, 0, 100_000, 500_000]),
         ttl_ms_max: Draw::new(seed, "ttl").pick(&[50, 1_000, 10_000]),
+        batch_max: Draw::new(seed, "batches").pick(&[1, 1, 1, 1, 1, 1, 8, 100]),
     }
 }
 
@@ -577,6 +582,7 @@ fn network(draw: &mut Draw, seed: u64) -> NetworkOptions {
         garbage: rarely([500, 5_000]),
         // This came later: a stream of its own leaves the draws of all else what they were.
         resent: Draw::new(seed, "resent").pick(&[0, 0, 0, 500_000]),
+        straggle: Draw::new(seed, "stragglers").pick(&[0, 0, 0, 0, 0, 0, 2_000, 30_000]),
     }
 }
 

@@ -69,6 +69,8 @@ pub(super) struct Write {
     pub(super) asked: Vec<u16>,
     /// The dots that a client was told, and the copies that it was told of: node, fsynced.
     pub(super) acked: Vec<(Dot, Vec<(u16, bool)>)>,
+    /// When it was told last: how many of `asked` there were, and how many writes of its item.
+    pub(super) acked_after: (usize, usize),
 }
 
 /// Everything that clients and disks showed.
@@ -307,6 +309,15 @@ impl Oracle {
             );
             return Err(Finding::new(checker, text));
         }
+        // The delete that it had to know is excused above once it is reaped. What that deleted is not.
+        let deleted = |version: &Version| Some((version.dot, item.reaped_delete_of(version.dot, floor)?));
+        if let Some((dot, delete)) = versions.iter().filter(|_| quorums_meet).find_map(deleted) {
+            let text = format!(
+                "{who} was shown {dot} of {:?}, which {delete} had deleted before the read began",
+                item.address
+            );
+            return Err(Finding::new(Checker::Deletes, text));
+        }
         if let Some(modifiers) = item.modifiers
             && quorums_meet
             && versions.len() > modifiers + item.unknown
@@ -466,8 +477,13 @@ impl Oracle {
                 let owners = copies.iter().filter(|(node, _)| item.owners.contains(node)).count();
                 *dot != version.dot && owners >= w
             };
+            // An attempt that was under way before the client was told is no late one: it races with all that was
+            // written until then, and may be the last.
+            let (asked, written) = write.acked_after;
+            let raced = if write.asked.iter().take(asked).any(|node| *node == number) { written } else { 0 };
             for (first, _) in write.acked.iter().filter(confirmed) {
-                item.repeats(version, state, *first).map_err(|text| siblings(&format!("{node} stored {text}")))?;
+                item.repeats(version, state, *first, raced)
+                    .map_err(|text| siblings(&format!("{node} stored {text}")))?;
             }
         }
         let past = match &sent.past {

@@ -18,9 +18,9 @@ use super::world::{Phase, World};
 use super::{deletes, gossip, links, lives, stores, trace};
 use crate::protocol::replica::{Batch, KeyKind};
 use crate::protocol::shard::{Now, Output, PeerIndex, Shard, ShardConfig, Source, SourceId};
-use crate::protocol::types::limits::{BUDGET_MS_MAX, FRAME_BYTES_MAX};
+use crate::protocol::types::limits::BUDGET_MS_MAX;
 use crate::protocol::types::{Durability, Instant, PartitionId};
-use crate::protocol::wire::{Frame, FrameDecoder, Kind};
+use crate::protocol::wire::{Frame, Kind};
 
 /// Inputs of one turn at most, as in the driver.
 const INPUTS_PER_TURN: usize = 512;
@@ -144,6 +144,7 @@ pub(super) fn stop(world: &mut World, number: u16, why: &str) {
     world.log(|| format!("n{} ends: {why}", number + 1));
     let node = &mut world.nodes[at];
     node.running = false;
+    node.ended_at = world.now;
     node.life += 1;
     node.gossip = None;
     node.lives = None;
@@ -155,7 +156,6 @@ pub(super) fn stop(world: &mut World, number: u16, why: &str) {
         seat.waiting.clear();
         seat.due.clear();
         seat.alarm = Alarm::default();
-        seat.decoder = FrameDecoder::new(FRAME_BYTES_MAX);
     }
     links::break_all_of(world, number);
 }
@@ -461,6 +461,9 @@ fn carry_out(world: &mut World, seat: SeatId) -> Vec<(PeerIndex, u64)> {
                     continue;
                 }
                 let Some(asker) = answered(world, seat, source) else { continue };
+                if let Asker::Client { operation, .. } = asker {
+                    stores::check_named_disks(world, seat.node, operation, &frame_of(&bytes));
+                }
                 links::answer(world, seat, asker, bytes);
             }
             Output::Create(partition) => {

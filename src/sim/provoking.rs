@@ -96,11 +96,43 @@ fn provoke_shard(options: &mut Options, rule: Broken) {
             (options.load.keys, options.load.blind_writers) = (3, 4);
         }
         // Items that are deleted while something old is on its way, or kept for somebody.
-        Broken::ReapTooEarly | Broken::ReapDespiteHints | Broken::TakeObsoleteBack | Broken::TrustEarlyCopies => {
+        Broken::ReapTooEarly | Broken::ReapDespiteHints | Broken::TakeObsoleteBack => {
             among(options, &[Fault::Clog, Fault::OneWayCut, Fault::Crash], options.durability);
             options.settling_ms = 0;
             (options.load.keys, options.load.deleters) = (10, 4);
             options.load.sloppy = if rule == Broken::ReapDespiteHints { 1_000_000 } else { 0 };
+        }
+        // Reads that wait for their second copy for longer than it takes to reap a delete.
+        Broken::TrustEarlyCopies => {
+            straggling(options, &[], 500_000);
+            (options.settling_ms, options.nemesis.wall_ms_max) = (0, 0);
+            let load = &mut options.load;
+            (load.readers, load.deleters, load.modifiers, load.chain_writers, load.blind_writers) = (100, 6, 0, 0, 6);
+            (load.keys, load.hot, load.think_us_max, load.operations, load.batch_max) = (3, 0, 1_500_000, 3_000, 1);
+        }
+        // Writes that wait for an answer for so long that another owner is asked, and the next write is made.
+        Broken::ConsultOnce => {
+            straggling(options, &[], 300_000);
+            (options.nodes, options.founders, options.shards) = (6, 6, vec![1; 6]);
+            (options.log_bytes_max, options.nemesis.wall_ms_max) = (LOG_BYTES_MAX, 50);
+            (options.load.keys, options.load.blind_writers, options.load.think_us_max) = (3, 20, 500_000);
+            options.load.batch_max = 1;
+        }
+        // First attempts that reach no other owner, and are replaced before their retries come.
+        Broken::ConfirmNameless => {
+            options.calm();
+            among(options, &[], options.durability);
+            (options.log_bytes_max, options.nemesis.wall_ms_max, options.network.loss) = (LOG_BYTES_MAX, 50, 250_000);
+            let load = &mut options.load;
+            (load.keys, load.blind_writers, load.replacing, load.sloppy) = (1, 10, 1_000_000, 0);
+            (load.attempts_max, load.late_retries, load.batch_max) = (4, 1_000_000, 1);
+        }
+        // Writes that wait for their last copy for longer than it takes to notice that the holder of another is gone.
+        Broken::CountGoneCopies => {
+            straggling(options, &[Fault::LoseDisk], 500_000);
+            (options.nodes, options.founders, options.shards) = (5, 5, vec![1; 5]);
+            (options.n, options.r, options.w) = (5, 3, 3);
+            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (1_000, 3_000);
         }
         // Two old disks with the same value, which was deleted and reaped since: each is the other's witness.
         Broken::ConfirmUnverified => {
@@ -128,7 +160,6 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
         Broken::AnswerUnderAnyName
         | Broken::CountOldCrewOnly
         | Broken::SettleUncompared
-        | Broken::CompareSettledCrewOnly
         | Broken::KeepHintsOfFormerOwners
         | Broken::LeaveAtOnce => {
             moving(options, &[Fault::Change, Fault::OneWayCut, Fault::Partition]);
@@ -141,16 +172,28 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
             (options.n, options.r, options.w) = (2, 1, 2);
             (options.load.keys, options.load.sloppy, options.load.think_us_max) = (3, 0, 100_000);
         }
+        // With one copy no two crews have an owner in common, who would make up for what the others lack.
         Broken::StoreMergeOnOldCrewOnly => {
-            moving(options, &[Fault::Change, Fault::OneWayCut, Fault::Clog]);
-            (options.nemesis.every_ms, options.load.keys, options.load.blind_writers) = (200, 3, 3);
-            (options.load.readers, options.load.attempts_max, options.load.sloppy) = (5, 1, 0);
-            (options.load.late_retries, options.network.duplicate, options.network.loss) = (0, 0, 50_000);
+            options.calm();
+            moving_alone(options, &[Fault::Change]);
+            (options.nemesis.every_ms, options.network.loss) = (500, 150_000);
+            (options.load.keys, options.load.readers, options.load.blind_writers) = (3, 30, 10);
+            (options.load.attempts_max, options.load.late_retries, options.load.operations) = (1, 0, 5_000);
+        }
+        // One newcomer is cut off while it waits for its fsync, settles and takes writes; the next one is not told.
+        Broken::CompareSettledCrewOnly => {
+            options.calm();
+            moving_alone(options, &[Fault::Change, Fault::Change, Fault::Partition]);
+            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (300, 3_000);
+            (options.partitions, options.disk.sync_us_max) = (64, 100_000);
+            let load = &mut options.load;
+            (load.keys, load.blind_writers, load.think_us_max, load.operations) = (40, 20, 300_000, 3_000);
         }
         // A partition is given back and taken again while an exchange with its earlier copy is on a slow way.
         Broken::TakeLateSettle => {
-            moving(options, &[Fault::Change, Fault::Change, Fault::Clog, Fault::SlowDisk]);
-            (options.nemesis.every_ms, options.load.think_us_max, options.partitions) = (50, 100_000, 8);
+            straggling(options, &[], 150_000);
+            moving_alone(options, &[Fault::Change]);
+            (options.nemesis.every_ms, options.load.keys, options.load.blind_writers) = (200, 200, 20);
         }
         Broken::KeepActorOnMove => {
             moving(options, &[Fault::Change, Fault::Partition, Fault::OneWayCut, Fault::Crash]);
@@ -159,10 +202,12 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
             (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
             (options.nemesis.duration_ms_max, options.load.think_us_max) = (1_500, 300_000);
         }
-        // What only one node has matters where others lose theirs.
+        // Writes that one owner confirms alone, while the others move on without it.
         Broken::DropBeforeLastExchange => {
-            moving(options, &[Fault::Change, Fault::LoseDisk, Fault::Partition]);
-            (options.nemesis.every_ms, options.load.keys, options.load.sloppy) = (200, 10, 1_000_000);
+            moving(options, &[Fault::Change, Fault::Partition]);
+            (options.r, options.w, options.absent_ms) = (1, 1, 0);
+            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (2_000, 10_000);
+            (options.load.keys, options.load.sloppy, options.load.think_us_max) = (200, 0, 300_000);
         }
         Broken::ForgetHolding => {
             moving(options, &[Fault::Change, Fault::Crash, Fault::Partition]);
@@ -197,6 +242,21 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
 fn moving(options: &mut Options, kinds: &[Fault]) {
     (options.nodes, options.shards) = (6, vec![1; 6]);
     among(options, kinds, options.durability);
+}
+
+/// The same with one copy of each of few partitions, under strict requests that come for half a minute.
+fn moving_alone(options: &mut Options, kinds: &[Fault]) {
+    moving(options, kinds);
+    (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
+    (options.load.sloppy, options.load.think_us_max, options.load.batch_max) = (0, 100_000, 1);
+}
+
+/// A fast network on which some frames straggle, and clients that wait for those.
+fn straggling(options: &mut Options, kinds: &[Fault], chance: u32) {
+    options.calm();
+    among(options, kinds, options.durability);
+    (options.network.latency_us_min, options.network.latency_us_max, options.network.straggle) = (20, 200, chance);
+    (options.load.budget_ms_min, options.load.budget_ms_max, options.load.sloppy) = (8_000, 8_000, 0);
 }
 
 /// Two of three copies, and these faults only.

@@ -40,6 +40,8 @@ pub struct Tally {
     pub scans: u64,
     /// Ranges answered.
     pub ranges: u64,
+    /// Batches of more than one request.
+    pub batches: u64,
     /// Requests that a node said it could not serve.
     pub failures: u64,
     /// Requests that nobody answered in time.
@@ -94,6 +96,7 @@ impl Tally {
         self.twins_refused += run.twins_refused;
         self.reaped += run.reaped;
         self.swept += run.swept;
+        self.batches += run.batches;
         self.stripped += run.stripped;
         self.collected += run.collected;
         self.versions_max = self.versions_max.max(run.versions_max);

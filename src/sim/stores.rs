@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use super::crowd::Wish;
+use super::event::MS;
 use super::finding::{Checker, Finding};
 use super::history::Item;
+use super::network::NOTICE_NS_MAX;
 use super::node::{Node, shard_of};
 use super::options::Fault;
 use super::world::World;
@@ -11,6 +14,10 @@ use crate::protocol::replica::{ItemKey, KeyKind, Mutation, open_copy};
 use crate::protocol::ring::Holding;
 use crate::protocol::types::{NodeId, PartitionId, WriteId};
 use crate::protocol::version::{Dot, VersionVector};
+use crate::protocol::wire::{Frame, Kind, PutReply};
+
+/// After so long a shard has had its turn with the news that a peer's process has ended, however slow it is.
+const NOTICED_NS: u64 = NOTICE_NS_MAX + 100 * MS;
 
 /// Checker 7: N distinct owners, and all nodes have one layout.
 pub(super) fn check_owners(world: &mut World) {
@@ -100,21 +107,20 @@ pub(super) fn look_into_stores(world: &mut World) {
 /// Checker 9: what a node counts of its hints is what lies on its disk: reaping goes by that. And it keeps no more
 /// bytes of them for one node than it was told to.
 pub(super) fn check_hint_stocks(world: &mut World) {
-    for (node, number) in world.nodes.iter().zip(1..).filter(|(node, _)| node.running) {
+    for (node, number) in world.nodes.iter().zip(1..) {
+        let sizes = node.disk.stored_hints().map(|(_, record)| record.len() as u64);
+        let (stored, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
         let counted: u64 = node.seats.iter().filter_map(|seat| Some(seat.shard.as_ref()?.hint_stock().0)).sum();
-        let stored = node.disk.stored_hints().count() as u64;
-        if counted != stored {
+        if node.running && counted != stored {
             let text = format!("n{number} counts {counted} hints, and has {stored}");
             world.find(Checker::Bounds, text);
             return;
         }
-    }
-    for (node, number) in world.nodes.iter().zip(1..) {
         let most = world.options.hint_bytes_max * node.seats.len() as u64;
         // What was kept for nodes that own a partition no more is kept for those who do, and never refused.
         let most = if world.options.moves() { most * u64::from(world.options.nodes) } else { most };
         // Mostly all of them together are within it, and no key has to be taken apart.
-        if node.disk.stored_hints().map(|(_, record)| record.len() as u64).sum::<u64>() <= most {
+        if bytes <= most {
             continue;
         }
         let mut homes: BTreeMap<NodeId, u64> = BTreeMap::new();
@@ -176,6 +182,39 @@ pub(super) fn check_restored(world: &mut World, number: u16) {
     let Some((_, item, dot, _)) = world.oracle.acknowledged().find(is_missing) else { return };
     let text =
         format!("n{} counts again, and {dot} of {:?}, which it called fsynced, is not", number + 1, item.address);
+    world.find(Checker::Durability, text);
+}
+
+/// Checker 10: a coordinator names no copy that went with a disk so long ago that it must have noticed
+/// the end of that process (rule 7). When the answer arrives nothing is asked of damaged nodes any more.
+pub(super) fn check_named_disks(world: &mut World, number: u16, operation: u64, answer: &Frame) {
+    // Who has given a partition away has no copy either.
+    if answer.kind() != Some(Kind::PutReply) || world.options.moves() {
+        return;
+    }
+    let wish = world.crowd.operations.get(&operation).map(|operation| &operation.wish);
+    let Some(Wish::Put { item, write_id, .. }) = wish else { return };
+    let (item, coordinator) = (&world.oracle.items[*item], &world.nodes[usize::from(number)]);
+    let Ok(PutReply { dot, stored, .. }) = PutReply::decode(answer.body.clone()) else { return };
+    // Where another node was asked too, this one may pass on what that has said long before.
+    let is_coordinator = world.oracle.writes.get(write_id).is_some_and(|write| write.asked == [number]);
+    if !is_coordinator || item.is_over(dot) || item.is_buried(dot) {
+        return;
+    }
+    let is_named = |node: &&Node| stored.copies.iter().any(|copy| copy.primary && copy.node == node.view.me);
+    let is_known_to_have_ended = |node: &&Node| node.ended_at.max(coordinator.paused_until) + NOTICED_NS < world.now;
+    let lacks = |node: &&Node| {
+        let held = || item.past_of(node.disk.held(item.partition, item.key.as_bytes()));
+        node.damaged && !node.rotten && !node.split && held().is_some_and(|held| !held.covers(dot))
+    };
+    let Some(node) = world.nodes.iter().filter(is_named).filter(is_known_to_have_ended).find(lacks) else { return };
+    let text = format!(
+        "n{} tells operation {operation} that {dot} of {:?} is on n{}, which lost it at {} ms",
+        number + 1,
+        item.address,
+        world.number_of(node.view.me) + 1,
+        node.ended_at / MS
+    );
     world.find(Checker::Durability, text);
 }
 

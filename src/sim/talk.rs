@@ -35,10 +35,28 @@ pub(super) fn act(world: &mut World, number: usize) {
     }
     let wish = match world.crowd.sessions[number].next.take() {
         Some((item, want)) => wish_put(world, number, item, want),
-        None => wish(world, number),
+        None => wish(world, number, world.crowd.sessions[number].trade),
     };
     let node = node_for(world, number);
+    let is_batch = matches!(world.crowd.sessions[number].trade, Trade::Reader | Trade::BlindWriter);
     begin(world, number, wish, node);
+    if is_batch && world.options.load.batch_max > 1 {
+        fill_batch(world, number, node);
+    }
+}
+
+/// More requests beside the first, of any items, the same ones too. A node that takes a batch over HTTP coordinates all
+/// of them; the Rust client sends each to a node of its own choice.
+fn fill_batch(world: &mut World, number: usize, door: u16) {
+    let is_at_door = world.crowd.draw.chance(500_000);
+    let more = world.crowd.draw.below(world.options.load.batch_max);
+    world.tally.batches += u64::from(more > 0);
+    for _ in 0..more {
+        let trade = world.crowd.draw.pick(&[Trade::Reader, Trade::BlindWriter]);
+        let wish = wish(world, number, trade);
+        let node = if is_at_door { door } else { node_for(world, number) };
+        begin(world, number, wish, node);
+    }
 }
 
 pub(super) fn node_for(world: &mut World, number: usize) -> u16 {
@@ -49,8 +67,7 @@ pub(super) fn node_for(world: &mut World, number: usize) -> u16 {
     u16::try_from(world.crowd.draw.below(u64::from(world.options.nodes))).expect("at most 50")
 }
 
-fn wish(world: &mut World, number: usize) -> Wish {
-    let trade = world.crowd.sessions[number].trade;
+fn wish(world: &mut World, number: usize, trade: Trade) -> Wish {
     if trade == Trade::Scanner {
         let partition = world.crowd.draw.below(u64::from(world.options.partitions));
         let partition = PartitionId::new(u16::try_from(partition).expect("at most 64 partitions"));
@@ -139,7 +156,7 @@ pub(super) fn wish_write(
         Want::DeleteSeen | Want::Replace => Past::ReadByCoordinator,
         Want::Value | Want::Delete => Past::Sent(context),
     };
-    let write = || Write { item, sent: Vec::new(), asked: Vec::new(), acked: Vec::new() };
+    let write = || Write { item, sent: Vec::new(), asked: Vec::new(), acked: Vec::new(), acked_after: (0, 0) };
     world.oracle.writes.entry(write_id).or_insert_with(write).sent.push(Sent {
         tombstone,
         checksum: sum,
@@ -331,8 +348,11 @@ fn shard_for(world: &World, operation: u64, shards: usize) -> usize {
     }
 }
 
-/// A session pauses before its next operation.
+/// A session pauses before its next operation, once all of its batch is answered.
 pub(super) fn rest(world: &mut World, number: usize) {
+    if world.crowd.operations.values().any(|operation| operation.session == number) {
+        return;
+    }
     world.crowd.sessions[number].busy = false;
     let most = match world.crowd.sessions[number].trade {
         Trade::Auditor | Trade::Keeper | Trade::Sweeper => 1,
