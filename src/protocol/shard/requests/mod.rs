@@ -227,6 +227,7 @@ impl Requests {
         let policy = copies.ground.view.policy(operation.address.table());
         if is_overtaken(work, &item, policy) && !copies.ground.breaks(Broken::ConsultOnce) {
             work.consulted.clear();
+            work.gathered = Some(item);
             // Under another name, so that no late answer to the first question passes for one to the second.
             let id = ledger.operations.rename(id).expect("the operation was just seen");
             return self.take_up_put(copies, id);

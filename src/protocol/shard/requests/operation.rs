@@ -174,7 +174,7 @@ pub(crate) struct PutWork {
     pub(super) gathered: Option<Siblings>,
     /// What they know its id from, as far as what was read bears it out.
     pub(crate) uses: Vec<(Dot, Mark)>,
-    /// What each peer knew of the item when it was first consulted.
+    /// What of the item is older than each answer of the last consultation; none where that is not asked.
     pub(super) consulted: Vec<VersionVector>,
     /// The request came from a peer that could not coordinate it; it is not passed on again.
     pub(crate) forwarded: bool,
@@ -240,6 +240,11 @@ pub(crate) struct Reading {
     pub(super) gives_up_at: Option<Instant>,
     /// And everybody was asked.
     pub(super) asked_all: bool,
+    /// It has taken longer than reads do.
+    pub(super) is_slow: bool,
+    /// What each peer knew of the item when it said what it knows of the write. Values that are fetched from it later
+    /// may bring more.
+    pub(super) known: Vec<VersionVector>,
     /// What those who answered know the write's id from.
     uses: Vec<(Slot, Dot, Mark)>,
     /// When each slot's owner was asked, until that was put to use.
@@ -260,6 +265,8 @@ impl Reading {
             judged_to: 0,
             gives_up_at: None,
             asked_all: false,
+            is_slow: false,
+            known: Vec::new(),
             uses: Vec::new(),
             asked_at,
         }

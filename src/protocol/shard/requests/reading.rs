@@ -271,6 +271,12 @@ impl Reads {
             Replied::Unknown => true,
             Replied::Copy { unverified, .. } | Replied::Head { unverified, .. } => unverified,
         };
+        if let Replied::Copy { item, .. } | Replied::Head { item, .. } = &reply
+            && reading.purpose == Purpose::Replace
+            && !(useless || slot == operation.me || reading.get.has_answered(slot))
+        {
+            reading.known.push(item.context());
+        }
         reading.get.add_result(slot, reply);
         if useless {
             ask_more(copies, operation);
@@ -350,6 +356,7 @@ impl Reads {
         let Some(reading) = operation.reading.as_mut().filter(|_| operation.writing.is_none()) else {
             return Next::Wait;
         };
+        reading.is_slow = true;
         if reading.purpose == Purpose::Fetch {
             return gathered(copies, operation);
         }
@@ -571,19 +578,19 @@ fn knows_context(operation: &Operation, reading: &Reading) -> bool {
 
 /// What a write wanted to know first is known.
 fn gathered(copies: &mut Copies<'_>, operation: &mut Operation) -> Next {
-    let peers = operation.others();
-    let (Some(reading), Request::Put(work)) = (operation.reading.take(), &mut operation.request) else {
+    let (Some(mut reading), Request::Put(work)) = (operation.reading.take(), &mut operation.request) else {
         return Next::Wait;
     };
     let mut merged = readable(&reading, operation.me);
     let is_unread = reading.purpose == Purpose::Replace && reading.get.enough() != Enough::Met;
     copies.ground.counters.unread_replaces += u64::from(is_unread);
-    if let Some(first) = work.gathered.take() {
+    work.consulted = std::mem::take(&mut reading.known);
+    if let Some(before) = work.gathered.take() {
         // They were asked again about the write alone: what raced with it is not replaced for that.
-        merged.join(&first, copies.ground.first_policy(operation.address.table()));
+        merged.join(&before, copies.ground.first_policy(operation.address.table()));
+        work.consulted.retain(|_| reading.is_slow);
+        work.consulted.iter_mut().for_each(|known| known.join(&before.context()));
     } else if reading.purpose == Purpose::Replace {
-        let counted = peers.filter(|slot| reading.get.counted(*slot));
-        work.consulted = counted.filter_map(|slot| reading.get.copy_of(slot)).map(Siblings::context).collect();
         // One that says what it has seen replaces that, and wanted to know only whether it was made before.
         if work.request.want.reads_first() {
             work.context = Context::of(&merged);

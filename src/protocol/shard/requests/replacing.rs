@@ -19,13 +19,14 @@
 //! that is found late would be the last write.
 //!
 //! Two attempts may also be under way at once, for whoever waits too long asks another owner. Then an answer may be
-//! older than the other attempt, and what is about to be replaced younger: so where an answer knew nothing of that,
-//! the owners are consulted once more ([`is_overtaken`]).
+//! older than the other attempt, and what is about to be replaced younger: so where an answer knew nothing of that, the
+//! owners are consulted once more ([`is_overtaken`]). A last write goes above what has come meanwhile, too. It asks
+//! again and again only while answers are slow: on a key that is written all the time there would be no end.
 //!
 //! *Caveats.* A first attempt that failed may be known to nobody who is asked: its retry then is a new write, and
 //! replaces what came between, as a write that takes long would. The same holds for what is trimmed from the logs (15
-//! minutes, 1 MiB a partition), and where no quorum can answer. And where the last write wins, for an attempt that is
-//! overtaken in both consultations: a third would have no end on a key that is written all the time.
+//! minutes, 1 MiB a partition), and where no quorum can answer. And for a last write if another attempt is confirmed,
+//! and written over, within a second consultation that is no slower than reads are.
 
 use core::time::Duration;
 
@@ -86,11 +87,10 @@ pub(super) fn goes_without_quorum(operation: &Operation) -> bool {
 /// written after another attempt of this one was confirmed, and both after the answer was given. `item` is all that is
 /// known here by now: a last write goes above that, any other replaces what was read.
 pub(super) fn is_overtaken(work: &PutWork, item: &Siblings, policy: ConflictPolicy) -> bool {
-    let replaced = match policy {
-        ConflictPolicy::LastWriterWins => Some(item),
-        ConflictPolicy::Siblings => work.gathered.as_ref(),
-    };
-    replaced.is_some_and(|replaced| work.consulted.iter().any(|known| !known.descends(&replaced.context())))
+    work.consulted.iter().any(|known| match policy {
+        ConflictPolicy::LastWriterWins => !known.descends(&item.context()),
+        ConflictPolicy::Siblings => !known.descends(&work.context.vector),
+    })
 }
 
 /// What was read with all its values. Where a head is all that came of some version, this node's own copy is the rest.

@@ -220,6 +220,33 @@ fn attempt_that_is_overtaken_by_another_one_does_not_win_over_what_came_after_th
     }
 }
 
+/// The same among siblings: the answer is a head, and with its value comes all that was written since.
+#[test]
+fn attempt_that_is_overtaken_while_it_fetches_a_value_does_not_replace_what_came_after_that() {
+    for (broken, shown) in [(None, "since"), (Some(Broken::ConsultOnce), "first")] {
+        let mut cluster = three();
+        cluster.break_rule(broken);
+        let k = address("k");
+        cluster.lose = Box::new(|flight| flight.to == 2);
+        cluster.put(0, &replace(&k, 1, &"large".repeat(100))).put();
+        cluster.lose = Box::new(|_| false);
+        let first = replace(&k, 2, "first");
+        let slow = cluster.ask_put(2, &first);
+        let asked = cluster.flights[0].to;
+        let fetch = until(&mut cluster, Kind::Read, asked);
+        cluster.flights.clear();
+
+        cluster.lose = Box::new(|flight| flight.to == 2);
+        cluster.put(0, &first).put();
+        cluster.put(0, &replace(&k, 3, "since")).put();
+        cluster.lose = Box::new(|_| false);
+        cluster.deliver(fetch);
+        cluster.settle();
+        cluster.told_now(slow).put();
+        assert_eq!(values(&cluster.get(1, &k, 3).got()), [shown]);
+    }
+}
+
 /// With R + W = N an owner may write before it hears of the first attempt. What it hears then is no reason to say that
 /// the copies which it sends have that write.
 #[test]
