@@ -27,9 +27,10 @@ use quorate::protocol::wire::{
     Absent, Body, CompareReply, CompareRequest, ConsultReply, ConsultRequest, Creation, Cursor, Failure, FailureCode,
     Frame, FrameDecoder, GetReply, GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, Inspected,
     KeysReply, KeysRequest, Kind, LaidItems, LaidPage, Life, MergeReply, MergeRequest, NodeCounts, NodeState,
-    NodeStatus, PutReply, PutRequest, RangeReply, RangeRequest, Reach, ReadReply, ReadRequest, ReadResult, ScanReply,
-    ScanRequest, ShardCounts, Stored, StoredCopy, StretchReply, StretchRequest, TableRecord, VerbCounts, ViewReply,
-    Vouch, Vouched, Want, buckets_of, decode_control, decode_with_layout, encode_control, encode_with_layout,
+    NodeStatus, PutReply, PutRequest, RangeReply, RangeRequest, Reach, ReadReply, ReadRequest, ReadResult, Repeated,
+    ScanReply, ScanRequest, ShardCounts, Stored, StoredCopy, StretchReply, StretchRequest, TableRecord, VerbCounts,
+    ViewReply, Vouch, Vouched, Want, buckets_of, decode_control, decode_with_layout, encode_control,
+    encode_with_layout,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -247,7 +248,9 @@ fn replication() {
     let uses = [(dot(1, 4), Mark::new(7, 1)), (dot(3, 9), Mark::UNKNOWN)];
     let consulted = ConsultReply::frame_of(header, &uses, &found).slice(HEADER_BYTES..).to_vec();
     let corpus = [body!(merge), body!(read), body!(some), body!(found), body!(head), body!(part), vec![1]];
-    fuzz(&[&corpus[..], &[body!(consult), consulted]].concat(), |bytes| {
+    let repeat = Repeated::of(&item().versions()[0]).frame_of(header, &address(), &item());
+    fuzz(&[&corpus[..], &[body!(consult), consulted, repeat[HEADER_BYTES..].to_vec()]].concat(), |bytes| {
+        drop(Repeated::decode(bytes.clone()));
         if let Ok(merge) = MergeRequest::decode(bytes.clone()) {
             drop(quorate::protocol::replica::open_copy(&merge.address, &merge.record));
         }

@@ -85,7 +85,7 @@ const FIXED: std::ops::Range<u64> = 0..400;
 /// Fresh seeds of every run: a defect of one seed in two thousand must not live for weeks.
 const FRESH: u64 = 1_000;
 /// What the first 200 seeds draw, as one number: draws are integers, so it is the same on every machine.
-const DRAWN: u64 = 0xf280_7d99_50f7_4890;
+const DRAWN: u64 = 0x2bbb_e055_85e0_2277;
 /// Seeds that are run twice.
 const TWICE: std::ops::Range<u64> = 1_000..1_020;
 

@@ -226,13 +226,14 @@ impl Item {
         }
     }
 
-    /// A late retry must not replace what came since its first attempt was confirmed. What another write has replaced
-    /// is in the past of the copy without the retry's doing; and that other write came since as well, and is asked for.
-    /// It may replace the first `raced` writes of the item.
+    /// A late retry must not replace what came since its first attempt was confirmed. What another write has replaced,
+    /// under any of its dots, is in the past of the copy without the retry's doing; and that other write came
+    /// since as well, and is asked for. It may replace the first `raced` writes of the item.
     pub(super) fn repeats(&self, version: &Version, state: &Siblings, first: Dot, raced: usize) -> Result<(), String> {
         let since =
             |seen: &&Seen| seen.write_id != version.write_id && seen.past.covers(first) && state.has_replaced(seen.dot);
-        match self.dots.iter().skip(raced).filter(|seen| seen.replaced_by.is_empty()).find(since) {
+        let stands = |of: &&Seen| self.dots.iter().all(|it| it.write_id != of.write_id || it.replaced_by.is_empty());
+        match self.dots.iter().skip(raced).filter(since).find(stands) {
             None => Ok(()),
             Some(lost) => Err(format!(
                 "{:?} with {} in place of {} (write {}): that replaced {first}, the confirmed first attempt of the \
