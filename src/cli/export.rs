@@ -1,8 +1,8 @@
 //! `quorate export`: writes all items as JSON lines, in the shape that `quorate import` reads.
 //!
 //! Addresses come from a scan, in the order of the keys' hashes: the same order in every export of one cluster. Values
-//! are read by ordinary quorum reads, many at a time, and written in that order. Neighbours of one key are read
-//! together, as a range, which costs about as much as two of them alone:
+//! are read by ordinary quorum reads, many at a time, while the scan goes on, and written in that order. Neighbours of
+//! one key are read together, as a range, which costs about as much as two of them alone:
 //!
 //! ```text
 //!   scan    ann    bob 01  bob 02  bob 03 ..  bob 99    eve
@@ -21,6 +21,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Args;
 use futures_util::future::join_all;
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::address::table_name;
@@ -30,7 +31,7 @@ use super::meter::Meter;
 use super::outcome::Outcome;
 use super::request::timeout;
 use super::screen;
-use crate::client::{Client, Cursor, Versions};
+use crate::client::{Client, Cursor, Scan, Versions};
 use crate::protocol::types::{Address, TableName};
 
 /// Write all items as JSON lines, in the shape that import reads.
@@ -182,23 +183,42 @@ impl Gathered {
     }
 }
 
+/// Stretches that are listed and not being read yet: two pages of a scan, so that the next one is there in time.
+const LISTED_AHEAD: usize = 2_048;
+
+/// Tells what is to be read, each with the number of partitions that are left, until nobody listens.
+async fn list(mut scan: Scan, to: mpsc::Sender<(Stretch, usize)>) -> anyhow::Result<()> {
+    let mut gathered = Gathered::default();
+    loop {
+        let next = scan.next().await?;
+        let is_last = next.is_none();
+        let is_unheard = match gathered.take(next) {
+            Some(stretch) => to.send((stretch, scan.partitions_left())).await.is_err(),
+            None => false,
+        };
+        if is_last || is_unheard {
+            return Ok(());
+        }
+    }
+}
+
 async fn export(
     client: &Client,
     table: Option<TableName>,
     in_flight: usize,
     out: &mut impl Write,
 ) -> anyhow::Result<Count> {
-    let mut scan = client.scan(table.as_ref());
-    let partitions = u64::try_from(scan.partitions_left()).unwrap_or(u64::MAX);
-    let mut meter = Meter::new("exporting", "partitions", partitions, 0);
+    let scan = client.scan(table.as_ref());
+    let partitions = scan.partitions_left();
+    let mut meter = Meter::new("exporting", "partitions", partitions as u64, 0);
     let mut count = Count::default();
-    let mut gathered = Gathered::default();
+    let (tx, mut listed) = mpsc::channel(LISTED_AHEAD);
+    let listing = tokio::spawn(list(scan, tx));
     let mut reading: VecDeque<Reading> = VecDeque::with_capacity(in_flight);
     loop {
-        let next = scan.next().await?;
-        let is_last = next.is_none();
-        reading.extend(gathered.take(next).map(|stretch| stretch.begin(client)));
-        while reading.len() >= in_flight || is_last {
+        let (stretch, left) = listed.recv().await.unzip();
+        reading.extend(stretch.map(|stretch| stretch.begin(client)));
+        while reading.len() >= in_flight || left.is_none() {
             let Some(read) = reading.pop_front() else { break };
             let (items, rest) = read.await??;
             for (address, read) in items {
@@ -210,12 +230,10 @@ async fn export(
                 reading.push_front(rest.begin(client));
             }
         }
-        if is_last {
-            break;
-        }
-        let left = u64::try_from(scan.partitions_left()).unwrap_or(u64::MAX);
-        meter.show(partitions.saturating_sub(left), || format!("{} items", count.items));
+        let Some(left) = left else { break };
+        meter.show(partitions.saturating_sub(left) as u64, || format!("{} items", count.items));
     }
+    listing.await??;
     meter.finish();
     out.flush()?;
     Ok(count)
