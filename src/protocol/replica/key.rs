@@ -15,13 +15,13 @@
 //!
 //! `esc` turns 00 into 00 FF, so that byte order is (key, sort key) order within a hash, whatever bytes they have.
 
-use std::borrow::Borrow;
+use std::borrow::{Borrow, Cow};
 
 use bytes::{BufMut, Bytes};
 
 use crate::protocol::ring::KeyHash;
 use crate::protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
-use crate::protocol::types::{Address, NodeId, PartitionId, SortKey};
+use crate::protocol::types::{Address, NodeId, PartitionId};
 
 /// The first byte of a storage key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -192,7 +192,8 @@ impl ItemKey {
         if !rest.is_empty() {
             return None;
         }
-        let address = Address::new(Bytes::copy_from_slice(table), key.into(), sort.into()).ok()?;
+        let address =
+            Address::new(Bytes::copy_from_slice(table), key.into_owned().into(), sort.into_owned().into()).ok()?;
         Some((KeyHash::from_bits(u64::from_be_bytes(*hash)), address))
     }
 }
@@ -200,9 +201,9 @@ impl ItemKey {
 /// The sort key at the end of an item key, behind the first so many bytes of it ([`ItemKey::common_bytes`]). `None` for
 /// what is none.
 #[must_use]
-pub fn sort_key_behind(common: usize, item_key: &[u8]) -> Option<SortKey> {
+pub fn sort_key_behind(common: usize, item_key: &[u8]) -> Option<Cow<'_, [u8]>> {
     let (sort, rest) = unescape(item_key.get(common..)?)?;
-    rest.is_empty().then(|| sort.into())
+    rest.is_empty().then_some(sort)
 }
 
 /// Equal, ordered and hashed as its bytes are.
@@ -236,16 +237,17 @@ fn escape(bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 /// The bytes up to the end mark, and what follows it.
-fn unescape(bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+fn unescape(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
     let mut out = Vec::new();
     let mut rest = bytes;
     loop {
-        // Most have no zero byte: then this is all of it, in a buffer of just that length.
         let (plain, after) = rest.split_at_checked(rest.iter().position(|byte| *byte == 0)?)?;
-        out.extend_from_slice(plain);
         match after {
-            [0, 0, rest @ ..] => return Some((out, rest)),
+            // Most have no zero byte, and need no buffer: a range would make one for each of its items.
+            [0, 0, rest @ ..] if out.is_empty() => return Some((plain.into(), rest)),
+            [0, 0, rest @ ..] => return Some(([&out, plain].concat().into(), rest)),
             [0, 0xff, more @ ..] => {
+                out.extend_from_slice(plain);
                 out.push(0);
                 rest = more;
             }

@@ -98,7 +98,7 @@ proptest! {
         prop_assert_eq!(address.key().to_vec(), key);
         prop_assert_eq!(address.sort().to_vec(), sort);
         let common = ItemKey::common_bytes(&address);
-        prop_assert_eq!(sort_key_behind(common, made.as_bytes()), Some(address.sort().clone()));
+        prop_assert_eq!(sort_key_behind(common, made.as_bytes()), Some(address.sort().as_ref().into()));
         prop_assert_eq!(ItemKey::from_bytes(made.as_bytes().clone()), Some(made));
     }
 

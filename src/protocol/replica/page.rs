@@ -59,6 +59,12 @@ impl RangePage {
         self.places.is_empty()
     }
 
+    /// The bytes that it holds.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// Its items.
     #[must_use]
     pub fn rows(&self) -> impl DoubleEndedIterator<Item = RangeRow<'_>> + ExactSizeIterator {

@@ -282,6 +282,12 @@ impl RangeReply {
 }
 
 impl LaidItems {
+    /// None yet, with room for so many bytes.
+    #[must_use]
+    pub fn with_capacity(bytes: usize) -> Self {
+        Self { bytes: Vec::with_capacity(bytes), count: 0 }
+    }
+
     /// How many there are.
     #[must_use]
     pub const fn len(&self) -> usize {

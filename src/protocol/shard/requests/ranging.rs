@@ -12,6 +12,7 @@
 //!
 //! Deleted items are compared like others and not shown, so a page may be empty and not the end.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -362,7 +363,10 @@ impl Ranges {
 
     /// What of the page is settled, what is to be asked for, and how far it goes.
     fn lay_page(copies: &Copies<'_>, ranged: &Ranged) -> Laid {
-        let mut laid = Laid { items: LaidItems::default(), asks: 0, reach: SortKey::new(), end: !ranged.page.more };
+        // An item is shown in about as many bytes as it is stored in.
+        let items = LaidItems::with_capacity(ranged.page.bytes() + ranged.page.bytes() / 4);
+        let mut laid = Laid { items, asks: 0, reach: SortKey::new(), end: !ranged.page.more };
+        let mut reach = Cow::default();
         let first = &ranged.request.first;
         let common = ItemKey::common_bytes(first);
         let (policy, mint) =
@@ -374,29 +378,30 @@ impl Ranges {
                 break;
             }
             let Some(sort) = sort_key_behind(common, key) else { continue };
-            laid.reach = sort;
+            reach = sort;
             let differs = ranged.differing.contains(key) || copies.is_unsafe(key);
             let row = row.filter(|_| !differs);
             if let Some(mut lone) = row.and_then(|row| ranged.open_lone(row)) {
                 if ranged.request.without_values {
                     lone.value = &[];
                 }
-                laid.items.push_lone(&laid.reach, &lone, &mint);
+                laid.items.push_lone(&reach, &lone, &mint);
                 continue;
             }
-            let got = row.and_then(|row| ranged.open(&laid.reach, row)).map(|item| {
+            let got = row.and_then(|row| ranged.open(&reach, row)).map(|item| {
                 let mut shown = item.into_shown(copies.now.wall).under(policy);
                 if ranged.request.without_values {
                     shown.live.iter_mut().for_each(|version| version.value = Bytes::new());
                 }
-                GetReply { token: mint.token(&shown.context, &laid.reach), versions: shown.live }
+                GetReply { token: mint.token(&shown.context, &reach), versions: shown.live }
             });
             if got.as_ref().is_some_and(|got| got.versions.is_empty()) {
                 continue;
             }
             laid.asks += usize::from(got.is_none());
-            laid.items.push(&laid.reach, got.as_ref());
+            laid.items.push(&reach, got.as_ref());
         }
+        laid.reach = reach.into_owned().into();
         // Somebody may have more than there was room to tell. Below the least sort key there is nothing.
         laid.end &= ranged.spoken_to.is_none();
         laid.end |= ranged.request.reverse && laid.reach.is_empty();
@@ -429,7 +434,7 @@ impl Ranged {
     }
 
     /// An item that R owners hold alike; none when it cannot be read here, or is too large to travel with others.
-    fn open(&self, sort: &SortKey, row: RangeRow<'_>) -> Option<Siblings> {
+    fn open(&self, sort: &[u8], row: RangeRow<'_>) -> Option<Siblings> {
         if row.record.len() > RANGE_BYTES_MAX as usize {
             return None;
         }
@@ -437,7 +442,7 @@ impl Ranged {
             return Siblings::decode_copied(row.record).ok();
         }
         let mut address = self.request.first.clone();
-        address.go_to(sort.clone()).ok()?;
+        address.go_to(SortKey::copy_from_slice(sort)).ok()?;
         open_row(&address, row.record).ok()
     }
 
