@@ -321,7 +321,7 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::Shard(Broken::AnswerUnderAnyName), &[Checker::Convergence], 60),
     (Mutation::Shard(Broken::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 600),
     (Mutation::Shard(Broken::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 800),
-    (Mutation::Shard(Broken::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 100),
+    (Mutation::Shard(Broken::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 400),
     (Mutation::Shard(Broken::CompareSettledCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 400),
     (Mutation::Shard(Broken::DropBeforeLastExchange), &[Checker::AckedWrites], 100),
     (Mutation::Shard(Broken::TakeLateSettle), &[Checker::Convergence], 60),

@@ -175,8 +175,8 @@ impl Ledger {
         self.write_further(copies, id);
     }
 
-    /// An owner that refuses a `Repeat` as unknown runs an older program: it gets the item alone. False when that is not
-    /// what its error is about.
+    /// An owner that refuses a `Repeat` as unknown runs an older program: it gets the item alone. False when that is
+    /// not what its error is about.
     pub(super) fn repeat_plainly(&mut self, copies: &mut Copies<'_>, peer: PeerIndex, error: &Frame) -> bool {
         let writes =
             |operation: &&mut Operation| operation.writing.is_some() && operation.owners.slot_of(peer).is_some();
