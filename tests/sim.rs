@@ -75,6 +75,7 @@ const FOUND: &[(u64, &str)] = &[
         9_420_004_767,
         "the checker did not let two owners wait for their clocks with a tombstone that the third had reaped",
     ),
+    (9_630_015_033, "a guest took over with a reaped value, because its disk had failed to read it once"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.

@@ -29,8 +29,8 @@ pub(crate) struct Candidate {
 }
 
 impl Candidate {
-    /// The owners did not say what they have: what one of them refused is as doubtful as before, and this node is not
-    /// to be believed because it has asked often.
+    /// The owners did not say what they have, or were not asked: what one of them refused is as doubtful as before, and
+    /// this node is not to be believed because it has tried often.
     pub(crate) fn unanswered(self) -> Self {
         if self.refused { Self { failures: self.failures.min(1), ..self } } else { self }
     }

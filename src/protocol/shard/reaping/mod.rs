@@ -344,7 +344,7 @@ impl Reaping {
             // Not for ever, perhaps; while it lasts nobody is asked about it.
             (Err(_), _) => {
                 *copies.ground.counters.reaping_blocked.entry("unreadable").or_default() += 1;
-                let candidate = Candidate { gap: true, ..weighed.candidate };
+                let candidate = Candidate { gap: true, ..weighed.candidate.unanswered() };
                 copies.held.reapable.again(copies.now.instant, partition, key.clone(), candidate);
             }
             // What another owner refused is asked about all the same: it was reaped, perhaps by clocks that are right

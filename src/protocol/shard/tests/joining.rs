@@ -166,6 +166,25 @@ fn guest_drops_a_reaped_value_though_an_owner_keeps_a_hint() {
     guest_drops_before_it_owns(true);
 }
 
+/// A read that failed was counted as a round in which the owners had spoken for the value (seed 9630015033).
+#[test]
+fn guest_does_not_take_over_with_a_reaped_value_that_it_could_not_read_for_a_while() {
+    let (mut cluster, k) = (three_of(4), address("k"));
+    let (partition, key) = (place(&cluster, &k).0, cluster.item_key(&k));
+    cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
+    reap_behind_guest(&mut cluster, &k);
+    for step in 0..500 {
+        cluster.lose =
+            Box::new(move |flight| step < 320 && flight.from == 3 && flight.frame.kind() == Some(Kind::Confirm));
+        cluster.nodes[3].disk.broken = (80..320).contains(&step).then(|| key.clone()).into_iter().collect();
+        cluster.pass(Duration::from_millis(250));
+        cluster.settle();
+        assert!(cluster.copy(3, &k).is_empty() || owners(&cluster, 3, partition) == [0, 1, 2], "at {step}");
+    }
+    settle(&mut cluster);
+    assert!((0..4).all(|at| cluster.copy(at, &k).is_empty()));
+}
+
 /// Only the guest's log knew that a late retry was a twin. To the owners its reaped value had replaced that: they took
 /// it for a write that their disks had lost (seed 9310095077).
 #[test]
