@@ -204,6 +204,13 @@ fn harm_records(path: &Path) -> usize {
     rows.len()
 }
 
+/// The table files of hints. By chance others have the same bytes: a list of members has their ids, behind any byte.
+fn tables_of_hints(path: &Path) -> Vec<PathBuf> {
+    let db = DB::open_cf_for_read_only(&Options::default(), path, ["hints"], false).expect("a database");
+    let files = db.live_files().expect("its files").into_iter().filter(|file| file.column_family_name == "hints");
+    files.map(|file| path.join(file.name.trim_start_matches('/'))).collect()
+}
+
 fn sum(doors: &[Door], name: &str) -> f64 {
     doors.iter().map(|door| door.metric(name)).sum()
 }
@@ -223,9 +230,9 @@ fn hint_that_cannot_go_home_blocks_nobody(harm: Harm) {
     let kept = pending(keeper);
     assert!(kept >= 2.0, "n{} keeps {kept} hints", keeper + 1);
     stop(&mut cluster, keeper);
-    let name = format!("n{}", keeper + 1);
+    let data = cluster.path(&format!("n{}/rocksdb", keeper + 1));
     match harm {
-        Harm::Records => assert!(harm_records(&cluster.path(&format!("{name}/rocksdb"))) >= 2),
+        Harm::Records => assert!(harm_records(&data) >= 2),
         Harm::Block => {
             let id = |text: &serde_json::Value| {
                 let id = u128::from_str_radix(text.as_str().expect("an id"), 16).expect("hexadecimal digits");
@@ -235,7 +242,7 @@ fn hint_that_cannot_go_home_blocks_nobody(harm: Harm) {
             let homes: Vec<_> =
                 status["nodes"].as_array().expect("members").iter().map(|node| id(&node["id"])).collect();
             let mut rotten = 0;
-            for path in tables(&cluster, &name) {
+            for path in tables_of_hints(&data) {
                 let mut content = fs::read(&path).expect("a table file");
                 let hint = homes.iter().find_map(|home| places(&content, home).first().copied());
                 if let Some(at) = hint {
