@@ -76,6 +76,7 @@ const FOUND: &[(u64, &str)] = &[
         "the checker did not let two owners wait for their clocks with a tombstone that the third had reaped",
     ),
     (9_630_015_033, "a guest took over with a reaped value, because its disk had failed to read it once"),
+    (9_650_008_497, "the checker held the hint of a later write against a removal that pauses had delayed"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.

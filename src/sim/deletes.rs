@@ -98,10 +98,13 @@ fn reaped(world: &mut World, number: u16, at: usize, before: &Siblings) -> Resul
             let of = ItemKey::from_hint_bytes(hint.clone()).and_then(|key| key.hint_parts());
             of.is_some_and(|(_, _, key)| key == item.key) && **since + HINT_AGE_NS < world.now
         });
+        // A hint that knows all that is forgotten has nothing that the delete replaced, and so brings nothing back. It
+        // may have come after its keeper was asked, and the removal may be late by any pause (seed 9650008497).
+        let is_later = |record: &Bytes| Siblings::decode(record).is_ok_and(|hint| hint.context().descends(&past));
         // With its disk a node loses its hints too; and nobody asks, or ever takes one from, who was given up.
         let old = old.filter(|((keeper, _), _)| world.given_up != Some(*keeper)).find(|((keeper, hint), _)| {
             let disk = world.nodes.get(usize::from(*keeper)).map(|node| &node.disk);
-            disk.is_some_and(|disk| disk.stored_hints().any(|(key, _)| key == hint))
+            disk.is_some_and(|disk| disk.stored_hints().any(|(key, record)| key == hint && !is_later(record)))
         });
         if let Some(((keeper, _), since)) = old {
             let text = format!(
