@@ -194,6 +194,14 @@ fn seeds_that_found_something_find_nothing_now() {
     }
 }
 
+/// Two of five owners are back on old disks. The one passes a read on to the other, which coordinates it for that
+/// (`Copies::reads_elsewhere`): no clock that counts judges its copy, and a value that was reaped is shown.
+#[test]
+#[ignore = "fails: a known defect, see the README"]
+fn read_that_is_passed_from_one_old_disk_to_another_shows_nothing_that_was_reaped() {
+    passes(9_650_013_521);
+}
+
 /// What an entry that was stripped long ago can do shows late.
 #[test]
 fn long_histories_that_found_something_find_nothing_now() {
