@@ -77,6 +77,7 @@ const FOUND: &[(u64, &str)] = &[
     ),
     (9_630_015_033, "a guest took over with a reaped value, because its disk had failed to read it once"),
     (9_650_008_497, "the checker held the hint of a later write against a removal that pauses had delayed"),
+    (9_650_013_521, "an owner on an old disk coordinated a read, and showed what another old disk had"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.
@@ -192,14 +193,6 @@ fn seeds_that_found_something_find_nothing_now() {
         println!("seed {seed}: {what}");
         passes(*seed);
     }
-}
-
-/// Two of five owners are back on old disks. The one passes a read on to the other, which coordinates it for that
-/// (`Copies::reads_elsewhere`): no clock that counts judges its copy, and a value that was reaped is shown.
-#[test]
-#[ignore = "fails: a known defect, see the README"]
-fn read_that_is_passed_from_one_old_disk_to_another_shows_nothing_that_was_reaped() {
-    passes(9_650_013_521);
 }
 
 /// What an entry that was stripped long ago can do shows late.
@@ -318,6 +311,7 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::Shard(Broken::ConsultOnce), &[Checker::Siblings], 400),
     (Mutation::Shard(Broken::ConfirmNameless), &[Checker::Siblings], 60),
     (Mutation::Shard(Broken::TrustEarlyCopies), &[Checker::Deletes], 400),
+    (Mutation::Shard(Broken::ShowUnjudged), &[Checker::Deletes], 400),
     (Mutation::Shard(Broken::CountGoneCopies), &[Checker::Durability], 60),
     (Mutation::Shard(Broken::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 60),
     (Mutation::CollectByMajority, &[Checker::AckedWrites], 150),

@@ -135,7 +135,7 @@ fn provoke_shard(options: &mut Options, rule: Broken) {
             (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (1_000, 3_000);
         }
         // Two old disks with the same value, which was deleted and reaped since: each is the other's witness.
-        Broken::ConfirmUnverified => {
+        Broken::ConfirmUnverified | Broken::ShowUnjudged => {
             among(options, &[Fault::RestoreBackup], options.durability);
             (options.nodes, options.founders, options.shards) = (5, 5, vec![1; 5]);
             (options.n, options.r, options.w, options.partitions) = (5, 3, 3, 8);

@@ -46,6 +46,8 @@ pub enum Broken {
     ConfirmUnverified,
     /// Rule 8: a read believes copies that it heard before others were reaped.
     TrustEarlyCopies,
+    /// Rule 8: a coordinator whose clock does not count shows what an owner in doubt has.
+    ShowUnjudged,
     /// Rule 8: the clock's record does not keep up with the end of the change log.
     TrimNeededLog,
     /// An owner drops what is over by itself, and tells nobody.
@@ -88,7 +90,7 @@ pub enum Broken {
 
 impl Broken {
     /// Every one of them.
-    pub const ALL: [Self; 40] = [
+    pub const ALL: [Self; 41] = [
         Self::JoinByNewPolicy,
         Self::KeepStandInActor,
         Self::KeepActorOfLostRecord,
@@ -110,6 +112,7 @@ impl Broken {
         Self::ObsoleteOverGaps,
         Self::ConfirmUnverified,
         Self::TrustEarlyCopies,
+        Self::ShowUnjudged,
         Self::TrimNeededLog,
         Self::ExpireLocally,
         Self::StripUnproven,

@@ -3,10 +3,20 @@
 //! The copies of a read are of different times, and one owner may have heard of the end of what another still had. So
 //! where they differ this node looks at its own copy and clock once more before it answers.
 
-use super::operation::{Operation, Reading, Role};
+use super::operation::{Operation, Purpose, Reading, Role};
 use crate::protocol::shard::copies::{Copies, LocalCopy, has_lost_a_write, twins_of_replaced};
 use crate::protocol::shard::ground::Broken;
 use crate::protocol::version::{Context, Dot, Siblings, Version};
+
+/// Whether a read passes over the copies of owners in doubt, this node's too. What only these have may have been
+/// deleted and reaped since, and nothing tells but a clock that counts: a stand-in has none, and that of an owner in
+/// doubt may be as old as its copy. No acknowledged write is missed for it, since R others are heard (rule 4). A write
+/// has to replace such copies even so.
+pub(super) fn shows_only_what_counts(copies: &Copies<'_>, operation: &Operation) -> bool {
+    let shows = operation.reading.as_ref().is_some_and(|reading| reading.purpose == Purpose::Answer);
+    let has_no_clock = operation.role == Role::StandIn || copies.doubts(operation.partition);
+    shows && has_no_clock && !copies.ground.breaks(Broken::ShowUnjudged)
+}
 
 /// Whether a read heard of a version that this replica's clock covers and that some copy does not know: it is obsolete,
 /// or that copy is behind. Or of one whose write was replaced under another dot.

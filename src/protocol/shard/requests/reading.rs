@@ -7,7 +7,7 @@
 use core::time::Duration;
 
 use super::asking::{arm_hedge, ask_more, ask_one};
-use super::judging::{is_to_be_judged, retire_obsolete};
+use super::judging::{is_to_be_judged, retire_obsolete, shows_only_what_counts};
 use super::ledger::Ledger;
 use super::measures::Verb;
 use super::operation::{Look, Operation, Purpose, Reading, Request, Role, Show};
@@ -104,12 +104,9 @@ impl Reads {
         let Some(operation) = ledger.operation(id) else { return Next::Wait };
         operation.milestones.own_copy_read(copies.now);
         let doubts = copies.doubts(operation.partition);
-        let shows = operation.reading.as_ref().is_some_and(|reading| reading.purpose == Purpose::Answer);
         let reply = match copy {
             Err(_) => Replied::Unknown,
-            // What only this copy has may have been deleted and reaped since, and the clock beside it is as old: what
-            // is shown are the copies that count. A write has to replace it even so.
-            Ok(_) if shows && doubts => Replied::Unknown,
+            Ok(_) if doubts && shows_only_what_counts(copies, operation) => Replied::Unknown,
             Ok(held) => Replied::Copy { item: held.map(|held| held.item).unwrap_or_default(), unverified: doubts },
         };
         if copies.is_safe(&operation.key, Ticket::Request(self.shows.next())) {
@@ -266,11 +263,12 @@ impl Reads {
             return Next::Wait;
         }
         let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        let Some(reading) = &mut operation.reading else { return Next::Wait };
         let useless = match reply {
             Replied::Unknown => true,
             Replied::Copy { unverified, .. } | Replied::Head { unverified, .. } => unverified,
         };
+        let reply = if useless && shows_only_what_counts(copies, operation) { Replied::Unknown } else { reply };
+        let Some(reading) = &mut operation.reading else { return Next::Wait };
         if let Replied::Copy { item, .. } | Replied::Head { item, .. } = &reply
             && reading.purpose == Purpose::Replace
             && !(useless || slot == operation.me || reading.get.has_answered(slot))
@@ -583,7 +581,7 @@ fn gathered(copies: &mut Copies<'_>, operation: &mut Operation) -> Next {
     };
     let mut merged = readable(&reading, operation.me);
     let is_unread = reading.purpose == Purpose::Replace && reading.get.enough() != Enough::Met;
-    copies.ground.counters.unread_replaces += u64::from(is_unread);
+    copies.ground.counters.unread_replaces += u64::from(is_unread && work.gathered.is_none());
     work.consulted = std::mem::take(&mut reading.known);
     if let Some(before) = work.gathered.take() {
         // They were asked again about the write alone: what raced with it is not replaced for that.

@@ -300,6 +300,34 @@ fn rule_8_an_owner_on_an_old_disk_does_not_show_what_was_reaped_since() {
     assert!(values(&cluster.told_now(asked).got()).is_empty());
 }
 
+/// Two owners are back on old disks. The one passes a read on to the other, whose clock is as old as their copies.
+#[test]
+fn rule_8_two_owners_on_old_disks_do_not_show_what_was_reaped_since() {
+    for broken in [None, Some(Broken::ShowUnjudged)] {
+        let mut cluster = Cluster::new(5, 5, Durability::Os);
+        let k = address("k");
+        cluster.put(0, &PutRequest { w: 5, ..put_of(&k, 1, "deleted", &none()) }).put();
+        let owners = cluster.owners(place(&cluster, &k).0);
+        let old = [owners[0], owners[1]].map(usize::from).map(|at| (at, cluster.nodes[at].disk.clone()));
+        cluster.put(0, &PutRequest { w: 5, ..delete_of(&k, 2) }).put();
+        quieten(&mut cluster);
+        assert!((0..5).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
+        let (asked, coordinator) = (old[0].0, old[1].0);
+        for (at, disk) in old {
+            cluster.crash(at);
+            cluster.nodes[at].disk = disk;
+            cluster.boot(at, true);
+        }
+        cluster.break_rule(broken);
+        let mut body = Vec::new();
+        GetRequest { address: k, r: 3, strictness: Strictness::Sloppy }.encode(&mut body);
+        let read = cluster.request(asked, Kind::Get, body);
+        cluster.settle();
+        assert_eq!(cluster.nodes[coordinator].shard.as_ref().unwrap().counters().gets, 1, "it was passed on");
+        assert_eq!(values(&cluster.told_now(read).got()).is_empty(), broken.is_none());
+    }
+}
+
 /// An owner on an old disk has another one's clock, and still the value that was deleted and reaped. A tombstone that
 /// not everybody has reaped yet is obsolete by that clock; but it was not that value that replaced it, and whoever
 /// heard so would take the value back.
