@@ -26,7 +26,7 @@ use quorate::protocol::version::{
 use quorate::protocol::wire::{
     Absent, Body, CompareReply, CompareRequest, ConsultReply, ConsultRequest, Creation, Cursor, Failure, FailureCode,
     Frame, FrameDecoder, GetReply, GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, Inspected,
-    KeysReply, KeysRequest, Kind, LaidItems, LaidPage, Life, MergeReply, MergeRequest, NodeCounts, NodeState,
+    KeysReply, KeysRequest, Kind, LaidItems, LaidPage, Life, MergeReplies, MergeRequest, NodeCounts, NodeState,
     NodeStatus, PutReply, PutRequest, RangeReply, RangeRequest, Reach, ReadReply, ReadRequest, ReadResult, Repeated,
     ScanReply, ScanRequest, ShardCounts, Stored, StoredCopy, StretchReply, StretchRequest, TableRecord, VerbCounts,
     ViewReply, Vouch, Vouched, Want, buckets_of, decode_control, decode_with_layout, encode_control,
@@ -262,7 +262,7 @@ fn replication() {
         if let Ok(ReadReply { result: ReadResult::Head(head), .. }) = ReadReply::decode(bytes.clone()) {
             drop(Head::decode(&head));
         }
-        drop(MergeReply::decode(bytes.clone()));
+        drop(MergeReplies::decode(bytes.clone()));
     });
 }
 

@@ -78,6 +78,7 @@ const FOUND: &[(u64, &str)] = &[
     (9_630_015_033, "a guest took over with a reaped value, because its disk had failed to read it once"),
     (9_650_008_497, "the checker held the hint of a later write against a removal that pauses had delayed"),
     (9_650_013_521, "an owner on an old disk coordinated a read, and showed what another old disk had"),
+    (9_670_003_516, "a late page brought a reaped value to an owner that had forgotten its clock with a rotten record"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.
@@ -306,12 +307,15 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::Shard(Broken::ExpireLocally), &[Checker::Siblings], 60),
     (Mutation::BelieveStaleTree, &[Checker::Convergence], 400),
     (Mutation::Shard(Broken::TrustHead), &[Checker::Siblings], 400),
+    (Mutation::Shard(Broken::WriteBesideHead), &[Checker::Siblings], 60),
+    (Mutation::KeepOldHead, &[Checker::AckedWrites, Checker::Siblings, Checker::Sessions], 60),
     (Mutation::Shard(Broken::ReplaceOwnCopy), &[Checker::Siblings], 60),
     (Mutation::Shard(Broken::ForgetWrites), &[Checker::Siblings], 400),
     (Mutation::Shard(Broken::ConsultOnce), &[Checker::Siblings], 400),
     (Mutation::Shard(Broken::ConfirmNameless), &[Checker::Siblings], 60),
     (Mutation::Shard(Broken::TrustEarlyCopies), &[Checker::Deletes], 400),
     (Mutation::Shard(Broken::ShowUnjudged), &[Checker::Deletes], 400),
+    (Mutation::Shard(Broken::ForgetWholeClock), &[Checker::Deletes], 400),
     (Mutation::Shard(Broken::CountGoneCopies), &[Checker::Durability], 60),
     (Mutation::Shard(Broken::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 60),
     (Mutation::CollectByMajority, &[Checker::AckedWrites], 150),

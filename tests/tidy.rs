@@ -94,13 +94,17 @@ const FLOORS: &[(&str, &[&str])] = &[
 ];
 
 /// Files of `protocol` that may name `HashMap` or `HashSet`, each with the reason why no order leaks from it.
-const HASH_ORDER_ALLOWED: &[(&str, &str)] = &[];
+const HASH_ORDER_ALLOWED: &[(&str, &str)] = &[
+    ("src/protocol/replica/change_log.rs", "what is found under a hash is sorted"),
+    ("src/protocol/shard/copies/items.rs", "what a turn has written goes into ordered sets"),
+];
 
 /// Crates that are as pure as the rules: no clock, socket, file, thread or entropy in what we call of them.
 const PROTOCOL_CRATES: &[&str] = &[
     "base64",
     "bytes",
     "futures_util",
+    "hashbrown",
     "postcard",
     "proptest",
     "rand_core",
@@ -129,6 +133,7 @@ const PROTOCOL_STD: &[(&str, &str)] = &[
 /// Words that bring an order that differs from run to run, or entropy.
 const PROTOCOL_WORDS: &[(&str, &str)] = &[
     ("HashMap", "use `BTreeMap`, or list the file in HASH_ORDER_ALLOWED with the reason"),
+    ("HashTable", "use `BTreeMap`, or list the file in HASH_ORDER_ALLOWED with the reason"),
     ("HashSet", "use `BTreeSet`, or list the file in HASH_ORDER_ALLOWED with the reason"),
     ("hash_map", "use `BTreeMap`, or list the file in HASH_ORDER_ALLOWED with the reason"),
     ("hash_set", "use `BTreeSet`, or list the file in HASH_ORDER_ALLOWED with the reason"),

@@ -10,16 +10,18 @@
 //! as unknown. It waits for the disk only in the commit, which is a write to the operating system; fsyncs are another
 //! thread's, and lookups that miss the cache go to the read pool.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use slab::Slab;
-use tokio::time::Instant as TokioInstant;
+use tokio::time::{Instant as TokioInstant, Sleep};
 
 use super::clock::Clock;
 use super::inbox::{Inbox, Input, ReplyTo};
 use super::links::Links;
+use super::receipts::Receipts;
 use super::report::{PIN_EVERY, ShardReport};
 use crate::metrics::TurnNumbers;
 use crate::protocol::shard::{Now, Output, PeerIndex, Shard, Source, SourceId};
@@ -54,7 +56,8 @@ pub(crate) struct Driver<'seat> {
     inboxes: Vec<Arc<Inbox>>,
     links: Links,
     clock: Clock,
-    sources: Slab<ReplyTo>,
+    sources: Slab<Asker>,
+    receipts: Receipts,
     /// The newest committed sequence.
     sequence: u64,
     /// The newest sequence that an fsync was asked for.
@@ -66,6 +69,13 @@ pub(crate) struct Driver<'seat> {
     /// Something has happened since.
     unpinned: bool,
     failed_sends: Vec<(PeerIndex, u64)>,
+}
+
+/// Who waits for an answer.
+struct Asker {
+    reply_to: ReplyTo,
+    /// It reads one that is to several merges.
+    shares_answer: bool,
 }
 
 impl<'seat> Driver<'seat> {
@@ -86,6 +96,7 @@ impl<'seat> Driver<'seat> {
             links,
             clock,
             sources: Slab::new(),
+            receipts: Receipts::default(),
             sequence: 0,
             sync_asked: 0,
             stop_at: None,
@@ -99,8 +110,9 @@ impl<'seat> Driver<'seat> {
     /// Runs turns until told to stop, or until the disk fails.
     pub(crate) async fn run(mut self) -> Ending {
         let mut inputs = Vec::new();
+        let mut alarm = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
-            self.wait().await;
+            self.wait(alarm.as_mut()).await;
             self.inbox.take(&mut inputs);
             self.turns.queued.record(inputs.len() as u64);
             self.unpinned |= !inputs.is_empty() || self.is_due();
@@ -141,14 +153,18 @@ impl<'seat> Driver<'seat> {
     }
 
     /// Until there is something to do.
-    async fn wait(&mut self) {
+    async fn wait(&mut self, mut alarm: Pin<&mut Sleep>) {
         let pin_at = self.unpinned.then(|| self.pinned_at.after(PIN_EVERY));
         let due = self.shard.next_deadline().into_iter().chain(self.stop_at).chain(pin_at).min();
         let Some(due) = due else { return self.inbox.filled().await };
-        let wait = due.since(self.clock.now().instant);
-        // Elapsed or filled: the turn finds out what there is.
-        let woken = tokio::time::timeout_at(TokioInstant::now() + wait, self.inbox.filled()).await;
-        tracing::trace!(timer = woken.is_err(), "turn");
+        // One timer for all turns: to put it off is a store, to make and drop one takes the runtime's lock twice.
+        alarm.as_mut().reset(TokioInstant::now() + due.since(self.clock.instant()));
+        // Whichever it is, the turn finds out what there is.
+        tokio::select! {
+            biased;
+            () = self.inbox.filled() => {}
+            () = alarm => {}
+        }
     }
 
     /// Whether a timer of the machine is due.
@@ -195,7 +211,8 @@ impl<'seat> Driver<'seat> {
     fn take(&mut self, now: Now, input: Input) -> Result<(), Ending> {
         match input {
             Input::Request { reply_to, frame, arrived } => {
-                let id = SourceId::new(self.sources.insert(reply_to) as u64);
+                let asker = Asker { reply_to, shares_answer: frame.header.shares_answer() };
+                let id = SourceId::new(self.sources.insert(asker) as u64);
                 self.shard.handle_request(now, Source { id, arrived }, frame, &mut self.storage);
             }
             Input::Answer { peer, frame } => self.shard.handle_answer(now, peer, frame, &mut self.storage),
@@ -302,14 +319,19 @@ impl<'seat> Driver<'seat> {
                     }
                 }
                 Output::Reply { source, bytes } => {
-                    let Some(to) = take_source(&mut self.sources, source) else { continue };
-                    match to {
+                    let Some(asker) = take_source(&mut self.sources, source) else { continue };
+                    match asker.reply_to {
+                        ReplyTo::Lane(lane, _answered) if asker.shares_answer => {
+                            if let Some(bytes) = self.receipts.take(&lane, bytes) {
+                                answer(&lane, bytes);
+                            }
+                        }
                         ReplyTo::Lane(lane, _answered) => answer(&lane, bytes),
                         ReplyTo::Door(door, _answered) => drop(door.send(Frame::from_own(bytes))),
                     }
                 }
                 Output::Forward { shard, source, frame } => {
-                    let Some(reply_to) = take_source(&mut self.sources, source) else { continue };
+                    let Some(Asker { reply_to, .. }) = take_source(&mut self.sources, source) else { continue };
                     if let Some(inbox) = self.inboxes.get(usize::from(shard)) {
                         inbox.push(Input::Request { reply_to, frame, arrived: source.arrived });
                     }
@@ -318,6 +340,7 @@ impl<'seat> Driver<'seat> {
                 Output::Drop(partition) => self.storage.give_back(partition),
             }
         }
+        self.receipts.drain().for_each(|(lane, bytes)| answer(&lane, bytes));
     }
 }
 
@@ -333,7 +356,7 @@ pub(super) fn answer(lane: &LaneSender, bytes: Bytes) {
     }
 }
 
-fn take_source(sources: &mut Slab<ReplyTo>, source: Source) -> Option<ReplyTo> {
+fn take_source(sources: &mut Slab<Asker>, source: Source) -> Option<Asker> {
     sources.try_remove(usize::try_from(source.id.as_u64()).ok()?)
 }
 

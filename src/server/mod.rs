@@ -56,6 +56,7 @@ mod process;
 mod progress;
 mod pulse;
 mod reach;
+mod receipts;
 mod refusals;
 pub mod reload;
 mod renewal;

@@ -206,7 +206,7 @@ impl Host for ShardHost {
         let gate = Some(inbox.gate());
         let take = move |_: &Peer, lane: &LaneSender, frame: Frame| match admission.admit(frame.body.len()) {
             Ok(ticket) => {
-                let (reply_to, arrived) = (ReplyTo::Lane(lane.clone(), ticket), clock.now().instant);
+                let (reply_to, arrived) = (ReplyTo::Lane(lane.clone(), ticket), clock.instant());
                 inbox.push(Input::Request { reply_to, frame, arrived });
             }
             // Who leaves no room for the answer reads none.

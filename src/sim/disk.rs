@@ -6,6 +6,9 @@
 //!   power loss: keeps what is durable, and a prefix of the pending batches: a torn log ends at a whole batch
 //! ```
 //!
+//! Heads are in memory, or not, by chance. That of a record which has rotted may be there still, as it was before: its
+//! value never comes.
+//!
 //! A batch is atomic, as a `WriteBatch` of RocksDB is; its log's checksums cut a torn one off.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
@@ -19,9 +22,9 @@ use super::mutation::Mutation as Broken;
 use super::papers::Papers;
 use crate::protocol::merkle::{Listed, Tree, TreeStamp, item_hash, leaf_of};
 use crate::protocol::replica::{
-    Batch, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage,
-    RANGE_ROWS_MAX, RangePage, ReadError, ReadId, ScanPage, ScanRange, Storage, hint_prefix, holding_key,
-    lies_with_hints,
+    Batch, Digest, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation,
+    PartitionImage, RANGE_ROWS_MAX, RangePage, ReadError, ReadId, ScanPage, ScanRange, Storage, hint_prefix,
+    holding_key, intact_head, lies_with_hints,
 };
 use crate::protocol::ring::{Crew, Holding, Layout};
 use crate::protocol::types::{BootGeneration, NodeId, PartitionId};
@@ -51,6 +54,8 @@ pub(super) struct Disk {
     /// What lies beside the data, for the next process to judge by.
     pub(super) papers: Papers,
     pending: VecDeque<(u64, Vec<Mutation>)>,
+    /// What the running process may have in memory of items that the disk holds otherwise.
+    remembered: BTreeMap<Bytes, Bytes>,
     /// The newest committed batch.
     pub(super) sequence: u64,
     /// Said to be committed, and not committed yet: a mutation's.
@@ -78,6 +83,9 @@ pub(super) struct Disk {
 /// Chance that an answer that comes later tells what the disk held when it was asked, in a million. The others tell
 /// what it holds in the end: a thread that reads may do so at any time in between.
 const EARLY: u32 = 500_000;
+
+/// Chance that an item's head is in memory, in a million.
+const HEAD_AT_HAND: u32 = 400_000;
 
 /// A lookup or a scan that is answered later.
 #[derive(Debug)]
@@ -141,9 +149,17 @@ impl Disk {
             .into_iter()
             .map(|mutation| Mutation { value: mutation.value.as_ref().map(copy), ..mutation })
             .collect();
+        for mutation in &mutations {
+            self.remembered.remove(&mutation.key);
+        }
         apply(&mut self.committed, &mutations);
         self.pending.push_back((self.sequence, mutations));
         Some(self.sequence)
+    }
+
+    /// The memory goes on having a record, whatever the disk holds.
+    pub(super) fn remember(&mut self, key: Bytes, record: Bytes) {
+        self.remembered.entry(key).or_insert(record);
     }
 
     /// The newest batch that a shard was told of.
@@ -183,6 +199,7 @@ impl Disk {
     /// A process opens the store: what its log holds is made durable. Says which boot it is.
     pub(super) fn open(&mut self) -> BootGeneration {
         self.boot += 1;
+        self.remembered.clear();
         self.make_durable(self.sequence);
         self.asked = self.sequence;
         self.syncing = false;
@@ -204,6 +221,7 @@ impl Disk {
     /// Replaces what the disk holds, and hands back what it held.
     pub(super) fn replace(&mut self, image: Image) -> Image {
         self.pending.clear();
+        self.remembered.clear();
         self.committed = image.partitions.clone();
         let partitions = std::mem::replace(&mut self.durable, image.partitions);
         let places = std::mem::replace(&mut self.places, image.places);
@@ -236,6 +254,7 @@ impl Disk {
     /// Gives the place of a partition back, with all that lies there.
     pub(super) fn give_back(&mut self, partition: PartitionId) {
         self.places.remove(&partition);
+        self.remembered.clear();
         for image in [&mut self.committed, &mut self.durable] {
             if let Some(map) = image.get_mut(&partition) {
                 map.retain(|key, _| lies_with_hints(key));
@@ -423,6 +442,9 @@ impl Disk {
     }
 
     fn overwrite(&mut self, partition: PartitionId, key: &Bytes, record: &Bytes) {
+        if let Some(before) = self.held(partition, key).cloned() {
+            self.remember(key.clone(), before);
+        }
         for image in [&mut self.committed, &mut self.durable] {
             if let Some(value) = image.get_mut(&partition).and_then(|map| map.get_mut(key)) {
                 *value = record.clone();
@@ -500,11 +522,23 @@ impl Desk<'_> {
 
 impl Storage for Desk<'_> {
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup {
+        self.disk.remembered.remove(key.as_bytes());
         if self.draw.chance(self.pending) {
             self.ask(Ask::Read(id, partition, key.clone()));
             return Lookup::Pending;
         }
         Lookup::Ready(self.disk.lookup(self.draw, self.broken, partition, key))
+    }
+
+    fn head(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, Digest)> {
+        let key = key.as_bytes();
+        self.draw.chance(HEAD_AT_HAND).then_some(())?;
+        let record = self.disk.remembered.get(key).or_else(|| self.disk.held(partition, key))?;
+        Some((intact_head(key, record)?, Digest::of(key, record)))
+    }
+
+    fn distrust_memory(&mut self) {
+        self.disk.remembered.clear();
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {

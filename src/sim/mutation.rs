@@ -65,6 +65,8 @@ pub enum Mutation {
     SkipTreeLeaf,
     /// A stored hash tree outlives the writes that come after it.
     BelieveStaleTree,
+    /// The memory of heads is not told of a write, now and then.
+    KeepOldHead,
     /// A request's time counts from its turn, not from its arrival: it is served after its asker has given up.
     ForgetArrival,
     /// A member that was found unreachable is never spoken to again.
@@ -79,7 +81,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Those of the world's shims.
-    const OUTSIDE: [Self; 30] = [
+    const OUTSIDE: [Self; 31] = [
         Self::ReuseActor,
         Self::NewIdOnRetry,
         Self::ErrorAsAbsent,
@@ -105,6 +107,7 @@ impl Mutation {
         Self::CountHintsAsOwners,
         Self::SkipTreeLeaf,
         Self::BelieveStaleTree,
+        Self::KeepOldHead,
         Self::ForgetArrival,
         Self::ForgetUnreachable,
         Self::RepeatGossip,

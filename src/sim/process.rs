@@ -278,12 +278,17 @@ fn commit(world: &mut World, number: u16, mut batch: Batch) -> Option<u64> {
     if batch.mutations.is_empty() {
         return Some(disk.promised());
     }
+    let mut forgotten = None;
     match world.options.mutation {
         Some(Mutation::BelieveStaleTree) => {
             let outdates = |at: &crate::protocol::replica::Mutation| {
                 at.value.is_none() && at.key.first() == Some(&(KeyKind::Tree as u8))
             };
             batch.mutations.retain(|mutation| !outdates(mutation));
+        }
+        Some(Mutation::KeepOldHead) if world.mutants.chance(100_000) => {
+            let first = &batch.mutations[0];
+            forgotten = disk.held(first.partition, &first.key).map(|old| (first.key.clone(), old.clone()));
         }
         Some(Mutation::DropCommits) if world.mutants.chance(20_000) => return Some(disk.sequence),
         Some(Mutation::StoreElsewhere) if world.mutants.chance(20_000) => {
@@ -300,7 +305,11 @@ fn commit(world: &mut World, number: u16, mut batch: Batch) -> Option<u64> {
         _ => {}
     }
     commit_now(world, number, batch)?;
-    Some(world.nodes[usize::from(number)].disk.promised())
+    let disk = &mut world.nodes[usize::from(number)].disk;
+    if let Some((key, old)) = forgotten {
+        disk.remember(key, old);
+    }
+    Some(disk.promised())
 }
 
 fn commit_now(world: &mut World, number: u16, batch: Batch) -> Option<()> {

@@ -95,21 +95,6 @@ fn provoke_shard(options: &mut Options, rule: Broken) {
             among(options, &[Fault::OneWayCut, Fault::Clog, Fault::Reset], options.durability);
             (options.load.keys, options.load.blind_writers) = (3, 4);
         }
-        // Items that are deleted while something old is on its way, or kept for somebody.
-        Broken::ReapTooEarly | Broken::ReapDespiteHints | Broken::TakeObsoleteBack => {
-            among(options, &[Fault::Clog, Fault::OneWayCut, Fault::Crash], options.durability);
-            options.settling_ms = 0;
-            (options.load.keys, options.load.deleters) = (10, 4);
-            options.load.sloppy = if rule == Broken::ReapDespiteHints { 1_000_000 } else { 0 };
-        }
-        // Reads that wait for their second copy for longer than it takes to reap a delete.
-        Broken::TrustEarlyCopies => {
-            straggling(options, &[], 500_000);
-            (options.settling_ms, options.nemesis.wall_ms_max) = (0, 0);
-            let load = &mut options.load;
-            (load.readers, load.deleters, load.modifiers, load.chain_writers, load.blind_writers) = (100, 6, 0, 0, 6);
-            (load.keys, load.hot, load.think_us_max, load.operations, load.batch_max) = (3, 0, 1_500_000, 3_000, 1);
-        }
         // Writes that wait for an answer for so long that another owner is asked, and the next write is made.
         Broken::ConsultOnce => {
             straggling(options, &[], 300_000);
@@ -134,6 +119,44 @@ fn provoke_shard(options: &mut Options, rule: Broken) {
             (options.n, options.r, options.w) = (5, 3, 3);
             (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (1_000, 3_000);
         }
+        Broken::ExpireLocally => {
+            (options.load.expiring, options.load.ttl_ms_max, options.nemesis.wall_ms_max) = (500_000, 1_000, 50);
+        }
+        Broken::KeepStandInActor => {
+            among(options, &[Fault::Partition, Fault::OneWayCut, Fault::Crash], options.durability);
+            (options.load.keys, options.load.sloppy) = (3, 1_000_000);
+        }
+        _ => provoke_deletes(options, rule),
+    }
+}
+
+/// The same for rules by which what is deleted stays so.
+fn provoke_deletes(options: &mut Options, rule: Broken) {
+    match rule {
+        // Items that are deleted while something old is on its way, or kept for somebody.
+        Broken::ReapTooEarly | Broken::ReapDespiteHints | Broken::TakeObsoleteBack => {
+            among(options, &[Fault::Clog, Fault::OneWayCut, Fault::Crash], options.durability);
+            options.settling_ms = 0;
+            (options.load.keys, options.load.deleters) = (10, 4);
+            options.load.sloppy = if rule == Broken::ReapDespiteHints { 1_000_000 } else { 0 };
+        }
+        // Reads that wait for their second copy for longer than it takes to reap a delete.
+        Broken::TrustEarlyCopies => {
+            straggling(options, &[], 500_000);
+            (options.settling_ms, options.nemesis.wall_ms_max) = (0, 0);
+            let load = &mut options.load;
+            (load.readers, load.deleters, load.modifiers, load.chain_writers, load.blind_writers) = (100, 6, 0, 0, 6);
+            (load.keys, load.hot, load.think_us_max, load.operations, load.batch_max) = (3, 0, 1_500_000, 3_000, 1);
+        }
+        // Values that are on their way for longer than it takes to delete and reap them, to owners whose disks rot.
+        Broken::ForgetWholeClock => {
+            straggling(options, &[Fault::BitRot], 100_000);
+            (options.settling_ms, options.nemesis.wall_ms_max, options.nemesis.every_ms) = (0, 0, 100);
+            let load = &mut options.load;
+            (load.readers, load.deleters, load.modifiers, load.chain_writers, load.blind_writers) = (30, 6, 0, 0, 6);
+            (load.keys, load.hot, load.think_us_max, load.operations, load.sloppy) = (40, 0, 300_000, 3_000, 1_000_000);
+            options.partitions = 8;
+        }
         // Two old disks with the same value, which was deleted and reaped since: each is the other's witness.
         Broken::ConfirmUnverified | Broken::ShowUnjudged => {
             among(options, &[Fault::RestoreBackup], options.durability);
@@ -141,13 +164,6 @@ fn provoke_shard(options: &mut Options, rule: Broken) {
             (options.n, options.r, options.w, options.partitions) = (5, 3, 3, 8);
             (options.settling_ms, options.nemesis.every_ms, options.nemesis.duration_ms_max) = (0, 1_000, 3_000);
             (options.load.keys, options.load.deleters, options.load.think_us_max) = (10, 6, 1_000_000);
-        }
-        Broken::ExpireLocally => {
-            (options.load.expiring, options.load.ttl_ms_max, options.nemesis.wall_ms_max) = (500_000, 1_000, 50);
-        }
-        Broken::KeepStandInActor => {
-            among(options, &[Fault::Partition, Fault::OneWayCut, Fault::Crash], options.durability);
-            (options.load.keys, options.load.sloppy) = (3, 1_000_000);
         }
         _ => provoke_moves(options, rule),
     }

@@ -1,13 +1,19 @@
-//! The items that a shard read or wrote last, in memory.
+//! The items that a shard read or wrote last, in memory: the heads of many, the values of some.
 //!
 //! ```text
+//!   fronts   a small item whole; of a large one its head         all that was read or written
+//!   large    a large item whole                                  what was read whole, or coordinated here
+//!
 //!   read: here, else RocksDB's memtables and block cache, else the read pool and the disk
-//!   commit: what was written is here when the commit returns
+//!   commit: no older record is here when the commit returns
 //! ```
 //!
 //! RocksDB finds an item by a search through a memtable of all that was written lately, a cache miss a step: a
 //! fifth of what a node spent on a write, and a third of what it spent on a read, when this was measured. A hash table
 //! finds it in one step. A shard is the only writer of its partitions, so what is here is what a lookup would find.
+//!
+//! Clients ask the first owner of an item. The others are sent writes and asked for heads, and need its value for
+//! neither: so each node has the heads of all its items in the room that their values would not fit into.
 //!
 //! *Caveats.* What is found here says nothing of the disk. Verifying reads the disk itself, and when that differs from
 //! what was written everything here is dropped ([`ItemCache::clear`]), so that reads meet the damage.
@@ -15,293 +21,302 @@
 use bytes::Bytes;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::metrics::ItemCacheNumbers;
-use crate::protocol::replica::{KeyKind, Mutation};
+use crate::protocol::replica::{Digest, HEAD_ABOVE_BYTES, KeyKind, Mutation, intact_head};
 use crate::protocol::types::PartitionId;
+use crate::protocol::version::Head;
 
-/// What an item costs beside the bytes of key and record: two handles, their allocations and a place in the table.
-const ITEM_BYTES: usize = 256;
-/// The cache starts with a table for so many bytes an item, and grows.
-const ITEM_BYTES_USUAL: usize = 1024;
-
+/// What an entry costs beside its buffer: its place in the table and in a queue, and what the allocator rounds up.
+const ENTRY_BYTES: usize = 112;
+/// A shelf remembers what it has dropped of about as many entries as it holds of this size.
+const ENTRY_BYTES_USUAL: usize = 1024;
 /// Longer records are not kept, bytes. To look one up costs little beside what is done with it; and a stream of chunks
 /// of objects would drive all others out.
 const RECORD_BYTES_MAX: usize = 64 * 1024;
+/// The memory is shared out in so many parts ..
+const PARTS: u64 = 32;
+/// .. of which fronts take as many as they need, up to these.
+const FRONT_PARTS_MAX: u64 = 24;
 
 /// Items of one shard, the least useful leaving first when a bound of bytes is reached.
 pub(super) struct ItemCache {
-    /// By partition and key.
-    cache: Cache<Bytes, Bytes, Weight>,
-    /// What is looked for; kept for its buffer.
-    place: Vec<u8>,
+    fronts: Shelf,
+    large: Shelf,
+    /// Bytes of one part.
+    part: u64,
     hits: u64,
     misses: u64,
+}
+
+/// Entries by the hash of their place. Of two places with one hash it has one at most.
+struct Shelf(Cache<u64, Entry, Weight>);
+
+/// Which item.
+#[derive(Clone, Copy)]
+struct Place<'a> {
+    partition: PartitionId,
+    key: &'a [u8],
+    hash: u64,
+}
+
+struct Entry {
+    partition: PartitionId,
+    key_bytes: usize,
+    /// The key, then the record or its head. Each block of memory that a lookup touches is a miss of the processor's
+    /// caches, so this is one, and whoever finds it gets a copy: to count its readers would take another.
+    laid: Vec<u8>,
+    /// Beside a head.
+    whole: Option<Digest>,
 }
 
 #[derive(Clone)]
 struct Weight;
 
-impl Weighter<Bytes, Bytes> for Weight {
-    fn weight(&self, key: &Bytes, record: &Bytes) -> u64 {
-        (key.len() + record.len() + ITEM_BYTES) as u64
+impl Weighter<u64, Entry> for Weight {
+    fn weight(&self, _: &u64, entry: &Entry) -> u64 {
+        (entry.laid.capacity() + ENTRY_BYTES) as u64
     }
 }
 
 impl ItemCache {
     /// Nothing yet, and never more than so many bytes.
     pub(super) fn new(bytes_max: usize) -> Self {
-        let cache = Cache::with_weighter(bytes_max / ITEM_BYTES_USUAL, bytes_max as u64, Weight);
-        Self { cache, place: Vec::new(), hits: 0, misses: 0 }
+        let part = bytes_max as u64 / PARTS;
+        let shelf = |parts: u64| Shelf(Cache::with_weighter(bytes_max / ENTRY_BYTES_USUAL, parts * part, Weight));
+        Self { fronts: shelf(FRONT_PARTS_MAX), large: shelf(PARTS), part, hits: 0, misses: 0 }
     }
 
-    /// The item's record, if it is here.
+    /// The item's record, if it is here. If not, its head is forgotten: the disk is asked, and may say that the record
+    /// is damaged.
     pub(super) fn find(&mut self, partition: PartitionId, key: &[u8]) -> Option<Bytes> {
-        if !is_item(key) {
+        let place = Place::of(partition, key)?;
+        let Some((record, None)) = self.large.get(place).or_else(|| self.fronts.get(place)) else {
+            self.fronts.remove(place);
+            self.misses += 1;
             return None;
-        }
-        self.go_to(partition, key);
-        let found = self.cache.get(self.place.as_slice()).cloned();
-        match found {
-            Some(_) => self.hits += 1,
-            None => self.misses += 1,
-        }
-        found
+        };
+        self.hits += 1;
+        Some(Bytes::copy_from_slice(record))
+    }
+
+    /// The head of a large item, if it is here.
+    pub(super) fn head(&mut self, partition: PartitionId, key: &[u8]) -> Option<(Bytes, Digest)> {
+        let (head, Some(whole)) = self.fronts.get(Place::of(partition, key)?)? else { return None };
+        self.hits += 1;
+        Some((Bytes::copy_from_slice(head), whole))
     }
 
     /// How much is here, and how often it helped.
     pub(super) fn numbers(&self) -> ItemCacheNumbers {
-        let (bytes, capacity_bytes) = (self.cache.weight(), self.cache.capacity());
+        let (bytes, capacity_bytes) = (self.fronts.0.weight() + self.large.0.weight(), self.part * PARTS);
         ItemCacheNumbers { bytes, capacity_bytes, hits: self.hits, misses: self.misses }
     }
 
     /// Keeps what was read.
-    pub(super) fn keep(&mut self, partition: PartitionId, key: &[u8], record: Bytes) {
-        if is_item(key) && record.len() <= RECORD_BYTES_MAX {
-            self.go_to(partition, key);
-            self.cache.insert(Bytes::copy_from_slice(&self.place), record);
+    pub(super) fn keep(&mut self, partition: PartitionId, key: &[u8], record: &Bytes) {
+        let Some(place) = Place::of(partition, key).filter(|_| record.len() <= RECORD_BYTES_MAX) else { return };
+        if head_of_large(record).is_none() {
+            self.put_front(place, record, None);
+        } else if let Some(head) = intact_head(key, record) {
+            // Who is given a record verifies it. Who is given a head cannot.
+            self.put_front(place, &head, Some(Digest::of(key, record)));
+            self.large.put(place, record, None);
         }
     }
 
-    /// Keeps, or forgets, what was committed.
-    pub(super) fn note(&mut self, mutation: &Mutation) {
-        if !is_item(&mutation.key) {
-            return;
-        }
-        self.go_to(mutation.partition, &mutation.key);
+    /// Keeps, or forgets, what was committed. `is_wanted`: its readers are going to ask this node.
+    pub(super) fn note(&mut self, mutation: &Mutation, is_wanted: bool) {
+        let Some(place) = Place::of(mutation.partition, &mutation.key) else { return };
         let Some(record) = mutation.value.as_ref().filter(|record| record.len() <= RECORD_BYTES_MAX) else {
-            return drop(self.cache.remove(self.place.as_slice()));
+            self.fronts.remove(place);
+            return self.large.remove(place);
         };
-        match self.cache.get_mut(self.place.as_slice()) {
-            Some(mut held) => overwrite(&mut held, record),
-            // A copy: it may be a slice of a receive buffer many times its size.
-            None => self.cache.insert(Bytes::copy_from_slice(&self.place), Bytes::copy_from_slice(record)),
+        let Some(head) = head_of_large(record) else {
+            self.put_front(place, record, None);
+            return self.large.remove(place);
+        };
+        self.put_front(place, &head, Some(Digest::of(&mutation.key, record)));
+        if is_wanted || self.large.0.contains_key(&place.hash) {
+            self.large.put(place, record, None);
         }
     }
 
     /// Forgets the items of a partition.
     pub(super) fn forget(&mut self, partition: PartitionId) {
-        let prefix = partition.as_u16().to_be_bytes();
-        self.cache.retain(|place, _| !place.starts_with(&prefix));
+        for shelf in [&mut self.fronts, &mut self.large] {
+            shelf.0.retain(|_, entry| entry.partition != partition);
+        }
     }
 
     pub(super) fn clear(&mut self) {
-        self.cache.clear();
+        self.fronts.0.clear();
+        self.large.0.clear();
     }
 
-    fn go_to(&mut self, partition: PartitionId, key: &[u8]) {
-        self.place.clear();
-        self.place.extend_from_slice(&partition.as_u16().to_be_bytes());
-        self.place.extend_from_slice(key);
-    }
-}
-
-/// Writes a record where the last one was, unless somebody still reads that: a block of memory that was touched lately,
-/// in place of one that was given back long ago. One that is much too large is not kept, for only what is in it counts.
-fn overwrite(held: &mut Bytes, record: &Bytes) {
-    let fits = |capacity: usize| (record.len()..=record.len() * 2).contains(&capacity);
-    *held = match std::mem::take(held).try_into_mut() {
-        Ok(mut buffer) if fits(buffer.capacity()) => {
-            buffer.clear();
-            buffer.extend_from_slice(record);
-            buffer.freeze()
+    /// Large items have the room that fronts leave.
+    fn put_front(&mut self, place: Place<'_>, front: &[u8], whole: Option<Digest>) {
+        self.fronts.put(place, front, whole);
+        let taken = self.fronts.0.weight().div_ceil(self.part.max(1));
+        let left = PARTS.saturating_sub(taken) * self.part;
+        // With a part to spare before it is given back, or a weight at the border would move it to and fro.
+        if left < self.large.0.capacity() || left > self.large.0.capacity() + self.part {
+            self.large.0.set_capacity(left);
         }
-        Ok(_) | Err(_) => Bytes::copy_from_slice(record),
-    };
+    }
 }
 
-/// Hints are read once, on their way home, and the rest is not read by key.
-fn is_item(key: &[u8]) -> bool {
-    key.first() == Some(&(KeyKind::Item as u8))
+impl Shelf {
+    fn get(&self, place: Place<'_>) -> Option<(&[u8], Option<Digest>)> {
+        let entry = self.0.get(&place.hash)?;
+        let (key, front) = entry.laid.split_at(entry.key_bytes);
+        (entry.partition == place.partition && key == place.key).then_some((front, entry.whole))
+    }
+
+    /// Writes over the buffer of what was here: a block of memory that was touched lately, in place of one that was
+    /// given back long ago. Not over one that is much too large.
+    fn put(&mut self, place: Place<'_>, front: &[u8], whole: Option<Digest>) {
+        let Place { partition, key, hash } = place;
+        let bytes = key.len() + front.len();
+        let entry_in = |mut laid: Vec<u8>| {
+            laid.clear();
+            laid.extend_from_slice(key);
+            laid.extend_from_slice(front);
+            Entry { partition, key_bytes: key.len(), laid, whole }
+        };
+        // A write is no sign that anybody reads it.
+        if let Some(mut entry) = self.0.peek_mut(&hash)
+            && (bytes..=bytes * 2).contains(&entry.laid.capacity())
+        {
+            *entry = entry_in(std::mem::take(&mut entry.laid));
+            return;
+        }
+        self.0.insert(hash, entry_in(Vec::with_capacity(bytes)));
+    }
+
+    fn remove(&mut self, place: Place<'_>) {
+        self.0.remove(&place.hash);
+    }
+}
+
+impl<'a> Place<'a> {
+    /// Of an item. Hints are read once, on their way home, and the rest is not read by key.
+    fn of(partition: PartitionId, key: &'a [u8]) -> Option<Self> {
+        let place = || Self { partition, key, hash: xxh3_64_with_seed(key, u64::from(partition.as_u16())) };
+        (key.first() == Some(&(KeyKind::Item as u8))).then(place)
+    }
+}
+
+/// The head of a record whose values are worth leaving out.
+fn head_of_large(record: &Bytes) -> Option<Bytes> {
+    if record.len() <= HEAD_ABOVE_BYTES {
+        return None;
+    }
+    Head::of(record).ok().filter(|head| record.len() - head.len() > HEAD_ABOVE_BYTES)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use proptest::prelude::*;
-
     use super::*;
+    use crate::storage::tests::{item_key, record_of};
 
     const ZERO: PartitionId = PartitionId::new(0);
 
-    fn mutation(key: &'static [u8], value: Option<&[u8]>) -> Mutation {
-        let value = value.map(Bytes::copy_from_slice);
-        Mutation { partition: ZERO, key: Bytes::from_static(key), value }
+    /// The write of an item with a value of so many bytes.
+    fn write(number: u64, bytes: usize) -> Mutation {
+        let key = item_key("t", number, b"");
+        Mutation { partition: ZERO, value: Some(record_of(&key, 1, bytes)), key: key.as_bytes().clone() }
     }
 
     #[test]
-    fn what_was_committed_last_is_found_and_what_was_deleted_is_not() {
+    fn value_is_kept_where_it_is_coordinated_or_read_and_the_head_everywhere() {
         let mut items = ItemCache::new(1 << 20);
-        items.note(&mutation(b"\x01a", Some(b"1")));
-        items.note(&mutation(b"\x01a", Some(b"2")));
-        assert_eq!(items.find(PartitionId::new(1), b"\x01a"), None, "another partition's is another item");
-        assert_eq!(items.find(ZERO, b"\x01a").as_deref(), Some(b"2".as_slice()));
-        items.note(&mutation(b"\x01a", None));
-        assert_eq!(items.find(ZERO, b"\x01a"), None);
-        assert_eq!((items.numbers().hits, items.numbers().misses), (1, 2));
+        let (ours, theirs, small) = (write(1, 1_000), write(2, 1_000), write(3, HEAD_ABOVE_BYTES));
+        items.note(&ours, true);
+        items.note(&theirs, false);
+        items.note(&small, false);
+        let heads = [&ours, &theirs, &small].map(|of| items.head(ZERO, &of.key).is_some());
+        assert_eq!(heads, [true, true, false]);
+        let found = [&ours, &theirs, &small].map(|of| items.find(ZERO, &of.key));
+        assert_eq!(found, [ours.value, None, small.value]);
+        assert_eq!((items.numbers().hits, items.numbers().misses), (4, 1));
+
+        items.keep(ZERO, &theirs.key, theirs.value.as_ref().unwrap());
+        let next = write(2, 900);
+        items.note(&next, false);
+        assert_eq!(items.find(ZERO, &next.key), next.value);
     }
 
     #[test]
     fn long_record_is_not_kept_and_neither_is_the_one_before_it() {
-        let mut items = ItemCache::new(1 << 20);
-        let long = vec![0; RECORD_BYTES_MAX + 1];
-        items.note(&mutation(b"\x01a", Some(b"1")));
-        items.note(&mutation(b"\x01a", Some(&long)));
-        items.keep(ZERO, b"\x01b", long.into());
-        assert_eq!((items.find(ZERO, b"\x01a"), items.find(ZERO, b"\x01b")), (None, None));
-    }
-
-    /// What may happen to an item.
-    #[derive(Debug, Clone, Copy)]
-    enum Step {
-        Write {
-            bytes: usize,
-        },
-        Remove,
-        /// Looked up, and still being read while other things happen.
-        Read,
-        /// Its partition is given back, or the memory is distrusted.
-        Forget {
-            all: bool,
-        },
-    }
-
-    fn step() -> impl Strategy<Value = (u8, Step)> {
-        let step = prop_oneof![
-            8 => (1..400_usize).prop_map(|bytes| Step::Write { bytes }),
-            1 => Just(Step::Remove),
-            4 => Just(Step::Read),
-            1 => any::<bool>().prop_map(|all| Step::Forget { all }),
-        ];
-        (0..8_u8, step)
-    }
-
-    /// The cache beside a plain map: what it says that is not so. With `forgets`, it is not told of that write.
-    fn lie(steps: &[(u8, Step)], forgets: Option<usize>) -> Option<String> {
-        // Room for about four of the items, so that some are always gone.
-        let (mut items, mut map, mut readers) = (ItemCache::new(2_000), BTreeMap::new(), Vec::new());
-        let key = |at: u8| Bytes::copy_from_slice(&[1, at]);
-        for (number, (at, step)) in steps.iter().enumerate() {
-            let partition = PartitionId::new(u16::from(at % 2));
-            let value = match step {
-                Step::Write { bytes } => Some(Bytes::from(vec![number.to_le_bytes()[0]; *bytes])),
-                Step::Remove => None,
-                Step::Read => {
-                    if let Some(found) = items.find(partition, &key(*at)) {
-                        readers.push((found.clone(), found.to_vec()));
-                        if map.get(at) != Some(&found) {
-                            return Some(format!("step {number}: {at} is {found:?}, not {:?}", map.get(at)));
-                        }
-                    }
-                    continue;
-                }
-                Step::Forget { all: true } => {
-                    items.clear();
-                    continue;
-                }
-                Step::Forget { all: false } => {
-                    items.forget(partition);
-                    map.retain(|other, _| other % 2 != at % 2);
-                    continue;
-                }
-            };
-            if forgets != Some(number) {
-                items.note(&Mutation { partition, key: key(*at), value: value.clone() });
-            }
-            match value {
-                Some(value) => drop(map.insert(*at, value)),
-                None => drop(map.remove(at)),
-            }
-        }
-        let changed = readers.iter().find(|(held, was)| held != was);
-        changed.map(|(held, was)| format!("somebody reads {was:?}, and it became {held:?}"))
-    }
-
-    proptest! {
-        #[test]
-        fn says_what_a_plain_map_says_or_nothing(steps in proptest::collection::vec(step(), 1..60)) {
-            prop_assert_eq!(lie(&steps, None), None);
-        }
+        let mut items = ItemCache::new(8 << 20);
+        let (long, other) = (write(1, RECORD_BYTES_MAX), write(2, RECORD_BYTES_MAX));
+        items.note(&write(1, 1_000), true);
+        items.note(&long, true);
+        items.keep(ZERO, &other.key, other.value.as_ref().unwrap());
+        assert_eq!(items.numbers().bytes, 0);
     }
 
     #[test]
-    fn one_forgotten_write_is_a_lie() {
-        let write = |bytes| (1, Step::Write { bytes });
-        let steps = [write(10), write(20), (1, Step::Read)];
-        assert_eq!(lie(&steps, None), None);
-        assert!(lie(&steps, Some(1)).is_some());
+    fn record_that_has_no_room_takes_the_one_before_it_along() {
+        let mut items = ItemCache::new(10_000);
+        items.note(&write(1, 1_000), true);
+        items.note(&write(1, 20_000), true);
+        assert_eq!(items.find(ZERO, &write(1, 0).key), None);
     }
 
     #[test]
-    fn buffer_is_written_again_when_nobody_reads_it_and_fits() {
+    fn buffer_is_written_again_when_it_fits() {
         let mut items = ItemCache::new(1 << 20);
-        let mut write = |bytes: usize| {
-            items.note(&Mutation {
-                partition: ZERO,
-                key: Bytes::from_static(b"\x01a"),
-                value: Some(vec![7; bytes].into()),
-            });
-            items.find(ZERO, b"\x01a").expect("it was written")
+        let mut buffer_after = |bytes: usize| {
+            let write = write(1, bytes);
+            items.note(&write, true);
+            items.large.get(Place::of(ZERO, &write.key).unwrap()).expect("it was written").0.as_ptr()
         };
-        let first = write(1000).as_ptr();
-        assert_eq!(write(900).as_ptr(), first);
-        let reader = write(900);
-        assert_ne!(write(900).as_ptr(), reader.as_ptr(), "somebody reads it");
-        let large = write(900).as_ptr();
-        assert_ne!(write(10).as_ptr(), large, "ten bytes would keep a thousand");
+        let first = buffer_after(2_000);
+        assert_eq!(buffer_after(1_900), first);
+        assert_ne!(buffer_after(300), first, "three hundred bytes would keep two thousand");
+    }
+
+    #[test]
+    fn items_whose_hashes_collide_are_not_taken_for_each_other() {
+        let mut shelf = ItemCache::new(1 << 20).fronts;
+        let [a, b] = [b"a", b"b"].map(|key| Place { partition: ZERO, key, hash: 7 });
+        shelf.put(a, b"1", None);
+        assert_eq!((shelf.get(b), shelf.get(Place { partition: PartitionId::new(1), ..a })), (None, None));
+        shelf.put(b, b"2", None);
+        assert_eq!((shelf.get(a), shelf.get(b)), (None, Some((b"2".as_slice(), None))));
     }
 
     #[test]
     fn items_of_a_partition_are_forgotten_with_it() {
         let mut items = ItemCache::new(1 << 20);
-        let key = Bytes::from_static(b"\x01a");
-        for partition in [0, 1, 256].map(PartitionId::new) {
-            items.note(&Mutation { partition, key: key.clone(), value: Some(key.clone()) });
+        let partitions = [0, 1, 256].map(PartitionId::new);
+        for partition in partitions {
+            items.note(&Mutation { partition, ..write(1, 1_000) }, true);
         }
-        items.forget(PartitionId::new(1));
-        let found = [0, 1, 256].map(|at| items.find(PartitionId::new(at), &key).is_some());
-        assert_eq!(found, [true, false, true]);
+        items.forget(partitions[1]);
+        let key = write(1, 0).key;
+        assert_eq!(partitions.map(|at| items.head(at, &key).is_some()), [true, false, true]);
+        assert_eq!(partitions.map(|at| items.find(at, &key).is_some()), [true, false, true]);
     }
 
     #[test]
     fn only_items_are_kept() {
         let mut items = ItemCache::new(1 << 20);
-        items.note(&mutation(b"\x02", Some(b"clock")));
-        items.note(&mutation(b"\x03change", Some(b"entry")));
-        assert_eq!((items.find(ZERO, b"\x02"), items.find(ZERO, b"\x03change")), (None, None));
+        items.note(&Mutation { key: Bytes::from_static(b"\x03change"), ..write(1, 10) }, true);
+        assert_eq!(items.numbers().bytes, 0);
     }
 
     #[test]
-    fn bytes_are_bounded_and_a_kept_record_pins_no_larger_buffer() {
-        let mut items = ItemCache::new(100_000);
-        let buffer = Bytes::from(vec![7; 50_000]);
-        for at in 0..1_000_u16 {
-            let key = Bytes::copy_from_slice(&[&[1], at.to_be_bytes().as_slice()].concat());
-            items.note(&Mutation { partition: PartitionId::new(0), key, value: Some(buffer.slice(..1_000)) });
+    fn bytes_are_bounded_and_heads_stay_when_values_go() {
+        let mut items = ItemCache::new(320_000);
+        for number in 0..3_000 {
+            items.note(&write(number, 1_000), true);
+            assert!(items.numbers().bytes <= 320_000, "{} bytes", items.numbers().bytes);
         }
-        assert!(items.numbers().bytes <= 100_000, "{} bytes", items.numbers().bytes);
-        assert!(buffer.is_unique(), "a slice of the buffer is kept");
+        assert!(items.fronts.0.len() > 1_000 && (50..100).contains(&items.large.0.len()), "{}", items.large.0.len());
         items.clear();
         assert_eq!(items.numbers().bytes, 0);
     }

@@ -38,8 +38,8 @@ use super::pool::{Job, Queue, Task};
 use super::scan::{Scan, missing, rows_of_kind};
 use crate::metrics::ItemCacheNumbers;
 use crate::protocol::replica::{
-    Batch, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage, ReadError, ReadId,
-    ScanRange, Storage, lies_with_hints,
+    Batch, Digest, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage, ReadError,
+    ReadId, ScanRange, Storage, lies_with_hints,
 };
 use crate::protocol::types::PartitionId;
 
@@ -153,11 +153,11 @@ impl ShardStorage<'_> {
         let written = self.database.write(writes, &self.write);
         let sequence = written.map_err(|Failed(message)| CommitError::Failed { message })?;
         let tick = self.database.tick();
-        for mutation in &batch.mutations {
+        for (at, mutation) in batch.mutations.iter().enumerate() {
             if let Some(column) = self.column_of(mutation) {
                 column.family.mark_written(tick);
             }
-            self.items.note(mutation);
+            self.items.note(mutation, batch.coordinated.binary_search(&at).is_ok());
         }
         Ok(sequence)
     }
@@ -256,7 +256,7 @@ impl Storage for ShardStorage<'_> {
             Ok(found) => {
                 let record = found.map(|value| Bytes::copy_from_slice(&value));
                 if let Some(record) = &record {
-                    self.items.keep(partition, key.as_bytes(), record.clone());
+                    self.items.keep(partition, key.as_bytes(), record);
                 }
                 Lookup::Ready(Ok(record))
             }
@@ -268,6 +268,10 @@ impl Storage for ShardStorage<'_> {
             }
             Err(error) => Lookup::Ready(Err(self.database.unreadable(FamilyName::Partition(partition), error))),
         }
+    }
+
+    fn head(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, Digest)> {
+        self.items.head(partition, key.as_bytes())
     }
 
     fn distrust_memory(&mut self) {

@@ -143,6 +143,18 @@ impl LaneSender {
         Ok(())
     }
 
+    /// One that leads nowhere.
+    #[cfg(test)]
+    pub(crate) fn unconnected() -> Self {
+        Self::new().0
+    }
+
+    /// Whether both send on one lane.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     /// Bytes that wait, or are half written.
     #[must_use]
     pub fn waiting(&self) -> usize {

@@ -15,10 +15,11 @@
 //! because the version was replaced; and merges, which find a write's other dots. It is trimmed from its old end by age
 //! (the retry window) and by bytes; a consumer that comes later than that has the hash tree.
 
-use std::collections::{BTreeMap, VecDeque, btree_map};
+use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut, Bytes};
-use xxhash_rust::xxh3::xxh3_64;
+use hashbrown::HashTable;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::key::KeyKind;
 use super::{ItemKey, ReadError};
@@ -64,17 +65,8 @@ struct Entry {
     sequence: u64,
     bytes: usize,
     wall: WallTime,
-    /// How many of `write_ids` are its.
+    /// How many of `uses` are its.
     changes: usize,
-}
-
-/// What a write id was used for.
-#[derive(Debug, Clone, Copy)]
-struct Use {
-    dot: Dot,
-    mark: Mark,
-    /// Hash of the item's key: with the keys themselves the index would be most of a node's memory.
-    key: u64,
 }
 
 /// The log's bounds and its index by write id; the entries themselves are on disk.
@@ -84,12 +76,14 @@ pub struct ChangeLog {
     bytes: usize,
     bytes_max: usize,
     next: u64,
-    /// Of all entries, in their order.
-    write_ids: VecDeque<WriteId>,
-    by_write_id: BTreeMap<WriteId, Use>,
-    /// The later uses of an id, in their order: only a write that several owners coordinated has any, or an id that was
-    /// used again.
-    further: BTreeMap<WriteId, Vec<Use>>,
+    /// What write ids were used for, of all entries, in their order. With the hashes of the items' keys: with the keys
+    /// themselves this would be most of a node's memory.
+    uses: VecDeque<WriteUse>,
+    /// The number of the first of them. Numbers go round.
+    first_use: u32,
+    /// Their numbers, by write id and key: five bytes each, so that a put finds its place in the processor's cache. An
+    /// id has several only where several owners coordinated its write, or it was used again.
+    numbers: HashTable<u32>,
 }
 
 impl ChangeSet {
@@ -165,9 +159,9 @@ impl Default for ChangeLog {
             bytes: 0,
             bytes_max: LOG_BYTES_MAX,
             next: 1,
-            write_ids: VecDeque::new(),
-            by_write_id: BTreeMap::new(),
-            further: BTreeMap::new(),
+            uses: VecDeque::new(),
+            first_use: 0,
+            numbers: HashTable::new(),
         }
     }
 }
@@ -217,36 +211,29 @@ impl ChangeLog {
         }
         let entry = self.entries.pop_front()?;
         self.bytes -= entry.bytes;
-        for id in self.write_ids.drain(..entry.changes) {
-            // Each entry of an id is one of its uses, in the same order.
-            let Some(later) = self.further.get_mut(&id) else {
-                self.by_write_id.remove(&id);
-                continue;
-            };
-            self.by_write_id.insert(id, later.remove(0));
-            if later.is_empty() {
-                self.further.remove(&id);
-            }
+        for used in self.uses.drain(..entry.changes) {
+            let found = self.numbers.find_entry(place_of(used.write_id, used.key), |number| *number == self.first_use);
+            found.expect("every use has its number").remove();
+            self.first_use = self.first_use.wrapping_add(1);
         }
         Some((entry.sequence, change_key(entry.sequence)))
     }
 
     /// What a write id was used for at this item, as far as it is still in the log, in order.
     pub fn uses_of(&self, write_id: WriteId, key: &ItemKey) -> impl Iterator<Item = (Dot, Mark)> {
-        let first = self.by_write_id.get(&write_id);
-        let hash = first.map(|_| hash_of(key));
-        let later = self.further.get(&write_id).into_iter().flatten();
-        first.into_iter().chain(later).filter(move |used| Some(used.key) == hash).map(|used| (used.dot, used.mark))
+        let key = hash_of(key);
+        let numbers = self.numbers.iter_hash(place_of(write_id, key));
+        let is_wanted = |at: &usize| (self.uses[*at].write_id, self.uses[*at].key) == (write_id, key);
+        let mut found: Vec<usize> = numbers.map(|number| index_of(*number, self.first_use)).filter(is_wanted).collect();
+        // The first dot of a write stays its name: a later one is a retry that came another way.
+        found.sort_unstable();
+        found.dedup();
+        found.into_iter().map(|at| (self.uses[at].dot, self.uses[at].mark))
     }
 
-    /// All that write ids were used for, as far as it is still in the log.
+    /// All that write ids were used for, as far as it is still in the log, in order.
     pub fn uses(&self) -> impl Iterator<Item = WriteUse> {
-        let later = self.further.iter().flat_map(|(write_id, uses)| uses.iter().map(move |used| (write_id, used)));
-        let whole = |(write_id, used): (&WriteId, &Use)| {
-            let Use { dot, mark, key } = *used;
-            WriteUse { write_id: *write_id, dot, mark, key }
-        };
-        self.by_write_id.iter().chain(later).map(whole)
+        self.uses.iter().copied()
     }
 
     fn index(&mut self, set: &ChangeSet, bytes: usize, wall: WallTime) {
@@ -254,14 +241,15 @@ impl ChangeLog {
             let Change { dot, write_id, mark, key } = change;
             WriteUse { write_id: *write_id, dot: *dot, mark: *mark, key: hash_of(key) }
         });
-        for WriteUse { write_id, dot, mark, key } in stored.chain(set.heard.iter().copied()) {
-            // The first dot of a write stays its name: a later one is a retry that came another way.
-            let used = Use { dot, mark, key };
-            match self.by_write_id.entry(write_id) {
-                btree_map::Entry::Vacant(free) => _ = free.insert(used),
-                btree_map::Entry::Occupied(_) => self.further.entry(write_id).or_default().push(used),
-            }
-            self.write_ids.push_back(write_id);
+        let Self { uses, first_use, numbers, .. } = self;
+        for used in stored.chain(set.heard.iter().copied()) {
+            let number = first_use.wrapping_add(u32::try_from(uses.len()).expect("a log is bounded"));
+            uses.push_back(used);
+            let place_of_number = |number: &u32| {
+                let used = &uses[index_of(*number, *first_use)];
+                place_of(used.write_id, used.key)
+            };
+            numbers.insert_unique(place_of(used.write_id, used.key), number, place_of_number);
         }
         let changes = set.stored.len() + set.heard.len();
         self.entries.push_back(Entry { sequence: self.next, bytes, wall, changes });
@@ -275,10 +263,65 @@ pub(super) fn hash_of(key: &ItemKey) -> u64 {
     xxh3_64(key.as_bytes())
 }
 
+/// Where the table has the uses of a write id at an item. Without a secret: who makes ids collide gains no more than by
+/// using one id again and again, and the log is bounded.
+fn place_of(write_id: WriteId, key: u64) -> u64 {
+    xxh3_64_with_seed(&write_id.as_u128().to_le_bytes(), key)
+}
+
+/// Where the use with a number is among all.
+const fn index_of(number: u32, first: u32) -> usize {
+    number.wrapping_sub(first) as usize
+}
+
 /// The storage key of an entry.
 fn change_key(sequence: u64) -> Bytes {
     let mut key = Vec::with_capacity(9);
     key.put_u8(KeyKind::Change as u8);
     key.put_u64(sequence);
     key.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::protocol::ring::KeyHash;
+    use crate::protocol::types::{ActorId, Address};
+
+    fn key(number: u8) -> ItemKey {
+        let address = Address::new(Bytes::from_static(b"t"), Bytes::from(vec![1, number]), Bytes::new()).unwrap();
+        ItemKey::new(&address, KeyHash::from_bits(0))
+    }
+
+    proptest! {
+        /// Against a plain list, while the table grows, old entries go and the numbers go round.
+        #[test]
+        fn write_ids_are_found_in_order_until_they_are_trimmed(
+            turns in prop::collection::vec(prop::collection::vec((0..9_u128, 0..3_u8), 1..5), 1..60)
+        ) {
+            let mut log = ChangeLog { first_use: u32::MAX - 20, bytes_max: 3_000, ..ChangeLog::default() };
+            let (mut listed, mut counter, wall) = (VecDeque::new(), 0, WallTime::from_millis(0));
+            for turn in turns {
+                let change = |(id, at)| {
+                    counter += 1;
+                    let dot = Dot::new(ActorId::new(1), counter);
+                    Change { dot, write_id: WriteId::new(id), mark: Mark::UNKNOWN, key: key(at) }
+                };
+                let set = ChangeSet { stored: turn.into_iter().map(change).collect(), ..ChangeSet::default() };
+                log.append(&set, wall);
+                listed.push_back(set.stored);
+                while log.trim(wall).is_some() {
+                    listed.pop_front();
+                }
+                for (id, key) in (0..27).map(|both: u8| (WriteId::new(u128::from(both / 3)), key(both % 3))) {
+                    let wanted = listed.iter().flatten().filter(|change| change.write_id == id && change.key == key);
+                    let found = log.uses_of(id, &key).map(|(dot, _)| dot);
+                    prop_assert!(found.eq(wanted.map(|change| change.dot)));
+                }
+                prop_assert_eq!(log.numbers.len(), listed.iter().flatten().count());
+            }
+        }
+    }
 }

@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 
+use super::key::ItemKey;
 use crate::protocol::types::Address;
-use crate::protocol::version::{RecordError, Siblings};
+use crate::protocol::version::{Head, RecordError, Siblings};
 
 /// A copy that cannot be used: unknown, which is never "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -19,6 +20,13 @@ pub fn open_copy(address: &Address, record: &Bytes) -> Result<Siblings, Unreadab
 /// The same of a record in a page.
 pub fn open_row(address: &Address, record: &[u8]) -> Result<Siblings, Unreadable> {
     verified(address, Siblings::decode_copied(record))
+}
+
+/// The head of what is stored under an item key, unless the record is damaged.
+#[must_use]
+pub fn intact_head(key: &[u8], record: &Bytes) -> Option<Bytes> {
+    let (_, address) = ItemKey::parts_of(key)?;
+    open_copy(&address, record).ok().and_then(|_| Head::of(record).ok())
 }
 
 fn verified(address: &Address, item: Result<Siblings, RecordError>) -> Result<Siblings, Unreadable> {

@@ -82,7 +82,8 @@ impl ItemKey {
     #[must_use]
     pub fn new(address: &Address, hash: KeyHash) -> Self {
         let lengths = address.table().as_bytes().len() + address.key().len() + address.sort().len();
-        let mut out = Vec::with_capacity(9 + lengths + 8);
+        // To the byte, but for keys with zeros in them: a buffer with room to spare costs `Bytes` a second allocation.
+        let mut out = Vec::with_capacity(9 + lengths + 5);
         out.put_u8(KeyKind::Item as u8);
         out.put_u64(hash.to_bits());
         out.put_slice(address.table().as_bytes());

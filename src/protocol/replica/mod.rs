@@ -14,7 +14,7 @@ mod storage;
 
 pub use change_log::{Change, ChangeLog, ChangeSet, LOG_BYTES_MAX, RETRY_WINDOW_MS};
 pub use clock::PartitionClock;
-pub use copy::{Unreadable, open_copy, open_row};
+pub use copy::{Unreadable, intact_head, open_copy, open_row};
 pub use key::{
     FILLED_UNSURE, FILLED_WHOLE, ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, hint_prefix, holding_key, lies_with_hints,
     sort_key_behind,
@@ -23,8 +23,8 @@ pub use listing::{KeysCursor, Listable, Listing};
 pub use page::{RangePage, RangeRow};
 pub use partition::Partition;
 pub use storage::{
-    Batch, HintPage, HintRange, ItemPage, ItemRange, KeyRange, Lookup, Mutation, PartitionImage, RANGE_ROWS_MAX,
-    ReadError, ReadId, ScanPage, ScanRange, Storage,
+    Batch, Digest, HEAD_ABOVE_BYTES, HintPage, HintRange, ItemPage, ItemRange, KeyRange, Lookup, Mutation,
+    PartitionImage, RANGE_ROWS_MAX, ReadError, ReadId, ScanPage, ScanRange, Storage,
 };
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::change_log::hash_of;
 use super::key::KeyKind;
 use super::{Batch, Change, ChangeLog, ChangeSet, ItemKey, Mutation, PartitionClock, PartitionImage, ReadError};
+use crate::protocol::merkle::leaf_of;
 use crate::protocol::types::{ActorId, PartitionId, WallTime, WriteId};
 use crate::protocol::version::{Dot, Mark, Siblings, Version, VersionVector, WriteUse};
 
@@ -26,11 +27,22 @@ struct Actor {
     minted: u64,
 }
 
+/// The clock as it would be had it not been forgotten with damaged records. Outside their leaves of the hash tree it
+/// holds still, unless the tree that is built again says otherwise. It is told to nobody, who could not tell the leaves
+/// apart, and ends with the process, as all late frames do.
+#[derive(Debug, Default)]
+struct FormerClock {
+    clock: PartitionClock,
+    lost_leaves: BTreeSet<usize>,
+    partition_bits: u32,
+}
+
 /// A replica's own state, apart from its items.
 #[derive(Debug)]
 pub struct Partition {
     id: PartitionId,
     clock: PartitionClock,
+    former: Option<FormerClock>,
     log: ChangeLog,
     actor: Option<Actor>,
     pending: ChangeSet,
@@ -67,6 +79,7 @@ impl Partition {
         Self {
             id,
             clock: PartitionClock::default(),
+            former: None,
             log: ChangeLog::default(),
             actor: None,
             pending: ChangeSet::default(),
@@ -93,6 +106,14 @@ impl Partition {
         &self.clock
     }
 
+    /// The clock by which a version of an item is obsolete.
+    #[must_use]
+    pub fn clock_of(&self, key: &ItemKey) -> &PartitionClock {
+        let holds =
+            |former: &&FormerClock| !former.lost_leaves.contains(&leaf_of(key.as_bytes(), former.partition_bits));
+        self.former.as_ref().filter(holds).map_or(&self.clock, |former| &former.clock)
+    }
+
     /// The sequence of the newest entry of the change log.
     #[must_use]
     pub fn last_change(&self) -> u64 {
@@ -110,14 +131,30 @@ impl Partition {
     pub fn join_clock(&mut self, theirs: &PartitionClock) -> bool {
         let changed = self.clock.join(theirs);
         self.clock_unlogged |= changed;
+        if let Some(former) = &mut self.former {
+            former.clock.join(theirs);
+        }
+        self.former.take_if(|former| self.clock.descends(&former.clock));
         changed
     }
 
-    /// Forgets what is covered: a record was lost, and nobody knows which dots were in it. To cover less is always
-    /// safe; the next completed exchanges bring back what the other owners cover.
-    pub fn forget_clock(&mut self) {
-        self.clock = PartitionClock::default();
+    /// Forgets what is covered: a record was lost, and nobody knows which dots were in it. The next completed exchanges
+    /// bring back what the other owners cover. Until then a late frame would bring in what was reaped: so where it is
+    /// known which record it was, items elsewhere are judged as before.
+    pub fn forget_clock(&mut self, lost: Option<&ItemKey>, partition_bits: u32) {
+        let mut former = FormerClock { partition_bits, ..self.former.take().unwrap_or_default() };
+        former.clock.join(&std::mem::take(&mut self.clock));
+        former.lost_leaves.extend(lost.map(|key| leaf_of(key.as_bytes(), partition_bits)));
+        self.former = lost.map(|_| former);
         self.clock_unlogged = true;
+    }
+
+    /// Covers a dot. Returns whether that is news.
+    fn cover(&mut self, dot: Dot) -> bool {
+        if let Some(former) = &mut self.former {
+            former.clock.add(dot);
+        }
+        self.clock.add(dot)
     }
 
     /// Mints the next dot for an item. `fresh` draws an actor: at the first coordinated write of the process, and when
@@ -127,11 +164,11 @@ impl Partition {
     /// When the fresh actor is known to the item too: its number was drawn twice, and going on would lose a write.
     pub fn mint(&mut self, item: &Siblings, fresh: impl FnOnce() -> ActorId) -> Dot {
         let next = |actor: &Actor| actor.minted + 1;
-        let usable = self.actor.filter(|actor| item.context().counter(actor.id) < next(actor));
+        let usable = self.actor.filter(|actor| item.counter(actor.id) < next(actor));
         let mut actor = usable.unwrap_or_else(|| Actor { id: fresh(), minted: 0 });
         actor.minted += 1;
         let dot = Dot::new(actor.id, actor.minted);
-        let known = item.context().counter(actor.id);
+        let known = item.counter(actor.id);
         assert!(known < dot.counter(), "{dot} would be minted twice in {}: the item knows {known}", self.id);
         self.actor = Some(actor);
         dot
@@ -165,14 +202,14 @@ impl Partition {
     /// Notes that an item is now `after`: every version is stored, and what its vector names is obsolete.
     pub fn record(&mut self, key: &ItemKey, after: &Siblings) {
         for version in after.versions() {
-            if self.clock.add(version.dot) {
+            if self.cover(version.dot) {
                 let (dot, write_id, mark) = (version.dot, version.write_id, version.mark());
                 let change = Change { dot, write_id, mark, key: key.clone() };
                 self.pending.stored.push(change);
             }
         }
         for dot in after.vector().iter() {
-            if self.clock.add(dot) {
+            if self.cover(dot) {
                 self.pending.obsolete.push(dot);
             }
         }
@@ -191,7 +228,7 @@ impl Partition {
         if self.uses_of(version.write_id, key).any(|(known, _)| known == dot) {
             return false;
         }
-        self.clock.add(dot);
+        self.cover(dot);
         let (write_id, mark) = (version.write_id, version.mark());
         self.pending.stored.push(Change { dot, write_id, mark, key: key.clone() });
         true
@@ -200,7 +237,7 @@ impl Partition {
     /// Notes that an item is reaped, or stripped: everything that it knew stays known as obsolete.
     pub fn bury(&mut self, past: &VersionVector) {
         for dot in past.iter() {
-            if self.clock.add(dot) {
+            if self.cover(dot) {
                 self.pending.obsolete.push(dot);
             }
         }

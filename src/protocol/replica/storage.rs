@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::ItemKey;
-use crate::protocol::merkle::Listed;
+use crate::protocol::merkle::{Listed, item_hash};
 use crate::protocol::types::{NodeId, PartitionId, WallTime};
 
 /// The caller's name for a read that is under way; the storage hands it back with the result.
@@ -36,6 +36,29 @@ pub enum Lookup {
     Ready(Result<Option<Bytes>, ReadError>),
     /// The result comes later, to `Shard::handle_read` with the id that was passed in.
     Pending,
+}
+
+/// Values of an item above which its head takes their place, on the wire and in memory, bytes. Nearly all copies are
+/// equal, so the round trip for a value that is missing is paid seldom, and the value that is not sent is saved each
+/// time: with this instead of 4 KiB gets of 1 KiB took the servers 14 % less CPU (25.5 -> 21.9 us, in four pairs of
+/// four). A smaller value costs what its head does.
+pub const HEAD_ABOVE_BYTES: usize = 256;
+
+/// What is known of a record as a whole where its values are not at hand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Digest {
+    /// Its [`item_hash`].
+    pub hash: u64,
+    /// Its length.
+    pub bytes: usize,
+}
+
+impl Digest {
+    /// Of the record under a storage key.
+    #[must_use]
+    pub fn of(key: &[u8], record: &[u8]) -> Self {
+        Self { hash: item_hash(key, record), bytes: record.len() }
+    }
 }
 
 /// Which item keys to list.
@@ -163,6 +186,9 @@ pub struct Mutation {
 pub struct Batch {
     /// In order; a later one of the same key wins.
     pub mutations: Vec<Mutation>,
+    /// The places among them, rising, of items that this node coordinated: their readers come here. Advice for what is
+    /// kept in memory.
+    pub coordinated: Vec<usize>,
 }
 
 /// The disk, as a shard sees it. Writing is not here: a turn hands out a [`Batch`] and its driver commits it.
@@ -170,6 +196,11 @@ pub trait Storage {
     /// Looks up an item, or a hint when the key is a hint's. Must not block on the disk: what the cache cannot answer
     /// is `Pending` and read elsewhere.
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup;
+
+    /// The head of an item's record, if it is in memory: of what was committed last, and whose values were intact then
+    /// or when they were read since. They may have rotted meanwhile, and once a lookup has met that there is no head.
+    /// `None` says nothing of the item.
+    fn head(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, Digest)>;
 
     /// The disk was found to hold something else than what was written: what is kept of it in memory is to be dropped,
     /// so that reads meet the damage and have it repaired.

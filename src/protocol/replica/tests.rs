@@ -182,7 +182,7 @@ fn joined_and_forgotten_clocks_survive_a_restart() {
     assert!(partition.join_clock(&theirs) && !partition.join_clock(&theirs));
     assert_eq!(seal(&mut partition), 1, "the clock, though nothing was stored");
     assert!(partition.clock().covers(dot(2, 5)) && partition.clock().covers(dot(1, 1)));
-    partition.forget_clock();
+    partition.forget_clock(None, 3);
     assert_eq!(seal(&mut partition), 1);
     assert_eq!(*partition.clock(), PartitionClock::default());
     assert_eq!(seal(&mut partition), 0, "nothing changed any more");

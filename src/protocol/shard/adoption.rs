@@ -140,7 +140,7 @@ impl Adoption {
             if heirs.is_empty() {
                 continue;
             }
-            let held = Held { item, record };
+            let held = Held::new(item, record);
             let orphan = Orphan { address: address.clone(), held, heirs: heirs.len(), is_kept: false };
             self.orphans.insert(key.clone(), orphan);
             for heir in heirs {

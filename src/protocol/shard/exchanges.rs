@@ -141,7 +141,7 @@ impl Exchanges {
                 copies.ground.counters.rot_found += 1;
                 copies.storage.distrust_memory();
                 // What is gone without a trace is still in the clock, which would call it obsolete.
-                copies.forget_past(partition);
+                copies.forget_past(partition, None);
             }
         }
         self.look_by(copies.now.instant);
@@ -510,7 +510,7 @@ impl Exchanges {
                 let theirs = match reply.map(|reply| reply.result) {
                     Some(ReadResult::Absent) => None,
                     Some(ReadResult::Found(record)) => match open_copy(&address, &record) {
-                        Ok(item) => Some(Held { item, record }),
+                        Ok(item) => Some(Held::new(item, record)),
                         Err(_) => return self.moved(copies, exchange, Moved::Failed),
                     },
                     Some(ReadResult::Unreadable) => return self.moved(copies, exchange, Moved::Unreadable),

@@ -211,7 +211,7 @@ impl Filling {
         let Ok(item) = open_copy(&address, &record) else { return };
         copies.ground.counters.items_filled += 1;
         copies.ground.counters.bytes_filled += record.len() as u64;
-        let (theirs, ticket) = (Held { item, record }, Ticket::Filling(self.incoming.next()));
+        let (theirs, ticket) = (Held::new(item, record), Ticket::Filling(self.incoming.next()));
         match copies.look((partition, &key, &address), ticket) {
             Looked::Now(copy) => copies.repair(&address, partition, &key, theirs, copy),
             Looked::Later => {

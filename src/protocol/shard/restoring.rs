@@ -12,6 +12,7 @@
 
 use super::copies::{Copies, Held, LocalCopy, Looked};
 use super::ground::{PeerIndex, Ticket};
+use crate::protocol::merkle::leaf_of;
 use crate::protocol::replica::{ItemKey, Mutation, open_copy};
 use crate::protocol::version::Siblings;
 use crate::protocol::wire::{Frame, Kind, ReadReply, ReadResult};
@@ -55,7 +56,7 @@ pub(super) fn handle_copy(copies: &mut Copies<'_>, key: &ItemKey, copy: &LocalCo
         return;
     }
     let partition = damaged.partition;
-    copies.forget_past(partition);
+    copies.forget_past(partition, Some(key));
     copies.ground.counters.restored += 1;
     let aside = Mutation { partition, key: key.quarantined(), value: Some(damaged.record) };
     copies.held.batch.mutations.push(aside);
@@ -64,8 +65,8 @@ pub(super) fn handle_copy(copies: &mut Copies<'_>, key: &ItemKey, copy: &LocalCo
         copies.held.items.note_removed(key);
     } else {
         let record = damaged.merged.to_record();
-        copies.store(partition, key, None, Held { item: damaged.merged, record });
+        copies.store(partition, key, None, Held::new(damaged.merged, record));
     }
     // What the sums have of the damaged record is not known.
-    copies.held.trees.rebuild(partition);
+    copies.held.trees.rebuild_for(partition, leaf_of(key.as_bytes(), copies.ground.view.layout.partition_bits()));
 }

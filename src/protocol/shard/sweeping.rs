@@ -123,7 +123,7 @@ impl Sweeping {
         copies.ground.counters.swept += over.len() as u64;
         if copies.ground.breaks(Broken::ExpireLocally) {
             let record = item.to_record();
-            return copies.store(partition, key, Some(&held), Held { item, record });
+            return copies.store(partition, key, Some(&held), Held::new(item, record));
         }
         let policy = copies.ground.view.first_policy(address.table());
         for version in over {
@@ -131,7 +131,7 @@ impl Sweeping {
             item.put(&Context::default(), version.ended(dot, &address), policy);
         }
         let record = Self::send(copies, partition, &address, &item);
-        copies.store(partition, key, Some(&held), Held { item, record });
+        copies.store(partition, key, Some(&held), Held::new(item, record));
     }
 
     /// Gives an item to the other owners. Returns its record.

@@ -218,6 +218,13 @@ impl Siblings {
         past
     }
 
+    /// The highest counter of an actor in [`context`](Self::context).
+    #[must_use]
+    pub fn counter(&self, actor: ActorId) -> u64 {
+        let held = self.versions.iter().filter(|version| version.dot.actor() == actor);
+        held.map(|version| version.dot.counter()).fold(self.vector.counter(actor), u64::max)
+    }
+
     /// Whether the write is known here: held, or replaced.
     #[must_use]
     pub fn knows(&self, dot: Dot) -> bool {
@@ -239,7 +246,7 @@ impl Siblings {
     #[must_use]
     pub fn knows_all(&self, seen: &Context) -> bool {
         let own = seen.own.is_none_or(|dot| self.knows(dot));
-        own && (self.vector.descends(&seen.vector) || self.context().descends(&seen.vector))
+        own && seen.vector.iter().all(|dot| self.counter(dot.actor()) >= dot.counter())
     }
 
     /// The versions with this write id that are held: several when several owners coordinated the write.
@@ -445,6 +452,9 @@ impl Siblings {
     /// an entry all earlier dots of its actor do. That takes nothing along: whoever holds a version came to it with
     /// whole items, so each earlier dot of its actor is held here, and stays, or was replaced.
     fn retire_twins_of(&mut self, seen: &Context) {
+        if self.versions.len() < 2 {
+            return;
+        }
         let (replaced, kept): (Vec<&Version>, _) = self.versions.iter().partition(|held| seen.covers(held.dot));
         let is_twin = |held: &&Version| replaced.iter().any(|version| version.is_twin(held));
         let twins: Vec<Dot> = kept.into_iter().filter(is_twin).map(|held| held.dot).collect();

@@ -27,6 +27,8 @@ const FLAG_HEAD: u16 = 8;
 const FLAG_MODEL: u16 = 16;
 /// The asker of a `Get` reads until when values live. Programs of version 0.1 do not.
 const FLAG_EXPIRIES: u16 = 32;
+/// The asker of a `Merge` reads an answer that is to several.
+const FLAG_SHARED_ANSWER: u16 = 64;
 
 /// What is known of a frame before its body is decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,6 +146,20 @@ impl Header {
     #[must_use]
     pub const fn without_expiries(mut self) -> Self {
         self.flags &= !FLAG_EXPIRIES;
+        self
+    }
+
+    /// Whether the asker of a `Merge` reads an answer that is to several. A node that does not know the flag answers
+    /// each by itself.
+    #[must_use]
+    pub const fn shares_answer(&self) -> bool {
+        self.flags & FLAG_SHARED_ANSWER != 0
+    }
+
+    /// The same header, for a `Merge` whose asker does.
+    #[must_use]
+    pub const fn sharing_answer(mut self) -> Self {
+        self.flags |= FLAG_SHARED_ANSWER;
         self
     }
 

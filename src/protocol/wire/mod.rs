@@ -51,7 +51,9 @@ pub use range::{
     StretchRequest,
 };
 pub use reaping::{ConfirmReply, ConfirmRequest, Confirmed, REAPING_ITEMS_MAX, ReapRequest, Reapable, Reaped};
-pub use replication::{HintRequest, MergeReply, MergeRequest, ReadReply, ReadRequest, ReadResult, Refused};
+pub use replication::{
+    HintRequest, MergeReplies, MergeReply, MergeRequest, ReadReply, ReadRequest, ReadResult, Refused,
+};
 pub use request::{GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, Stored, StoredCopy, Want};
 
 #[cfg(test)]
@@ -77,7 +79,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         Head::decode(body).is_ok(),
         MergeRequest::decode(body.clone()).is_ok_and(|merge| Siblings::decode(&merge.record).is_ok()),
         Repeated::decode(body.clone()).is_ok(),
-        MergeReply::decode(body.clone()).is_ok(),
+        MergeReplies::decode(body.clone()).is_ok(),
         HintRequest::decode(body.clone()).is_ok_and(|hint| Siblings::decode(&hint.record).is_ok()),
         CompareRequest::decode(body.clone()).is_ok(),
         CompareReply::decode(body.clone()).is_ok(),

@@ -5,8 +5,9 @@
 //!   ReadReply   result u8 (0 found, 1 absent, 2 unreadable, 3 head, 4 part) | flags u8 (1 unverified) | record
 //!   Merge       address | record
 //!   MergeReply  flags u8 (1 fsynced, 2 something of it is obsolete, 4 a value among that, 8 all of it)
+//!               | correlation u64 per further merge that has this answer, for an asker who says that it reads them
 //!   Hint        home node u128 | address | record
-//!   HintReply   as MergeReply
+//!   HintReply   the flags of a MergeReply
 //! ```
 //!
 //! A merge carries the sender's whole item, and the record in it is byte for byte what the disk gets.
@@ -93,6 +94,15 @@ pub struct MergeReply {
     pub fsynced: bool,
     /// What of it was not joined, because the replica knows that it was replaced or deleted long ago (rule 8).
     pub refused: Refused,
+}
+
+/// One answer to several merges: that of the header, and these.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MergeReplies {
+    /// What became of each.
+    pub reply: MergeReply,
+    /// Their correlations.
+    pub further: Vec<u64>,
 }
 
 /// What of an item a replica refused as obsolete.
@@ -246,5 +256,26 @@ impl MergeReply {
         let has = |flag: u8| flags & flag != 0;
         let refused = Refused { any: has(FLAG_OBSOLETE), value: has(FLAG_VALUE_OBSOLETE), all: has(FLAG_ALL_OBSOLETE) };
         Ok(Self { fsynced: has(FLAG_FSYNCED), refused })
+    }
+}
+
+impl Body for MergeReplies {
+    fn encode(&self, out: &mut impl Sink) {
+        self.reply.encode(out);
+        for correlation in &self.further {
+            out.put_u64(*correlation);
+        }
+    }
+}
+
+impl MergeReplies {
+    /// Reads the body, also that of a plain [`MergeReply`].
+    pub fn decode(mut body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body.split_off(body.len().min(1)));
+        let mut replies = Self { reply: MergeReply::decode(body)?, further: Vec::new() };
+        while !reader.is_at_end() {
+            replies.further.push(reader.u64("correlation")?);
+        }
+        Ok(replies)
     }
 }

@@ -3,6 +3,7 @@
 mod boot;
 mod cost;
 mod durable;
+mod memory;
 mod model;
 mod range;
 mod reads;
@@ -18,7 +19,10 @@ use bytes::Bytes;
 use super::{Boot, ReadCompletion, ShardCallbacks, Store, StoreOptions};
 use crate::protocol::replica::{Batch, ItemKey, Mutation};
 use crate::protocol::ring::KeyHash;
-use crate::protocol::types::{Address, ClusterId, DiskId, Durability, NodeId, PartitionId};
+use crate::protocol::types::{
+    ActorId, Address, ClusterId, DiskId, Durability, Expiry, Hlc, NodeId, PartitionId, WriteId,
+};
+use crate::protocol::version::{Dot, Siblings, Version, VersionVector, checksum};
 
 /// What a shard heard.
 #[derive(Debug, PartialEq, Eq)]
@@ -80,10 +84,28 @@ fn begin_boot(store: &mut Store) -> Boot {
     boot
 }
 
-fn item_key(table: &str, hash: u64, sort: &[u8]) -> ItemKey {
+pub(super) fn item_key(table: &str, hash: u64, sort: &[u8]) -> ItemKey {
     let (table, sort) = (Bytes::copy_from_slice(table.as_bytes()), Bytes::copy_from_slice(sort));
     let address = Address::new(table, Bytes::from_static(b"key"), sort).unwrap();
     ItemKey::new(&address, KeyHash::from_bits(hash))
+}
+
+/// The record of an item after a write with this number, whose value has so many bytes.
+pub(super) fn record_of(key: &ItemKey, write: u64, bytes: usize) -> Bytes {
+    let (address, write_id) = (key.parts().unwrap().1, WriteId::new(write.into()));
+    let value = Bytes::from(noise(write, bytes));
+    let version = Version {
+        dot: Dot::new(ActorId::new(1), write),
+        hlc: Hlc::default(),
+        write_id,
+        tombstone: false,
+        expires_at: Expiry::NEVER,
+        seen: 0,
+        turned: false,
+        checksum: checksum(&address, write_id, false, &value),
+        value,
+    };
+    Siblings::from_parts(VersionVector::new(), vec![version]).unwrap().to_record()
 }
 
 fn put(partition: u16, key: &ItemKey, value: &[u8]) -> Mutation {
@@ -92,7 +114,7 @@ fn put(partition: u16, key: &ItemKey, value: &[u8]) -> Mutation {
 }
 
 fn batch(mutations: Vec<Mutation>) -> Batch {
-    Batch { mutations }
+    Batch { mutations, ..Batch::default() }
 }
 
 /// Bytes that do not compress.

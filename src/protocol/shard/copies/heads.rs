@@ -2,19 +2,22 @@
 //! values that it turns out to lack.
 //!
 //! A read of a large item that R replicas hold then moves the item once, from the coordinator's own disk. A replica
-//! that sends a head has verified the values behind it, as for a whole copy (rule 4), so a damaged copy says
-//! "unreadable" here too.
+//! that sends a head has verified the values behind it when it stored or read them last (rule 4). Once it has met
+//! damage it says "unreadable" here too; and asked for values that have rotted since, it takes its head back.
+//!
+//! A node's own copy may be a head as well, which the storage has in memory (`Storage::head`). That is all that a write
+//! needs which replaces every value, and all that a peer needs who asked for a head. Whatever keeps or shows a value
+//! reads the copy.
+//!
+//! The hash of the trees stays one of the whole record, and is kept beside the head. One of the head alone would be
+//! another hash than older programs have, so that their trees would never agree with ours; and it would not tell a
+//! value that has rotted.
 
 use crate::protocol::coordinator::Replied;
+use crate::protocol::replica::PartitionClock;
 use crate::protocol::types::{Address, WriteId};
-use crate::protocol::version::{Dot, Head};
+use crate::protocol::version::{ConflictPolicy, Dot, Head, Siblings, Version};
 use crate::protocol::wire::Header;
-
-/// Values of an item above which a head is sent in their place, bytes. Nearly all copies are equal, so the round trip
-/// for a value that is missing is paid seldom, and the value that is not sent is saved each time: with this instead of
-/// 4 KiB gets of 1 KiB took the servers 14 % less CPU (25.5 -> 21.9 us, in four pairs of four). A smaller value costs
-/// what its head does.
-pub(crate) const HEAD_ABOVE_BYTES: usize = 256;
 
 /// How much of its copy a replica is to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +38,11 @@ pub(crate) enum Extent {
 }
 
 impl Extent {
+    /// Whether the head of a large item is answer enough.
+    pub(crate) const fn may_be_head(&self) -> bool {
+        matches!(self, Self::HeadIfLarge | Self::For { may_be_head: true, .. })
+    }
+
     /// What a request asks for.
     pub(crate) fn of(header: &Header, wanted: Vec<Dot>) -> Self {
         match (wanted.is_empty(), header.wants_head()) {
@@ -54,4 +62,19 @@ pub(crate) fn head_of(address: &Address, head: &bytes::Bytes, unverified: bool, 
     }
     let intact = item.versions().iter().all(|version| lacking.contains(&version.dot) || version.is_intact(address));
     if intact { Replied::Head { item, lacking, unverified } } else { Replied::Unknown }
+}
+
+/// Whether no value of `ours` is left when `theirs` is joined to it.
+pub(crate) fn replaces_values(
+    theirs: &Siblings,
+    ours: &Siblings,
+    clock: &PartitionClock,
+    first: ConflictPolicy,
+) -> bool {
+    // Between last writes the stamps decide, whatever the past says; and one that is obsolete is not joined.
+    let is_last = |version: &Version| version.policy(first) == ConflictPolicy::LastWriterWins;
+    let is_new = |version: &Version| !clock.covers(version.dot) && !ours.knows(version.dot);
+    let news = || theirs.versions().iter().filter(|version| is_last(version) && is_new(version));
+    let loses = |version: &Version| !is_last(version) || news().any(|new| new.precedence() > version.precedence());
+    ours.versions().iter().all(|version| version.tombstone || theirs.has_replaced(version.dot) && loses(version))
 }

@@ -1,25 +1,66 @@
 //! Items in the hands of a shard: what this turn wrote, and who waits for a read.
 
+use core::hash::{BuildHasherDefault, Hasher};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use hashbrown::HashMap;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::protocol::merkle::item_hash;
-use crate::protocol::replica::{ItemKey, ReadId, Unreadable};
+use crate::protocol::replica::{Digest, ItemKey, ReadId, Unreadable};
 use crate::protocol::ring::partition_of;
 use crate::protocol::shard::ground::{RETRY_AFTER, Ticket, View};
 use crate::protocol::types::{Address, PartitionId};
-use crate::protocol::version::Siblings;
+use crate::protocol::version::{Head, Siblings, Version};
 use crate::protocol::wire::Failure;
 
 /// Operations that wait for one item's read; more are refused as overloaded.
 pub(super) const LATCH_QUEUE_MAX: usize = 1_024;
+
+/// Items of a turn for which room is kept: to empty a table takes as long as it is large.
+const WRITTEN_USUAL: usize = 100;
 
 /// An item and its record.
 #[derive(Debug, Clone)]
 pub(crate) struct Held {
     pub(crate) item: Siblings,
     pub(crate) record: Bytes,
+    /// Where these are only the head, with empty values: of the whole record.
+    whole: Option<Digest>,
+}
+
+impl Held {
+    pub(crate) const fn new(item: Siblings, record: Bytes) -> Self {
+        Self { item, record, whole: None }
+    }
+
+    /// A head that was in memory; none when that has rotted.
+    pub(super) fn of_head(head: Bytes, whole: Digest) -> Option<Self> {
+        let (item, _) = Head::decode(&head).ok()?.into_parts();
+        Some(Self { item, record: head, whole: Some(whole) })
+    }
+
+    /// Whether its values are missing.
+    pub(crate) const fn is_head(&self) -> bool {
+        self.whole.is_some()
+    }
+
+    /// Bytes of what is stored.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        self.whole.map_or(self.record.len(), |whole| whole.bytes)
+    }
+
+    /// The hash of what is stored.
+    pub(super) fn stored_hash(&self, key: &ItemKey) -> u64 {
+        self.whole.map_or_else(|| item_hash(key.as_bytes(), &self.record), |whole| whole.hash)
+    }
+
+    /// Whether an item has a version whose value is missing here.
+    pub(super) fn lacks_value_of(&self, item: &Siblings) -> bool {
+        let is_kept = |ours: &Version| !ours.tombstone && item.versions().iter().any(|kept| kept.dot == ours.dot);
+        self.is_head() && self.item.versions().iter().any(is_kept)
+    }
 }
 
 /// This node's copy of an item.
@@ -39,8 +80,8 @@ pub(crate) enum Looked {
 /// The items that a shard holds in memory between a read and a commit.
 #[derive(Debug, Default)]
 pub(crate) struct Items {
-    /// Written in this turn: reads of the turn see them.
-    pub(crate) written: BTreeMap<ItemKey, Held>,
+    /// Written in this turn: reads of the turn see them. Every look asks here, and its memory serves the next turn.
+    pub(super) written: HashMap<ItemKey, Held, BuildHasherDefault<KeyHasher>>,
     /// Hints and items removed in this turn: reads of the turn do not see them.
     pub(crate) removed: BTreeSet<ItemKey>,
     /// Items of which this turn logs a write that is in no record: what is said of them waits as if it were.
@@ -52,6 +93,23 @@ pub(crate) struct Items {
     /// Reads under way.
     pub(crate) reads: BTreeMap<ReadId, (PartitionId, ItemKey, Address)>,
     next_read: u64,
+}
+
+/// Without a secret: a turn is too short for keys that collide to matter.
+#[derive(Debug, Default)]
+pub(super) struct KeyHasher(u64);
+
+impl Hasher for KeyHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = xxh3_64_with_seed(bytes, self.0);
+    }
+
+    /// The length before a key's bytes, which their hash has in it.
+    fn write_usize(&mut self, _: usize) {}
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
 }
 
 impl Items {
@@ -66,14 +124,14 @@ impl Items {
 
     /// Items of a partition that this turn writes, with the hashes of what is written, 0 for what it removes: a listing
     /// may not see that yet.
-    pub(crate) fn unsettled_items(&self, partition: PartitionId, view: &View) -> Vec<(Bytes, u64)> {
+    pub(crate) fn unsettled_items(&self, partition: PartitionId, view: &View) -> BTreeMap<Bytes, u64> {
         let bits = view.layout.partition_bits();
         let of = |key: &&ItemKey| {
             !key.is_hint() && key.parts().is_some_and(|(hash, _)| partition_of(hash, bits) == partition)
         };
         let removed = self.removed.iter().filter(of).map(|key| (key.as_bytes().clone(), 0));
-        let hash = |key: &ItemKey| self.written.get(key).map_or(0, |held| item_hash(key.as_bytes(), &held.record));
-        let written = self.written.keys().filter(of).map(|key| (key.as_bytes().clone(), hash(key)));
+        let written = self.written.iter().filter(|(key, _)| of(key));
+        let written = written.map(|(key, held)| (key.as_bytes().clone(), held.stored_hash(key)));
         removed.chain(written).collect()
     }
 
@@ -110,10 +168,12 @@ impl Items {
         self.written.keys().chain(&self.removed).filter(|key| key.is_hint()).cloned().collect()
     }
 
-    /// The turn's writes are in the storage now.
+    /// The turn's writes are in the storage now. Which, in no order.
     pub(crate) fn committed(&mut self) -> Vec<ItemKey> {
         self.removed.clear();
-        std::mem::take(&mut self.written).into_keys().chain(std::mem::take(&mut self.logged)).collect()
+        let written = self.written.drain().map(|(key, _)| key).chain(std::mem::take(&mut self.logged)).collect();
+        self.written.shrink_to(WRITTEN_USUAL);
+        written
     }
 }
 

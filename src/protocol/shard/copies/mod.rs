@@ -30,7 +30,7 @@ mod twins;
 pub(super) use candidates::Candidate;
 pub use candidates::SETTLING;
 pub(super) use gathers::{Gather, Gathers};
-pub(super) use heads::{Extent, HEAD_ABOVE_BYTES, head_of};
+pub(super) use heads::{Extent, head_of, replaces_values};
 pub(super) use hints::{Home, PAGE_BYTES, PAGE_HINTS};
 pub(super) use holdings::{Holdings, filled, pairs_of};
 pub(super) use items::{Held, LocalCopy, Looked, overloaded, too_many};
@@ -55,7 +55,7 @@ use self::room::TOMBSTONE_BYTES;
 use self::stock::{HINT_OVERHEAD_BYTES, Stock};
 use crate::protocol::anti_entropy::Pair;
 use crate::protocol::coordinator::Slot;
-use crate::protocol::merkle::{item_hash, leaf_range};
+use crate::protocol::merkle::leaf_range;
 use crate::protocol::replica::{
     ItemKey, ItemRange, Lookup, Mutation, Partition, PartitionClock, ReadError, ReadId, Storage, Unreadable, open_copy,
 };
@@ -125,6 +125,24 @@ impl Copies<'_> {
         }
     }
 
+    /// The head of this node's copy, if the storage has it in memory and it is enough for the asker (`heads`).
+    pub(super) fn look_at_head(
+        &mut self,
+        (partition, key): (PartitionId, &ItemKey),
+        is_enough: impl FnOnce(&Partition, &Siblings) -> bool,
+    ) -> Option<Held> {
+        let items = &self.held.items;
+        if items.is_latched(key) || items.written.contains_key(key) || items.removed.contains(key) {
+            return None;
+        }
+        let held = self.storage.head(partition, key).and_then(|(record, whole)| Held::of_head(record, whole))?;
+        if !is_enough(self.state_for(partition, key)?, &held.item) && !self.ground.breaks(Broken::WriteBesideHead) {
+            return None;
+        }
+        self.ground.counters.reads_ready += 1;
+        Some(held)
+    }
+
     fn open(
         &mut self,
         (partition, key, address): (PartitionId, &ItemKey, &Address),
@@ -134,7 +152,7 @@ impl Copies<'_> {
             Ok(None) => Ok(None),
             Err(ReadError(text)) => Err(Unreadable(text)),
             Ok(Some(record)) => match open_copy(address, &record) {
-                Ok(item) => Ok(Some(Held { item, record })),
+                Ok(item) => Ok(Some(Held::new(item, record))),
                 Err(unreadable) => {
                     match key.is_hint() {
                         true => self.set_hint_aside(key, &record),
@@ -181,6 +199,8 @@ impl Copies<'_> {
             let before = before.map(|held| held.record.len());
             return self.store_hint(partition, key, before, held);
         }
+        let loses_value = before.is_some_and(|before| before.lacks_value_of(&held.item));
+        assert!(!loses_value || self.ground.breaks(Broken::WriteBesideHead), "a value that stays is read first");
         self.ground.counters.versions_warned += u64::from(held.item.versions().len() == VERSIONS_WARN);
         self.ground.counters.vector_warned += u64::from(held.item.vector().len() == VECTOR_ENTRIES_WARN);
         let state =
@@ -195,8 +215,7 @@ impl Copies<'_> {
         if held.item.is_dead() || held.item.vector().len() > VECTOR_ENTRIES_KEPT {
             self.note_reapable(partition, key);
         }
-        let before = before.map(|before| item_hash(key.as_bytes(), &before.record));
-        let after = item_hash(key.as_bytes(), &held.record);
+        let (before, after) = (before.map(|before| before.stored_hash(key)), held.stored_hash(key));
         self.held.trees.update(partition, key.as_bytes(), bits, before, after);
         let (at, value) = (key.as_bytes().clone(), Some(held.record.clone()));
         self.held.batch.mutations.push(Mutation { partition, key: at, value });
@@ -277,7 +296,8 @@ impl Copies<'_> {
     ) -> (Held, Retired) {
         let state = self.state_for(partition, key);
         let filters = !self.ground.breaks(Broken::TakeObsoleteBack);
-        let Some(clock) = state.map(Partition::clock).filter(|_| filters) else { return (theirs, Retired::default()) };
+        let clock = state.filter(|_| filters).map(|state| state.clock_of(key));
+        let Some(clock) = clock else { return (theirs, Retired::default()) };
         let known = |dot: Dot| ours.is_some_and(|ours| ours.item.knows(dot));
         let over_gaps = self.ground.breaks(Broken::ObsoleteOverGaps);
         let covered = |dot: Dot| clock.covers_up_to(dot) || over_gaps && clock.covers(dot);
@@ -286,7 +306,7 @@ impl Copies<'_> {
             return (theirs, Retired::default());
         }
         if ours.is_some_and(|ours| has_lost_a_write(clock, &ours.item, &theirs.item)) {
-            self.forget_past(partition);
+            self.forget_past(partition, None);
             // The sums have what the disk has lost.
             self.held.trees.rebuild(partition);
             return (theirs, Retired::default());
@@ -336,7 +356,7 @@ impl Copies<'_> {
                     return None;
                 }
                 let record = if item == theirs.item { theirs.record } else { item.to_record() };
-                Held { item, record }
+                Held::new(item, record)
             }
         })
     }
@@ -538,9 +558,9 @@ impl Copies<'_> {
         (self.held.lives.of(partition), news.map(|clock| clock.to_record(0)).unwrap_or_default())
     }
 
-    /// A damaged record is replaced: what it said of the past is lost, and with it what the clock and running exchanges
-    /// rest on.
-    pub(super) fn forget_past(&mut self, partition: PartitionId) {
+    /// A record is lost, this one if that is known: so is what it said of the past, and with it what the clock and
+    /// running exchanges rest on.
+    pub(super) fn forget_past(&mut self, partition: PartitionId, lost: Option<&ItemKey>) {
         self.ground.counters.clocks_forgotten += 1;
         self.held.lives.renew(partition);
         if let Some(state) = self.held.partitions.get_mut(&partition) {
@@ -548,7 +568,8 @@ impl Copies<'_> {
             if self.ground.broken != Some(Broken::KeepActorOfLostRecord) {
                 state.rotate_actor();
             }
-            state.forget_clock();
+            let lost = lost.filter(|_| !self.ground.breaks(Broken::ForgetWholeClock));
+            state.forget_clock(lost, self.ground.view.layout.partition_bits());
             self.held.items.touched.insert(partition);
         }
     }

@@ -47,6 +47,8 @@ enum Which {
 pub(crate) struct Trees {
     kept: BTreeMap<PartitionId, Tree>,
     second: BTreeMap<PartitionId, Tree>,
+    /// While a tree is built again for damaged records: the one before it, and the leaves that may differ.
+    former: BTreeMap<PartitionId, (Tree, BTreeSet<usize>)>,
     wanted: VecDeque<PartitionId>,
     to_verify: VecDeque<PartitionId>,
     /// The page that is being read.
@@ -91,6 +93,9 @@ impl Trees {
                 tree.update(key, bits, before, after);
             }
         }
+        if let Some((tree, _)) = self.former.get_mut(&partition) {
+            tree.update(key, bits, before, after);
+        }
     }
 
     /// Has a tree built, unless it is or will be.
@@ -110,6 +115,7 @@ impl Trees {
         for queue in [&mut self.wanted, &mut self.to_verify] {
             queue.retain(|waiting| *waiting != partition);
         }
+        self.former.remove(&partition);
         self.verified.remove(&partition);
         for partitions in [&mut self.stored, &mut self.current] {
             partitions.remove(&partition);
@@ -124,6 +130,18 @@ impl Trees {
         }
         self.stale |= self.reading.is_some_and(|(reading, _)| reading == partition);
         self.want(partition);
+    }
+
+    /// The same after a damaged record in this leaf was replaced. What else is not as it should be is still found: the
+    /// new tree would hide a record that is gone without a trace, and the clock would call it obsolete.
+    pub(crate) fn rebuild_for(&mut self, partition: PartitionId, leaf: usize) {
+        if let Some(tree) = self.kept.get(&partition).filter(|tree| tree.is_ready()) {
+            self.former.insert(partition, (tree.clone(), BTreeSet::new()));
+        }
+        if let Some((_, leaves)) = self.former.get_mut(&partition) {
+            leaves.insert(leaf);
+        }
+        self.rebuild(partition);
     }
 
     /// Takes a tree that an earlier process stored. False when it is damaged, or not of what is stored: then there is
@@ -276,7 +294,15 @@ impl Trees {
             }
             (Which::Kept, second) => {
                 self.second.extend(second.map(|second| (partition, second)));
-                Built::Kept
+                let differs = |(former, leaves): (Tree, BTreeSet<usize>)| {
+                    let built = self.kept.get(&partition);
+                    built.is_some_and(|built| built.differing_leaves(&former).any(|leaf| !leaves.contains(&leaf)))
+                };
+                if self.former.remove(&partition).is_some_and(differs) {
+                    Built::Differs(partition)
+                } else {
+                    Built::Kept
+                }
             }
             (Which::Second, None) => Built::Partly,
         }

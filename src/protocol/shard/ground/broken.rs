@@ -26,6 +26,8 @@ pub enum Broken {
     ListByOneOwner,
     /// Rules 4 and 5: the head of an item is taken for the item.
     TrustHead,
+    /// Rule 5: a write goes by the head of this node's copy though it keeps a value of that.
+    WriteBesideHead,
     /// Rule 4: an exchange counts before what it brought is fsynced.
     CompareBeforeFsync,
     /// Rule 7: a copy counts though its holder's connection broke before the quorum was met.
@@ -48,6 +50,8 @@ pub enum Broken {
     TrustEarlyCopies,
     /// Rule 8: a coordinator whose clock does not count shows what an owner in doubt has.
     ShowUnjudged,
+    /// Rule 8: with one damaged record a replica forgets what is obsolete of all other items.
+    ForgetWholeClock,
     /// Rule 8: the clock's record does not keep up with the end of the change log.
     TrimNeededLog,
     /// An owner drops what is over by itself, and tells nobody.
@@ -90,7 +94,7 @@ pub enum Broken {
 
 impl Broken {
     /// Every one of them.
-    pub const ALL: [Self; 41] = [
+    pub const ALL: [Self; 43] = [
         Self::JoinByNewPolicy,
         Self::KeepStandInActor,
         Self::KeepActorOfLostRecord,
@@ -102,6 +106,7 @@ impl Broken {
         Self::TrustOwnPage,
         Self::ListByOneOwner,
         Self::TrustHead,
+        Self::WriteBesideHead,
         Self::CompareBeforeFsync,
         Self::CountGoneCopies,
         Self::SettleOtherLife,
@@ -113,6 +118,7 @@ impl Broken {
         Self::ConfirmUnverified,
         Self::TrustEarlyCopies,
         Self::ShowUnjudged,
+        Self::ForgetWholeClock,
         Self::TrimNeededLog,
         Self::ExpireLocally,
         Self::StripUnproven,

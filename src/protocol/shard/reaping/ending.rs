@@ -69,7 +69,7 @@ impl End {
                 if item != held.item {
                     copies.ground.counters.stripped += dots.len() as u64;
                     let record = item.to_record();
-                    copies.store(partition, key, Some(&held), Held { item, record });
+                    copies.store(partition, key, Some(&held), Held::new(item, record));
                 }
                 return;
             }

@@ -39,8 +39,9 @@
 //!
 //! *Caveats.* One round at a time in a shard, one partition a round. A round asks every member, so in a cluster of
 //! thousands of nodes it is the batch of 256 items that makes it cheap. The queue is not kept over a restart: a scan in
-//! the background finds its items again. A replica that forgot its clock with a damaged record may take a late frame of
-//! a reaped item in until its exchanges have settled; the others refuse it, and it is dropped.
+//! the background finds its items again. A replica that has lost records and cannot say which forgets its clock, and
+//! may take a late frame of a reaped item in until its exchanges have settled. The others refuse it, and it is dropped;
+//! until then a sloppy read that this replica coordinates shows it.
 
 mod confirming;
 mod ending;

@@ -28,7 +28,7 @@ pub(super) fn is_to_be_judged(copies: &Copies<'_>, operation: &Operation, readin
         true => own.is_none_or(|own| own.knows(dot)),
         false => reading.get.is_known_to_all(dot),
     };
-    let obsolete = |version: &Version| state.clock().covers_up_to(version.dot) && !known(version.dot);
+    let obsolete = |version: &Version| state.clock_of(&operation.key).covers_up_to(version.dot) && !known(version.dot);
     let first = copies.ground.first_policy(operation.address.table());
     // What is here has no twins that this replica knows of, so only what others have besides is looked up.
     let twins = || twins_of_replaced((state, &operation.key), first, merged, &Context::default());
@@ -45,8 +45,9 @@ pub(super) fn retire_obsolete(copies: &Copies<'_>, operation: &mut Operation, co
     // Of a copy that cannot be read nothing can be said.
     let (Ok(copy), Some(state)) = (copy, copies.state_for(operation.partition, &operation.key)) else { return None };
     let item = copy.map(|held| held.item).unwrap_or_default();
-    if !has_lost_a_write(state.clock(), &item, reading.get.merged()) {
-        reading.get.retire(|dot| state.clock().covers_up_to(dot) && !item.knows(dot));
+    let clock = state.clock_of(&operation.key);
+    if !has_lost_a_write(clock, &item, reading.get.merged()) {
+        reading.get.retire(|dot| clock.covers_up_to(dot) && !item.knows(dot));
     }
     let first = copies.ground.first_policy(operation.address.table());
     let twins = twins_of_replaced((state, &operation.key), first, reading.get.merged(), &Context::default());

@@ -21,7 +21,9 @@ use crate::protocol::replica::open_copy;
 use crate::protocol::shard::copies::{Copies, Held, LocalCopy};
 use crate::protocol::shard::ground::{BUDGET_MS_DEFAULT, Broken, PeerIndex, Source, Ticket};
 use crate::protocol::version::{Context, Siblings};
-use crate::protocol::wire::{Failure, FailureCode, Frame, Kind, MergeReply, MergeRequest, Refused, decode_control};
+use crate::protocol::wire::{
+    Failure, FailureCode, Frame, Kind, MergeReplies, MergeReply, MergeRequest, Refused, decode_control,
+};
 
 /// All requests that clients wait for, and those whose owners are late.
 #[derive(Debug)]
@@ -71,7 +73,7 @@ impl Ledger {
             // A read does not say whether a copy is fsynced; a peer shows nothing that is not, when it fsyncs at all.
             writing.add_result(*slot, Copied::Stored { fsynced });
         }
-        let header = operation.question(copies, Kind::Merge);
+        let header = operation.question(copies, Kind::Merge).sharing_answer();
         let bytes = match operation.request.repeated(item) {
             None => MergeRequest::frame_of(header, &operation.address, item),
             Some(repeated) => {
@@ -116,7 +118,7 @@ impl Ledger {
         let (me, first) = (operation.me, copies.ground.first_policy(operation.address.table()));
         let Ok(held) = copy else { return self.copy_unknown(copies, id, me) };
         let mut item = held.as_ref().map(|held| held.item.clone()).unwrap_or_default();
-        let merged = Held { record: Bytes::new(), item: merged };
+        let merged = Held::new(merged, Bytes::new());
         let (merged, _) = copies.without_obsolete((partition, &key), held.as_ref(), merged);
         if item.join(&merged.item, first) {
             copies.retire_twins((partition, &key), first, &mut item, &Context::default());
@@ -126,7 +128,7 @@ impl Ledger {
             if room.and_then(|()| copies.check_hint_room(&key, before, record.len())).is_err() {
                 return self.copy_unknown(copies, id, me);
             }
-            copies.store(partition, &key, held.as_ref(), Held { item, record });
+            copies.store(partition, &key, held.as_ref(), Held::new(item, record));
         }
         if copies.is_stored(&key, Ticket::Operation(id)) {
             self.local_copy_stored(copies, id);
@@ -148,13 +150,18 @@ impl Ledger {
         self.write_further(copies, id);
     }
 
-    /// A peer confirmed that it holds the item.
-    pub(super) fn merge_answered(&mut self, copies: &mut Copies<'_>, peer: PeerIndex, frame: &Frame) {
-        let id = frame.header.correlation;
-        let Ok(reply) = MergeReply::decode(frame.body.clone()) else {
+    /// A peer confirmed that it holds the items of one operation, or of several.
+    pub(super) fn merges_answered(&mut self, copies: &mut Copies<'_>, peer: PeerIndex, frame: Frame) {
+        let Ok(MergeReplies { reply, further }) = MergeReplies::decode(frame.body) else {
             copies.ground.counters.answers_ignored += 1;
             return;
         };
+        for id in std::iter::once(frame.header.correlation).chain(further) {
+            self.merge_answered(copies, peer, id, reply);
+        }
+    }
+
+    fn merge_answered(&mut self, copies: &mut Copies<'_>, peer: PeerIndex, id: u64, reply: MergeReply) {
         let Some(operation) = self.operations.get_mut(id) else { return };
         // Of a write that is refused as a whole the peer holds nothing, and a read that shows what another owner knows
         // to be deleted must not be answered as if that owner agreed.

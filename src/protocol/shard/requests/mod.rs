@@ -10,6 +10,7 @@
 //! request that no owner takes is left in `unowned`: both go on here. Ranges are a machine of their own (`ranging`).
 
 mod asking;
+mod checking;
 mod judging;
 mod ledger;
 mod measures;
@@ -36,6 +37,7 @@ pub(super) use ranging::Ranges;
 pub(super) use renewal::Renewal;
 pub use slow::{SlowPeer, SlowRequest};
 
+use self::checking::{check_put, check_table};
 use self::ledger::Ledger;
 use self::operation::{Look, Operation, Purpose, PutWork, Relay, Request, Role};
 use self::operations::is_relay;
@@ -45,14 +47,15 @@ use self::replacing::{bound_consultation, is_overtaken};
 use self::retrying::recognise_retry;
 use self::stamping::wrong_clock;
 use self::timers::Timer;
-use self::writing::{check_put, knows_all, with_gathered, write};
+use self::writing::{knows_all, with_gathered, write};
 use crate::protocol::membership::WallBounds;
 use crate::protocol::replica::{ItemKey, Partition};
 use crate::protocol::ring::KeyHash;
 use crate::protocol::shard::copies::{Copies, LocalCopy, Looked, overloaded};
 use crate::protocol::shard::ground::{Broken, Destination, PeerIndex, Source, refusal};
-use crate::protocol::types::{Address, ConflictPolicy, PartitionId, Strictness};
-use crate::protocol::wire::{Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest};
+use crate::protocol::types::{ConflictPolicy, PartitionId, Strictness};
+use crate::protocol::version::Siblings;
+use crate::protocol::wire::{Failure, Frame, GetRequest, Header, Kind, PutRequest};
 
 /// What the coordination of requests keeps between two inputs.
 #[derive(Debug)]
@@ -190,6 +193,10 @@ impl Requests {
     fn go_on(&mut self, copies: &mut Copies<'_>, next: Next) {
         let Next::Write(id) = next else { return };
         let Some(operation) = self.ledger.operation(id) else { return };
+        let is_enough = |state: &Partition, ours: &Siblings| operation.writes_over_head(state, ours);
+        if let Some(head) = copies.look_at_head((operation.partition, &operation.key), is_enough) {
+            return self.coordinate(copies, id, Ok(Some(head)));
+        }
         match self.reads.look_for(copies, operation, Look::Coordinate(id)) {
             Looked::Now(copy) => self.coordinate(copies, id, copy),
             Looked::Later => {}
@@ -293,7 +300,7 @@ impl Requests {
         let next = match frame.kind() {
             Some(Kind::ReadReply) => self.reads.read_answered(ledger, copies, peer, frame),
             Some(Kind::Consulted) => self.reads.consulted(ledger, copies, peer, &frame),
-            Some(Kind::MergeReply) => return ledger.merge_answered(copies, peer, &frame),
+            Some(Kind::MergeReply) => return ledger.merges_answered(copies, peer, frame),
             Some(Kind::HintReply) => return ledger.hint_answered(copies, peer, &frame),
             Some(Kind::Error) if ledger.repeat_plainly(copies, peer, &frame) => return,
             Some(Kind::Error) => self.reads.error_answered(ledger, copies, peer, frame.header.correlation),
@@ -378,17 +385,4 @@ impl Requests {
         let next = self.reads.handle_safe(&mut self.ledger, copies, number);
         self.go_on(copies, next);
     }
-}
-
-/// The tables of data models are written by these alone. Whoever passed a request on has seen to it.
-fn check_table(address: &Address, header: &Header) -> Result<(), Failure> {
-    let table = address.table();
-    if !table.is_of_model() || header.is_by_model() || header.forwarded() {
-        return Ok(());
-    }
-    let text = format!(
-        "the table {table:?} belongs to the buckets of objects, and a plain write could lose some; use \
-         `quorate object`, or another table; an export of it is restored by `quorate import --objects`"
-    );
-    Err(Failure::new(FailureCode::BadInput, text))
 }

@@ -5,13 +5,13 @@ use bytes::Bytes;
 use super::measures::Verb;
 use super::milestones::Milestones;
 use crate::protocol::coordinator::{Get, Put, Replied, Slot, Slots};
-use crate::protocol::replica::ItemKey;
+use crate::protocol::replica::{ItemKey, Partition};
 use crate::protocol::ring::{KeyHash, LayoutId};
 use crate::protocol::shard::copies::{Copies, Held};
 use crate::protocol::shard::ground::{Ground, Now, Output, Owners, PeerIndex, Source, deadline_of, remaining_ms};
 use crate::protocol::types::limits::REPLICAS_MAX;
 use crate::protocol::types::{Address, Instant, PartitionId, Strictness};
-use crate::protocol::version::{Context, Dot, Mark, Siblings, VersionVector};
+use crate::protocol::version::{Context, Dot, Mark, Siblings, Version, VersionVector};
 use crate::protocol::wire::{Failure, Header, Kind, PutRequest, Repeated};
 
 /// A request that this shard coordinates.
@@ -87,6 +87,17 @@ impl Operation {
             charged: 0,
             milestones: Milestones::default(),
         }
+    }
+
+    /// Whether this is a write that needs no more than the head of this node's copy: it replaces every value, and is no
+    /// retry, which would send the item as it is. One that has read first has had the whole copy.
+    pub(super) fn writes_over_head(&self, state: &Partition, ours: &Siblings) -> bool {
+        let Request::Put(work) = &self.request else { return false };
+        let write_id = work.request.write_id;
+        let is_known =
+            ours.versions_of(write_id).next().is_some() || state.uses_of(write_id, &self.key).next().is_some();
+        let goes = |version: &Version| version.tombstone || work.context.covers(version.dot);
+        work.gathered.is_none() && !is_known && ours.versions().iter().all(goes)
     }
 
     /// The slots of the others.

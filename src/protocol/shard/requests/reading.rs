@@ -559,7 +559,7 @@ impl Reads {
                 copies.ground.said.push(Output::Send { peer, partition, correlation, bytes: bytes.clone() });
                 continue;
             }
-            let held = Held { item: item.clone(), record: record.clone() };
+            let held = Held::new(item.clone(), record.clone());
             match copies.look((partition, key, address), Ticket::Request(self.looks.next())) {
                 Looked::Now(copy) => copies.repair(address, partition, key, held, copy),
                 Looked::Later => self.looks.keep(Look::Repair { address: address.clone(), held }),

@@ -90,7 +90,7 @@ pub(super) fn recognise_retry(
     operation.writing = Some(Put::joint(quorums, operation.strictness));
     let record = ledger.replicate(copies, id, item, &[]);
     if news {
-        copies.store(partition, &key, before, Held { item: item.clone(), record });
+        copies.store(partition, &key, before, Held::new(item.clone(), record));
     }
     if copies.is_stored(&key, Ticket::Operation(id)) {
         ledger.local_copy_stored(copies, id);

@@ -1,5 +1,6 @@
 //! Coordinating writes: read, mint, merge, store, replicate, count copies.
 
+use super::checking::{check_growth, refuse_unfounded};
 use super::ledger::Ledger;
 use super::operation::{Operation, Request};
 use super::stamping::{clocks_of, stamp};
@@ -7,40 +8,16 @@ use crate::protocol::coordinator::Put;
 use crate::protocol::replica::{Partition, PartitionClock};
 use crate::protocol::shard::copies::{Copies, Held, has_lost_a_write};
 use crate::protocol::shard::ground::{Broken, Ticket};
-use crate::protocol::types::limits::{ITEM_BYTES_MAX, VERSIONS_MAX};
 use crate::protocol::types::{Expiry, WallTime};
-use crate::protocol::version::{ConflictPolicy, Context, Dot, Siblings, Version, checksum};
-use crate::protocol::wire::{Failure, FailureCode, PutRequest};
-
-/// Everything about a put that can be judged without the item.
-pub(super) fn check_put(copies: &Copies<'_>, request: &PutRequest) -> Result<Context, Failure> {
-    let (found, limit) = (request.value.len(), copies.ground.config.value_bytes_max);
-    if found > limit {
-        let text = format!("the value has {found} bytes; the limit here is {limit} (value_bytes_max); split it");
-        return Err(Failure::new(FailureCode::TooLarge, text));
-    }
-    let tombstone = request.want.is_delete();
-    if request.checksum != checksum(&request.address, request.write_id, tombstone, &request.value) {
-        let text = "the checksum does not match address, write id and value: the request was damaged on its way; \
-                    send it again";
-        return Err(Failure::new(FailureCode::BadInput, text));
-    }
-    if let Err(error) = request.expires_at.check(copies.now.wall) {
-        return Err(Failure::new(FailureCode::BadInput, error.to_string()));
-    }
-    if request.token.is_empty() {
-        return Ok(Context::default());
-    }
-    Context::from_token(&request.token, &request.address, &copies.ground.view.token_keys)
-        .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
-}
+use crate::protocol::version::{Context, Dot, Siblings, Version};
+use crate::protocol::wire::Failure;
 
 /// What is known here of the item that an operation writes: this node's copy, with what was read elsewhere for it.
 pub(super) fn with_gathered(copies: &mut Copies<'_>, operation: &Operation, before: Option<&Held>) -> Siblings {
     let mut item = before.map(|held| held.item.clone()).unwrap_or_default();
     let Request::Put(work) = &operation.request else { return item };
     let Some(gathered) = &work.gathered else { return item };
-    let clock = copies.state_for(operation.partition, &operation.key).map(Partition::clock);
+    let clock = copies.state_for(operation.partition, &operation.key).map(|state| state.clock_of(&operation.key));
     let clock = clock.filter(|clock| !has_lost_a_write(clock, &item, gathered));
     let obsolete = |dot: Dot| clock.is_some_and(|clock| clock.covers_up_to(dot)) && !item.knows(dot);
     let mut gathered = gathered.clone();
@@ -77,7 +54,7 @@ pub(super) fn write(
     let hlc = stamp(clocks, item.hlc().max(context.hlc), policy, carries)?;
     let (partition, key, request) = (operation.partition, operation.key.clone(), &work.request);
     check_growth(&item, &context, request, policy)?;
-    let replaced = before.map_or(0, |held| held.record.len());
+    let replaced = before.map_or(0, Held::stored_bytes);
     // What was read elsewhere is kept with it, and the vector grows by the client's at most.
     let grown = item.record_bytes() + request.value.len() + request.token.len() + HINT_GROWTH_BYTES;
     let room = copies.check_hint_room(&key, replaced, grown);
@@ -110,7 +87,8 @@ pub(super) fn write(
     let quorums = copies.ground.quorums(&operation.owners, work.w, Broken::CountOldCrewOnly);
     operation.writing = Some(Put::joint(quorums, operation.strictness));
     let record = ledger.replicate(copies, id, &item, &[]);
-    copies.store(partition, &key, before, Held { item, record });
+    copies.held.batch.coordinated.push(copies.held.batch.mutations.len());
+    copies.store(partition, &key, before, Held::new(item, record));
     copies.is_stored(&key, Ticket::Operation(id));
     Ok(())
 }
@@ -124,53 +102,6 @@ pub(super) fn knows_all(clock: Option<&PartitionClock>, item: &Siblings, seen: &
     let past = item.context();
     let own = seen.own.is_none_or(|dot| item.knows(dot) || clock.covers_up_to(dot));
     own && seen.vector.iter().all(|dot| past.covers(dot) || clock.covers_up_to(dot))
-}
-
-/// The context of a write names its client's last write by one dot, seen without the siblings beside it. Replacing it
-/// puts an entry into the vector that covers the earlier dots of its actor too, so whoever does that must hold, or know
-/// replaced, what those are: a coordinator that found the write nowhere would drop a sibling that nobody has seen.
-fn refuse_unfounded(item: &Siblings, context: &Context, policy: ConflictPolicy) -> Result<(), Failure> {
-    match context.own {
-        Some(own) if policy == ConflictPolicy::Siblings && !item.knows(own) => {
-            let text = format!(
-                "the write replaces {own}, its client's last one, and no replica that has that one could be read; \
-                 nothing was written; ask again, or read the item and write with the context of that read"
-            );
-            Err(Failure::new(FailureCode::QuorumNotMet, text))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Limits bind new client puts only; a merge never refuses.
-fn check_growth(
-    item: &Siblings,
-    context: &Context,
-    request: &PutRequest,
-    policy: ConflictPolicy,
-) -> Result<(), Failure> {
-    if policy == ConflictPolicy::LastWriterWins {
-        return Ok(());
-    }
-    let kept = item.versions().iter().filter(|version| !context.covers(version.dot));
-    let (count, bytes) = kept.fold((0, 0), |(count, bytes), version| (count + 1, bytes + version.value.len()));
-    if count >= VERSIONS_MAX {
-        let text = format!(
-            "the item has {count} concurrent versions; the limit is {VERSIONS_MAX}: read it, merge them, and write the \
-             result with the context of that read"
-        );
-        return Err(Failure::new(FailureCode::TooLarge, text));
-    }
-    let bytes = bytes + request.value.len();
-    if bytes > ITEM_BYTES_MAX {
-        let text = format!(
-            "the item's {} versions would have {bytes} bytes; the limit is {ITEM_BYTES_MAX}: read it, merge them, and \
-             write the result with the context of that read",
-            count + 1
-        );
-        return Err(Failure::new(FailureCode::TooLarge, text));
-    }
-    Ok(())
 }
 
 /// What a new version adds to a hint's record beside its value, generously.

@@ -1,11 +1,11 @@
 //! What peers give: an item is verified, and joined into this node's copy or into a hint for an owner.
 
-use crate::protocol::replica::{ItemKey, open_copy};
+use crate::protocol::replica::{ItemKey, Partition, open_copy};
 use crate::protocol::ring::{KeyHash, partition_of};
-use crate::protocol::shard::copies::{Copies, Held, LocalCopy, Looked, overloaded};
+use crate::protocol::shard::copies::{Copies, Held, LocalCopy, Looked, overloaded, replaces_values};
 use crate::protocol::shard::ground::{Destination, Questions, Source, Ticket, refusal};
 use crate::protocol::types::{Address, PartitionId};
-use crate::protocol::version::Retired;
+use crate::protocol::version::{Retired, Siblings};
 use crate::protocol::wire::{
     Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest, Refused, Repeated,
 };
@@ -50,7 +50,7 @@ impl Merging {
         if let Some(repeated) = repeated {
             copies.note_confirmed((partition, &key), repeated);
         }
-        self.merge_into(copies, (source, header), (partition, &key, &address), Held { item, record })
+        self.merge_into(copies, (source, header), (partition, &key, &address), Held::new(item, record))
     }
 
     pub(crate) fn accept_hint(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
@@ -87,7 +87,7 @@ impl Merging {
         let item = open_copy(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("the item to keep is damaged: {error}")))?;
         let key = ItemKey::new(&address, hash).hinted(home, partition);
-        self.merge_into(copies, (source, header), (partition, &key, &address), Held { item, record })
+        self.merge_into(copies, (source, header), (partition, &key, &address), Held::new(item, record))
     }
 
     /// Looks at this node's copy, or at a hint, and joins a peer's item into it.
@@ -98,6 +98,13 @@ impl Merging {
         (partition, key, address): (PartitionId, &ItemKey, &Address),
         held: Held,
     ) -> Result<(), Failure> {
+        let first = copies.ground.first_policy(address.table());
+        let is_enough =
+            |state: &Partition, ours: &Siblings| replaces_values(&held.item, ours, state.clock_of(key), first);
+        if let Some(head) = copies.look_at_head((partition, key), is_enough) {
+            Self::merge(copies, (source, header), address, partition, key, held, Ok(Some(head)));
+            return Ok(());
+        }
         let ticket = Ticket::Merging(self.waiting.next());
         match copies.look((partition, key, address), ticket) {
             Looked::Now(copy) => Self::merge(copies, (source, header), address, partition, key, held, copy),
@@ -146,7 +153,7 @@ impl Merging {
                 return;
             }
         };
-        let before = ours.as_ref().map_or(0, |held| held.record.len());
+        let before = ours.as_ref().map_or(0, Held::stored_bytes);
         copies.note_overtaken(partition, key, ours.as_ref(), &theirs.item);
         // A last write may lose in the join, and then no record here ever has it.
         let may_lose = ours.is_some() && copies.ground.view.may_have_last_writes(address.table());

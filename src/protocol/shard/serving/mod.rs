@@ -12,11 +12,9 @@ pub(super) use comparing::Comparing;
 pub(super) use merging::Merging;
 pub(super) use scans::Scans;
 
-use crate::protocol::replica::ItemKey;
+use crate::protocol::replica::{HEAD_ABOVE_BYTES, ItemKey};
 use crate::protocol::ring::KeyHash;
-use crate::protocol::shard::copies::{
-    Copies, Extent, Gather, Gathers, HEAD_ABOVE_BYTES, LocalCopy, Looked, overloaded,
-};
+use crate::protocol::shard::copies::{Copies, Extent, Gather, Gathers, LocalCopy, Looked, overloaded};
 use crate::protocol::shard::ground::{Destination, Questions, Source, Ticket, refusal};
 use crate::protocol::types::{Address, PartitionId};
 use crate::protocol::version::Head;
@@ -70,9 +68,7 @@ impl Serving {
             Err(_) => return ReadResult::Unreadable,
         };
         match extent {
-            Extent::HeadIfLarge | Extent::For { may_be_head: true, .. }
-                if held.item.value_bytes() > HEAD_ABOVE_BYTES =>
-            {
+            _ if held.is_head() || extent.may_be_head() && held.item.value_bytes() > HEAD_ABOVE_BYTES => {
                 match Head::of(&held.record) {
                     Ok(causal) => {
                         copies.ground.counters.heads_sent += 1;
@@ -271,8 +267,12 @@ impl Serving {
     ) {
         copies.ground.counters.replica_reads += 1;
         let key = ItemKey::new(address, hash);
-        let ticket = Ticket::Serving(self.served.next());
-        match copies.look((partition, &key, address), ticket) {
+        let head = extent.may_be_head().then(|| copies.look_at_head((partition, &key), |_, _| true)).flatten();
+        let looked = match head {
+            Some(head) => Looked::Now(Ok(Some(head))),
+            None => copies.look((partition, &key, address), Ticket::Serving(self.served.next())),
+        };
+        match looked {
             Looked::Now(copy) => Self::send_copy(copies, (source, header.correlation), partition, &key, copy, &extent),
             Looked::Later => self.served.keep(Served::Read { source, header, extent }),
             Looked::Full => copies.ground.reply_failure(source, header.correlation, &overloaded()),

@@ -7,8 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::cluster::{Cluster, Flight, Told, address, put_of, table_address, values};
+use super::exchanges::{exchange, place};
+use crate::protocol::merkle::item_hash;
 use crate::protocol::types::{Address, Durability, Strictness};
-use crate::protocol::wire::{Body, GetRequest, Kind};
+use crate::protocol::wire::{Body, GetRequest, Kind, MergeReplies, MergeReply, PutRequest};
 
 const LARGE: usize = 10_000;
 /// The result of a `ReadReply` that is a head, and of one that is a part.
@@ -272,4 +274,85 @@ fn head_that_makes_no_sense_is_no_answer() {
         }
         assert!(matches!(cluster.told_now(id), Told::Got(reply) if values(&reply) == [large("a")]), "{damage:?}");
     }
+}
+
+/// Three nodes that have a large value of `k`, with its head in memory. Lookups are never answered.
+fn three_with_heads() -> (Cluster, Address, Bytes) {
+    let (mut cluster, k) = three();
+    let token = cluster.get(0, &k, 3).got().token;
+    exchange(&mut cluster);
+    for node in &mut cluster.nodes {
+        (node.disk.has_heads_in_memory, node.disk.slow) = (true, true);
+    }
+    (cluster, k, token)
+}
+
+fn lookups(cluster: &Cluster) -> Vec<usize> {
+    cluster.nodes.iter().map(|node| node.disk.pending.len()).collect()
+}
+
+fn let_disks_answer(cluster: &mut Cluster) {
+    for at in 0..3 {
+        cluster.nodes[at].disk.slow = false;
+        cluster.disk_answers(at);
+    }
+    cluster.settle();
+}
+
+#[test]
+fn write_that_replaces_all_values_reads_none_and_leaves_the_trees_right() {
+    let (mut cluster, k, token) = three_with_heads();
+    cluster.put(0, &PutRequest { w: 3, ..put_of(&k, 2, &large("b"), &token) }).put();
+    assert_eq!(lookups(&cluster), [0, 0, 0]);
+    let (partition, key) = place(&cluster, &k);
+    for node in &cluster.nodes {
+        let stored = item_hash(&key, &node.disk.items[&(partition, key.clone())]);
+        assert_eq!(node.shard.as_ref().unwrap().tree(partition).unwrap().root(), stored);
+    }
+    cluster.nodes[0].disk.slow = false;
+    assert_eq!(values(&cluster.get(0, &k, 3).got()), [large("b")]);
+    assert_eq!(lookups(&cluster), [0, 0, 0], "who is asked for a head reads nothing either");
+}
+
+#[test]
+fn rule_5_a_write_that_keeps_a_sibling_reads_its_value() {
+    let (mut cluster, k) = three();
+    let token = cluster.get(0, &k, 3).got().token;
+    put(&mut cluster, 0, &k, 2, &large("b"));
+    for node in &mut cluster.nodes {
+        node.disk.has_heads_in_memory = true;
+    }
+    cluster.put(0, &PutRequest { w: 3, ..put_of(&k, 3, &large("c"), &token) }).put();
+    for at in 0..3 {
+        assert_eq!(values(&cluster.get(at, &k, 1).got()), [large("b"), large("c")], "at n{}", at + 1);
+    }
+}
+
+#[test]
+fn rule_3_a_retry_reads_the_values_that_it_sends() {
+    let (mut cluster, k, token) = three_with_heads();
+    let first = PutRequest { w: 3, ..put_of(&k, 2, &large("b"), &token) };
+    let told = cluster.put(0, &first).put();
+    let retry = cluster.ask_put(0, &first);
+    assert_eq!(lookups(&cluster), [1, 0, 0]);
+    let_disks_answer(&mut cluster);
+    assert_eq!(cluster.told_now(retry).put().dot, told.dot);
+}
+
+#[test]
+fn one_answer_to_several_merges_counts_for_each() {
+    let mut cluster = Cluster::new(3, 3, Durability::Os);
+    let asked = ["a", "b", "c"].map(|key| cluster.ask_put(0, &put_of(&address(key), 1, "v", &Bytes::new())));
+    let merges: Vec<Flight> = cluster.flights.drain(..).filter(|flight| flight.to == 1).collect();
+    assert!(merges.iter().all(|flight| flight.frame.header.shares_answer()));
+    for flight in merges {
+        cluster.deliver(flight);
+    }
+    let mut answers: Vec<Flight> = cluster.flights.drain(..).collect();
+    let reply = MergeReply::decode(answers[0].frame.body.clone()).unwrap();
+    // One of them twice, and one that nobody has asked.
+    let second = answers[1].frame.header.correlation;
+    answers[0].frame.body = MergeReplies { reply, further: vec![second, u64::MAX, second] }.to_body();
+    cluster.deliver(answers.swap_remove(0));
+    assert_eq!(asked.map(|id| cluster.told.contains_key(&id)), [true, true, false]);
 }

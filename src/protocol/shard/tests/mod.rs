@@ -2,6 +2,7 @@
 
 mod backups;
 mod cluster;
+mod disk;
 mod exchanges;
 mod expiring;
 mod failures;

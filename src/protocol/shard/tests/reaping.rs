@@ -148,6 +148,48 @@ fn rule_8_a_late_frame_does_not_bring_a_reaped_item_back() {
 }
 
 /// The other half of it: what comes late is the tombstone, and it must not take the new value along.
+/// With the damaged record of one item the clock is forgotten, which is all that is left of another one.
+#[test]
+fn rule_8_a_late_frame_does_not_bring_a_reaped_item_back_beside_a_record_that_has_rotted() {
+    for broken in [None, Some(Broken::ForgetWholeClock)] {
+        let mut cluster = three(Durability::Os);
+        cluster.break_rule(broken);
+        let k = address("k");
+        let mut others = (0..).map(|number| address(&format!("other {number}")));
+        let other = others.find(|other| place(&cluster, other).0 == place(&cluster, &k).0).unwrap();
+        let (_, late) = written(&mut cluster, &k, 1, "old");
+        delete(&mut cluster, 0, &k, 2);
+        put(&mut cluster, 0, &other, 3, "rots");
+        exchange(&mut cluster);
+        rot(&mut cluster, 2, &other);
+        cluster.lose = Box::new(|flight: &Flight| flight.frame.kind() == Some(Kind::Compare));
+        cluster.get(2, &other, 2).got();
+        assert_eq!(counters(&cluster, 2).restored, 1);
+        cluster.deliver(late);
+        cluster.settle();
+        assert_eq!(is_stored(&cluster, 2, &k), broken.is_some());
+    }
+}
+
+/// The clock that is kept for other items would call it obsolete, and of two owners the other one would drop it.
+#[test]
+fn rule_8_a_record_that_is_gone_beside_one_that_has_rotted_is_restored() {
+    let mut cluster = Cluster::new(2, 2, Durability::Os);
+    let k = address("k");
+    let mut others = (0..).map(|number| address(&format!("other {number}")));
+    let other = others.find(|other| place(&cluster, other).0 == place(&cluster, &k).0).unwrap();
+    put(&mut cluster, 0, &k, 1, "gone");
+    put(&mut cluster, 0, &other, 2, "rots");
+    exchange(&mut cluster);
+    let gone = place(&cluster, &k);
+    cluster.nodes[1].disk.items.remove(&gone);
+    rot(&mut cluster, 1, &other);
+    cluster.get(1, &other, 1).got();
+    exchange(&mut cluster);
+    assert_eq!((counters(&cluster, 1).restored, counters(&cluster, 1).rot_found), (1, 1));
+    assert_eq!(values(&cluster.get(1, &k, 1).got()), ["gone"]);
+}
+
 #[test]
 fn rule_8_a_late_tombstone_does_not_delete_what_was_created_after_it_was_reaped() {
     let mut cluster = three(Durability::Os);
