@@ -218,8 +218,9 @@ impl Tree {
     }
 
     /// The leaves whose sums are others in another tree.
-    pub fn differing_leaves(&self, other: &Self) -> impl Iterator<Item = usize> {
-        (0..LEAVES).filter(|leaf| self.sums[*leaf] != other.sums[*leaf])
+    #[must_use]
+    pub fn differing_leaves(&self, other: &Self) -> Vec<usize> {
+        (0..LEAVES).filter(|leaf| self.sums[*leaf] != other.sums[*leaf]).collect()
     }
 
     fn shift(&mut self, key: &Bytes, partition_bits: u32, before: u64, after: u64) {

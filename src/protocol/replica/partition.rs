@@ -28,8 +28,8 @@ struct Actor {
 }
 
 /// The clock as it would be had it not been forgotten with damaged records. Outside their leaves of the hash tree it
-/// holds still, unless the tree that is built again says otherwise. It is told to nobody, who could not tell the leaves
-/// apart, and ends with the process, as all late frames do.
+/// holds still. It is told to nobody, who could not tell the leaves apart, and ends with the process, as all late
+/// frames do.
 #[derive(Debug, Default)]
 struct FormerClock {
     clock: PartitionClock,
@@ -140,11 +140,11 @@ impl Partition {
 
     /// Forgets what is covered: a record was lost, and nobody knows which dots were in it. The next completed exchanges
     /// bring back what the other owners cover. Until then a late frame would bring in what was reaped: so where it is
-    /// known which record it was, items elsewhere are judged as before.
-    pub fn forget_clock(&mut self, lost: Option<&ItemKey>, partition_bits: u32) {
+    /// known in which leaves of the hash tree the loss is, items elsewhere are judged as before.
+    pub fn forget_clock(&mut self, lost: Option<&[usize]>, partition_bits: u32) {
         let mut former = FormerClock { partition_bits, ..self.former.take().unwrap_or_default() };
         former.clock.join(&std::mem::take(&mut self.clock));
-        former.lost_leaves.extend(lost.map(|key| leaf_of(key.as_bytes(), partition_bits)));
+        former.lost_leaves.extend(lost.unwrap_or_default());
         self.former = lost.map(|_| former);
         self.clock_unlogged = true;
     }

@@ -137,11 +137,11 @@ impl Exchanges {
             Built::Partly => {}
             Built::Kept => copies.ground.counters.trees_built += 1,
             Built::Verified => copies.ground.counters.trees_verified += 1,
-            Built::Differs(partition) => {
+            Built::Differs(partition, leaves) => {
                 copies.ground.counters.rot_found += 1;
                 copies.storage.distrust_memory();
                 // What is gone without a trace is still in the clock, which would call it obsolete.
-                copies.forget_past(partition, None);
+                copies.forget_past(partition, Some(&leaves));
             }
         }
         self.look_by(copies.now.instant);

@@ -56,7 +56,8 @@ pub(super) fn handle_copy(copies: &mut Copies<'_>, key: &ItemKey, copy: &LocalCo
         return;
     }
     let partition = damaged.partition;
-    copies.forget_past(partition, Some(key));
+    let leaf = leaf_of(key.as_bytes(), copies.ground.view.layout.partition_bits());
+    copies.forget_past(partition, Some(&[leaf]));
     copies.ground.counters.restored += 1;
     let aside = Mutation { partition, key: key.quarantined(), value: Some(damaged.record) };
     copies.held.batch.mutations.push(aside);
@@ -68,5 +69,5 @@ pub(super) fn handle_copy(copies: &mut Copies<'_>, key: &ItemKey, copy: &LocalCo
         copies.store(partition, key, None, Held::new(damaged.merged, record));
     }
     // What the sums have of the damaged record is not known.
-    copies.held.trees.rebuild_for(partition, leaf_of(key.as_bytes(), copies.ground.view.layout.partition_bits()));
+    copies.held.trees.rebuild_for(partition, leaf);
 }

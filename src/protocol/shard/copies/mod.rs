@@ -306,6 +306,7 @@ impl Copies<'_> {
             return (theirs, Retired::default());
         }
         if ours.is_some_and(|ours| has_lost_a_write(clock, &ours.item, &theirs.item)) {
+            // What else is gone with it the tree need not know: it may have been built since.
             self.forget_past(partition, None);
             // The sums have what the disk has lost.
             self.held.trees.rebuild(partition);
@@ -558,9 +559,9 @@ impl Copies<'_> {
         (self.held.lives.of(partition), news.map(|clock| clock.to_record(0)).unwrap_or_default())
     }
 
-    /// A record is lost, this one if that is known: so is what it said of the past, and with it what the clock and
-    /// running exchanges rest on.
-    pub(super) fn forget_past(&mut self, partition: PartitionId, lost: Option<&ItemKey>) {
+    /// Records are lost, in these leaves if that is known: so is what they said of the past, and with it what the clock
+    /// and running exchanges rest on.
+    pub(super) fn forget_past(&mut self, partition: PartitionId, lost: Option<&[usize]>) {
         self.ground.counters.clocks_forgotten += 1;
         self.held.lives.renew(partition);
         if let Some(state) = self.held.partitions.get_mut(&partition) {

@@ -65,7 +65,7 @@ pub(crate) struct Trees {
 }
 
 /// What became of a page.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Built {
     /// Not the end of a tree.
     Partly,
@@ -73,8 +73,8 @@ pub(crate) enum Built {
     Kept,
     /// What is on the disk is what it should be.
     Verified,
-    /// Bytes of this partition changed without a write.
-    Differs(PartitionId),
+    /// Bytes of this partition changed without a write, in these leaves.
+    Differs(PartitionId, Vec<usize>),
 }
 
 impl Trees {
@@ -288,21 +288,18 @@ impl Trees {
         queue.retain(|waiting| *waiting != partition);
         match (which, self.second.remove(&partition)) {
             (Which::Second, Some(second)) => {
-                let differs = self.kept.get(&partition).is_some_and(|kept| kept.is_ready() && *kept != second);
+                let kept = self.kept.get(&partition).filter(|kept| kept.is_ready());
+                let leaves = kept.map(|kept| kept.differing_leaves(&second)).unwrap_or_default();
                 self.kept.insert(partition, second);
-                if differs { Built::Differs(partition) } else { Built::Verified }
+                if leaves.is_empty() { Built::Verified } else { Built::Differs(partition, leaves) }
             }
             (Which::Kept, second) => {
                 self.second.extend(second.map(|second| (partition, second)));
-                let differs = |(former, leaves): (Tree, BTreeSet<usize>)| {
-                    let built = self.kept.get(&partition);
-                    built.is_some_and(|built| built.differing_leaves(&former).any(|leaf| !leaves.contains(&leaf)))
-                };
-                if self.former.remove(&partition).is_some_and(differs) {
-                    Built::Differs(partition)
-                } else {
-                    Built::Kept
-                }
+                let before = self.former.remove(&partition).zip(self.kept.get(&partition));
+                let Some(((former, known), built)) = before else { return Built::Kept };
+                let leaves = built.differing_leaves(&former);
+                let is_known = leaves.iter().all(|leaf| known.contains(leaf));
+                if is_known { Built::Kept } else { Built::Differs(partition, leaves) }
             }
             (Which::Second, None) => Built::Partly,
         }

@@ -39,9 +39,10 @@
 //!
 //! *Caveats.* One round at a time in a shard, one partition a round. A round asks every member, so in a cluster of
 //! thousands of nodes it is the batch of 256 items that makes it cheap. The queue is not kept over a restart: a scan in
-//! the background finds its items again. A replica that has lost records and cannot say which forgets its clock, and
-//! may take a late frame of a reaped item in until its exchanges have settled. The others refuse it, and it is dropped;
-//! until then a sloppy read that this replica coordinates shows it.
+//! the background finds its items again. A replica that has lost records forgets its clock for their leaves of the
+//! tree, or for all where it cannot say which. There it may take a late frame of a reaped item in until its exchanges
+//! have settled. The others refuse it, and it is dropped; until then a sloppy read that this replica coordinates shows
+//! it.
 
 mod confirming;
 mod ending;

@@ -151,7 +151,8 @@ fn rule_8_a_late_frame_does_not_bring_a_reaped_item_back() {
 /// With the damaged record of one item the clock is forgotten, which is all that is left of another one.
 #[test]
 fn rule_8_a_late_frame_does_not_bring_a_reaped_item_back_beside_a_record_that_has_rotted() {
-    for broken in [None, Some(Broken::ForgetWholeClock)] {
+    let broken = Some(Broken::ForgetWholeClock);
+    for (broken, is_read) in [(None, true), (broken, true), (None, false), (broken, false)] {
         let mut cluster = three(Durability::Os);
         cluster.break_rule(broken);
         let k = address("k");
@@ -163,8 +164,14 @@ fn rule_8_a_late_frame_does_not_bring_a_reaped_item_back_beside_a_record_that_ha
         exchange(&mut cluster);
         rot(&mut cluster, 2, &other);
         cluster.lose = Box::new(|flight: &Flight| flight.frame.kind() == Some(Kind::Compare));
-        cluster.get(2, &other, 2).got();
-        assert_eq!(counters(&cluster, 2).restored, 1);
+        if is_read {
+            cluster.get(2, &other, 2).got();
+        } else {
+            let now = cluster.now;
+            cluster.nodes[2].shard.as_mut().unwrap().verify(now);
+            exchange(&mut cluster);
+        }
+        assert_eq!(counters(&cluster, 2).clocks_forgotten, 1);
         cluster.deliver(late);
         cluster.settle();
         assert_eq!(is_stored(&cluster, 2, &k), broken.is_some());
