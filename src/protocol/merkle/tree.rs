@@ -217,12 +217,6 @@ impl Tree {
         self.sums.get(inner * FANOUT..(inner + 1) * FANOUT).unwrap_or(&[])
     }
 
-    /// The leaves whose sums are others in another tree.
-    #[must_use]
-    pub fn differing_leaves(&self, other: &Self) -> Vec<usize> {
-        (0..LEAVES).filter(|leaf| self.sums[*leaf] != other.sums[*leaf]).collect()
-    }
-
     fn shift(&mut self, key: &Bytes, partition_bits: u32, before: u64, after: u64) {
         let change = after.wrapping_sub(before);
         self.root = self.root.wrapping_add(change);

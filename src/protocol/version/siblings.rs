@@ -348,7 +348,7 @@ impl Siblings {
         let before = self.clone();
         // Between last writes causality is not asked: every coordinator raised its stamp above what it replaced, so the
         // greatest stamp is never an old one, and a maximum of a total order cannot depend on the order of joins.
-        let by_stamps = self.has_only_last(first) && other.has_only_last(first);
+        let by_stamps = are_only_last(&self.versions, first) && are_only_last(&other.versions, first);
         if !by_stamps {
             let holds = |dot: Dot| other.versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
             self.versions.retain(|held| holds(held.dot) || !other.vector.covers(held.dot));
@@ -361,12 +361,6 @@ impl Siblings {
         self.vector.join(&other.vector);
         self.settle(first);
         *self != before
-    }
-
-    /// Whether nothing but last writes was ever joined to what is here, as far as this tells.
-    fn has_only_last(&self, first: ConflictPolicy) -> bool {
-        let is_last = |version: &Version| version.policy(first) == ConflictPolicy::LastWriterWins;
-        self.versions.iter().all(is_last) && (first == ConflictPolicy::LastWriterWins || !self.versions.is_empty())
     }
 
     /// Whether nothing here has a value: only deletes, or nothing but a past.
@@ -486,4 +480,10 @@ impl Siblings {
             stays
         });
     }
+}
+
+/// Whether nothing but last writes was ever joined to an item, as far as its versions tell.
+fn are_only_last(versions: &[Version], first: ConflictPolicy) -> bool {
+    let is_last = |version: &Version| version.policy(first) == ConflictPolicy::LastWriterWins;
+    versions.iter().all(is_last) && (first == ConflictPolicy::LastWriterWins || !versions.is_empty())
 }

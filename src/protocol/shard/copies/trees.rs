@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::protocol::merkle::{Tree, TreeStamp};
+use crate::protocol::merkle::{FANOUT, Tree, TreeStamp};
 use crate::protocol::replica::{Batch, ItemPage, KeyKind, Mutation, lies_with_hints};
 use crate::protocol::shard::ground::{Now, Throttle};
 use crate::protocol::types::{Instant, PartitionId, WallTime};
@@ -289,7 +289,7 @@ impl Trees {
         match (which, self.second.remove(&partition)) {
             (Which::Second, Some(second)) => {
                 let kept = self.kept.get(&partition).filter(|kept| kept.is_ready());
-                let leaves = kept.map(|kept| kept.differing_leaves(&second)).unwrap_or_default();
+                let leaves = kept.map(|kept| differing_leaves(kept, &second)).unwrap_or_default();
                 self.kept.insert(partition, second);
                 if leaves.is_empty() { Built::Verified } else { Built::Differs(partition, leaves) }
             }
@@ -297,13 +297,19 @@ impl Trees {
                 self.second.extend(second.map(|second| (partition, second)));
                 let before = self.former.remove(&partition).zip(self.kept.get(&partition));
                 let Some(((former, known), built)) = before else { return Built::Kept };
-                let leaves = built.differing_leaves(&former);
+                let leaves = differing_leaves(built, &former);
                 let is_known = leaves.iter().all(|leaf| known.contains(leaf));
                 if is_known { Built::Kept } else { Built::Differs(partition, leaves) }
             }
             (Which::Second, None) => Built::Partly,
         }
     }
+}
+
+/// The leaves in which two trees have other sums.
+fn differing_leaves(one: &Tree, other: &Tree) -> Vec<usize> {
+    let sums = (0..FANOUT).flat_map(|inner| one.leaves(inner).iter().zip(other.leaves(inner)));
+    sums.enumerate().filter(|(_, (one, other))| one != other).map(|(leaf, _)| leaf).collect()
 }
 
 #[cfg(test)]

@@ -1,11 +1,17 @@
 //! The end of an item, or of a part of its past, that all owners confirmed.
 
+use bytes::Bytes;
+
 use crate::protocol::merkle::item_hash;
 use crate::protocol::replica::{ItemKey, Mutation};
 use crate::protocol::shard::copies::{Copies, Held, LocalCopy};
-use crate::protocol::shard::ground::Broken;
+use crate::protocol::shard::ground::{Broken, Correlation, Output, PeerIndex};
 use crate::protocol::types::{Address, PartitionId, WallTime};
 use crate::protocol::version::{ConflictPolicy, VersionVector};
+use crate::protocol::wire::{Frame, Kind, MergeRequest};
+
+/// How long an owner has to take back what it called obsolete, milliseconds.
+const CONTESTED_BUDGET_MS: u32 = 5_000;
 
 /// Whether somebody's clock may still give a stamp that is not above that of a last write, which deleted the item.
 ///
@@ -33,6 +39,9 @@ pub(super) enum End {
     Drop,
     /// All owners confirmed it, and that these entries of its past are of ended actors: they are removed from it.
     Strip(VersionVector),
+    /// These owners call it obsolete, and one that counts has it: they have lost it, and are given it back. The answers
+    /// may be far apart in time, but nothing is reaped that this replica has not seen deleted.
+    Contest(Vec<u16>),
 }
 
 impl End {
@@ -61,6 +70,12 @@ impl End {
         match self {
             End::Reap if covered && held.item.is_dead() => {}
             End::Drop => {}
+            End::Contest(peers) => {
+                for peer in peers {
+                    send_contested(copies, partition, *peer, key, &held.record);
+                }
+                return;
+            }
             End::Strip(entries) if covered => {
                 state.bury(entries);
                 let dots: Vec<_> =
@@ -84,4 +99,16 @@ impl End {
         copies.held.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
         copies.held.items.note_removed(key);
     }
+}
+
+fn send_contested(copies: &mut Copies<'_>, partition: PartitionId, peer: u16, key: &ItemKey, record: &Bytes) {
+    let Some((_, address)) = key.parts() else { return };
+    copies.ground.counters.contested += 1;
+    let request = MergeRequest { address, record: record.clone() };
+    let correlation = Correlation::errand(0);
+    let header = copies.ground.question(Kind::Merge, correlation, CONTESTED_BUDGET_MS, partition).as_contested();
+    let bytes = Frame::of(header, &request);
+    let peer = PeerIndex::new(peer);
+    copies.ground.peers.asked(peer, copies.now.instant);
+    copies.ground.said.push(Output::Send { peer, partition, correlation, bytes });
 }

@@ -52,21 +52,18 @@ pub(super) use confirming::Confirms;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-
 use self::ending::{End, is_stamp_near};
 use self::scanning::Scan;
 use crate::protocol::anti_entropy::Pair;
 use crate::protocol::merkle::item_hash;
 use crate::protocol::replica::{ItemKey, Partition};
 use crate::protocol::shard::copies::{Candidate, Copies, Holdings, LocalCopy, Looked, Note, too_many};
-use crate::protocol::shard::ground::{Broken, Correlation, Ground, Output, PeerIndex, Questions, Ticket};
+use crate::protocol::shard::ground::{Broken, Ground, PeerIndex, Questions, Ticket};
 use crate::protocol::types::limits::VECTOR_ENTRIES_KEPT;
 use crate::protocol::types::{ActorId, Instant, PartitionId};
 use crate::protocol::version::{Siblings, VersionVector};
 use crate::protocol::wire::{
-    ConfirmReply, ConfirmRequest, Confirmed, Frame, Kind, MergeRequest, REAPING_ITEMS_MAX, ReapRequest, Reapable,
-    Reaped,
+    ConfirmReply, ConfirmRequest, Confirmed, Frame, Kind, REAPING_ITEMS_MAX, ReapRequest, Reapable, Reaped,
 };
 
 /// A round to which nothing happens for so long is given up.
@@ -80,7 +77,6 @@ struct Weighed {
     candidate: Candidate,
     hash: u64,
     item: Siblings,
-    record: Bytes,
     /// Some clock may still give a stamp that is not above its own: nobody may reap it yet.
     is_near: bool,
     answers: BTreeMap<u16, Confirmed>,
@@ -272,14 +268,8 @@ impl Reaping {
         let mut places = Vec::with_capacity(items.len());
         for (key, candidate) in items {
             let Some((_, address)) = key.parts() else { continue };
-            let weighed = Weighed {
-                candidate,
-                hash: 0,
-                item: Siblings::default(),
-                record: Bytes::new(),
-                is_near: false,
-                answers: BTreeMap::new(),
-            };
+            let weighed =
+                Weighed { candidate, hash: 0, item: Siblings::default(), is_near: false, answers: BTreeMap::new() };
             round.items.insert(key.clone(), weighed);
             places.push((key, address));
         }
@@ -365,7 +355,7 @@ impl Reaping {
                 let wanted = weighed.candidate.refused || item.is_dead() || item.vector().len() > VECTOR_ENTRIES_KEPT;
                 let whole = clock.covers_past(&item.context());
                 weighed.hash = item_hash(key.as_bytes(), &held.record);
-                (weighed.item, weighed.record) = (item, held.record);
+                weighed.item = item;
                 weighed.candidate.gap = false;
                 weighed.is_near = near;
                 if wanted && (whole || weighed.candidate.refused || unproven) {
@@ -538,7 +528,7 @@ impl Reaping {
             self.end_here(copies, (partition, &key), hash, End::Drop);
         }
         for (key, weighed) in blocked {
-            Self::settle_blocked(copies, partition, key, &weighed);
+            self.settle_blocked(copies, partition, key, &weighed);
         }
         let Some(round) = &mut self.round else { return };
         if round.items.is_empty() {
@@ -582,7 +572,7 @@ impl Reaping {
     }
 
     /// The owners do not agree about an item.
-    fn settle_blocked(copies: &mut Copies<'_>, partition: PartitionId, key: ItemKey, weighed: &Weighed) {
+    fn settle_blocked(&mut self, copies: &mut Copies<'_>, partition: PartitionId, key: ItemKey, weighed: &Weighed) {
         let of = |which: &[Confirmed]| {
             let with = weighed.answers.iter().filter(|(_, answer)| which.contains(answer));
             with.map(|(peer, _)| *peer).collect::<Vec<u16>>()
@@ -597,28 +587,12 @@ impl Reaping {
         let held = of(&[Confirmed::Same, Confirmed::SameUncovered]);
         if weighed.candidate.refused && !weighed.item.is_dead() && !held.is_empty() {
             // An owner that counts has the same value: whoever calls it obsolete has lost it.
-            for peer in of(&[Confirmed::Obsolete]) {
-                Self::send_contested(copies, partition, peer, &key, &weighed.record);
-            }
-            return;
+            return self.end_here(copies, (partition, &key), weighed.hash, End::Contest(of(&[Confirmed::Obsolete])));
         }
         for peer in of(&[Confirmed::Different, Confirmed::SameUncovered, Confirmed::AbsentUncovered]) {
             copies.held.notes.push(Note::Disturbed(Pair { partition, peer }));
         }
         copies.held.reapable.again(copies.now.instant, partition, key, weighed.candidate);
-    }
-
-    fn send_contested(copies: &mut Copies<'_>, partition: PartitionId, peer: u16, key: &ItemKey, record: &Bytes) {
-        let Some((_, address)) = key.parts() else { return };
-        copies.ground.counters.contested += 1;
-        let request = MergeRequest { address, record: record.clone() };
-        let correlation = Correlation::errand(0);
-        let budget = u32::try_from(PATIENCE.as_millis()).unwrap_or(u32::MAX);
-        let header = copies.ground.question(Kind::Merge, correlation, budget, partition).as_contested();
-        let bytes = Frame::of(header, &request);
-        let peer = PeerIndex::new(peer);
-        copies.ground.peers.asked(peer, copies.now.instant);
-        copies.ground.said.push(Output::Send { peer, partition, correlation, bytes });
     }
 
     /// No member keeps anything for the partition, and all said who mints: the items end everywhere.
@@ -645,7 +619,7 @@ impl Reaping {
             };
             let stripped = match &end {
                 End::Strip(entries) => entries.clone(),
-                End::Reap | End::Drop => VersionVector::new(),
+                End::Reap | End::Drop | End::Contest(_) => VersionVector::new(),
             };
             items.push((Reaped { key: key.as_bytes().clone(), hash: weighed.hash, stripped }, end, weighed.answers));
         }

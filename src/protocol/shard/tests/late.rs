@@ -399,3 +399,40 @@ fn retry_that_heard_of_what_was_reaped_since_leaves_nothing_behind() {
     cluster.told_now(retry).put();
     assert!((0..3).all(|at| cluster.copy(at, &k).is_empty()), "{:?}", cluster.copy(0, &k));
 }
+
+/// An owner that has lost a value calls it obsolete, and is given it back whatever its clock says. When that word came
+/// late the value was given back all the same, after it had been deleted and reaped.
+#[test]
+fn rule_8_a_value_that_was_deleted_meanwhile_is_not_given_back_to_who_has_lost_it() {
+    for is_deleted in [false, true] {
+        let mut cluster = Cluster::new(3, 3, Durability::Os);
+        let k = address("k");
+        cluster.put(0, &PutRequest { w: 3, ..put_of(&k, 1, "v", &none()) }).put();
+        quieten(&mut cluster);
+        cluster.crash(2);
+        let lost = place(&cluster, &k);
+        cluster.nodes[2].disk.items.remove(&lost);
+        cluster.boot(2, false);
+        let late = Rc::new(RefCell::new(Vec::new()));
+        let caught = late.clone();
+        cluster.lose = Box::new(move |flight| {
+            let is_late = flight.from == 2 && flight.frame.kind() == Some(Kind::ConfirmReply);
+            caught.borrow_mut().extend(is_late.then(|| flight.clone()));
+            is_late
+        });
+        for _ in 0..1_000 {
+            if late.borrow().is_empty() {
+                cluster.pass(Duration::from_millis(100));
+                cluster.settle();
+            }
+        }
+        let late = late.borrow_mut().pop().expect("n3 is asked about what it has refused");
+        if is_deleted {
+            cluster.put(0, &PutRequest { w: 3, ..delete_of(&k, 2) }).put();
+        }
+        cluster.lose = Box::new(|_| false);
+        cluster.deliver(late);
+        cluster.settle();
+        assert_eq!(cluster.nodes[2].shard.as_ref().unwrap().counters().taken_back, u64::from(!is_deleted));
+    }
+}
