@@ -79,6 +79,7 @@ const FOUND: &[(u64, &str)] = &[
     (9_650_008_497, "the checker held the hint of a later write against a removal that pauses had delayed"),
     (9_650_013_521, "an owner on an old disk coordinated a read, and showed what another old disk had"),
     (9_670_003_516, "a late page brought a reaped value to an owner that had forgotten its clock with a rotten record"),
+    (9_740_003_195, "two owners whose copies of one item had rotted waited for each other"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.

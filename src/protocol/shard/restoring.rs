@@ -9,6 +9,12 @@
 //! else does was confirmed by no other owner, which is the loss of one disk, and W > 1 is made for that. The
 //! partition's actor is rotated first (rule 1), and its clock forgotten: what they say of the item may be gone with the
 //! record.
+//!
+//! Two damaged copies must not wait for each other. So owners may be unreadable too, as long as they and this one are
+//! fewer than W: a write that was confirmed is with one of the others then.
+//!
+//! *Caveats.* An item with W damaged copies, two of the usual three, stays unreadable on their owners: any of them may
+//! have been the only ones to have a write.
 
 use super::copies::{Copies, Held, LocalCopy, Looked};
 use super::ground::{PeerIndex, Ticket};
@@ -30,6 +36,14 @@ pub(super) fn handle_answer(copies: &mut Copies<'_>, peer: PeerIndex, question: 
         Some(ReadReply { result: ReadResult::Absent, unverified: false }) => Some(Siblings::default()),
         Some(ReadReply { result: ReadResult::Found(record), unverified: false }) => {
             open_copy(&damaged.address, &record).ok()
+        }
+        Some(ReadReply { result: ReadResult::Unreadable, .. }) => {
+            damaged.unreadable += 1;
+            // It is given up when its time is over: until then nobody is asked again, who would ask back.
+            if damaged.unreadable + 1 >= copies.ground.view.write_quorum {
+                return;
+            }
+            Some(Siblings::default())
         }
         _ => None,
     };

@@ -32,6 +32,8 @@ pub(crate) struct Damaged {
     pub(crate) record: Bytes,
     /// Owners that have not answered yet.
     pub(crate) waiting: BTreeSet<u16>,
+    /// So many cannot read their copies either.
+    pub(crate) unreadable: u8,
     /// What the others have, joined.
     pub(crate) merged: Siblings,
     /// The record was seen damaged again, after the last owner had answered: nothing was written to it since.
@@ -80,6 +82,7 @@ impl Damages {
             address: address.clone(),
             record,
             waiting: others,
+            unreadable: 0,
             merged: Siblings::default(),
             confirmed: false,
             deadline: now.instant.after(PATIENCE),

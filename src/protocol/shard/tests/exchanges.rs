@@ -1,5 +1,6 @@
 //! Exchanges between shards: what was missed gets everywhere, who lost something counts again, rot is replaced.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -209,6 +210,29 @@ fn rule_5_a_rotten_copy_stays_while_an_owner_cannot_say_what_it_has() {
     cluster.get(1, &k, 2).got();
     exchange(&mut cluster);
     assert_equal(&cluster, &[k]);
+}
+
+/// Each waited for the other's copy, and each question for it made the other one ask again: for ever.
+#[test]
+fn two_rotten_copies_of_one_item_are_restored_where_a_write_has_three() {
+    for write_quorum in [2, 3] {
+        let mut cluster = Cluster::new(5, 5, Durability::Os);
+        for at in 0..5 {
+            cluster.crash(at);
+            Arc::make_mut(&mut cluster.view[at]).write_quorum = write_quorum;
+            cluster.boot(at, false);
+        }
+        let k = address("k");
+        put(&mut cluster, 0, &k, 1, "v");
+        rot(&mut cluster, 0, &k);
+        rot(&mut cluster, 1, &k);
+        cluster.get(0, &k, 3).got();
+        cluster.ask_inspect(0, &k);
+        assert!(cluster.flights.is_empty(), "a look at it has the other one asked again at once");
+        let restored = [0, 1].map(|at| shard(&cluster, at).counters().restored);
+        // Two copies may be all that a write has, and the other one may be unreadable for a moment only.
+        assert_eq!(restored, [u64::from(write_quorum == 3); 2]);
+    }
 }
 
 /// Rule 3 and rule 7: the log outlives the record. A write that went with a damaged copy, and that nobody else has, is
