@@ -1,9 +1,8 @@
-//! Why a put is refused: what is wrong with the request, and what it would make of its item.
+//! Why a put is refused: for its table, its context, or what it would make of its item.
 
-use crate::protocol::shard::copies::Copies;
 use crate::protocol::types::Address;
 use crate::protocol::types::limits::{ITEM_BYTES_MAX, VERSIONS_MAX};
-use crate::protocol::version::{ConflictPolicy, Context, Siblings, checksum};
+use crate::protocol::version::{ConflictPolicy, Context, Siblings};
 use crate::protocol::wire::{Failure, FailureCode, Header, PutRequest};
 
 /// The tables of data models are written by these alone. Whoever passed a request on has seen to it.
@@ -17,29 +16,6 @@ pub(super) fn check_table(address: &Address, header: &Header) -> Result<(), Fail
          `quorate object`, or another table; an export of it is restored by `quorate import --objects`"
     );
     Err(Failure::new(FailureCode::BadInput, text))
-}
-
-/// Everything about a put that can be judged without the item.
-pub(super) fn check_put(copies: &Copies<'_>, request: &PutRequest) -> Result<Context, Failure> {
-    let (found, limit) = (request.value.len(), copies.ground.config.value_bytes_max);
-    if found > limit {
-        let text = format!("the value has {found} bytes; the limit here is {limit} (value_bytes_max); split it");
-        return Err(Failure::new(FailureCode::TooLarge, text));
-    }
-    let tombstone = request.want.is_delete();
-    if request.checksum != checksum(&request.address, request.write_id, tombstone, &request.value) {
-        let text = "the checksum does not match address, write id and value: the request was damaged on its way; \
-                    send it again";
-        return Err(Failure::new(FailureCode::BadInput, text));
-    }
-    if let Err(error) = request.expires_at.check(copies.now.wall) {
-        return Err(Failure::new(FailureCode::BadInput, error.to_string()));
-    }
-    if request.token.is_empty() {
-        return Ok(Context::default());
-    }
-    Context::from_token(&request.token, &request.address, &copies.ground.view.token_keys)
-        .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
 }
 
 /// The context of a write names its client's last write by one dot, seen without the siblings beside it. Replacing it

@@ -37,7 +37,7 @@ pub(super) use ranging::Ranges;
 pub(super) use renewal::Renewal;
 pub use slow::{SlowPeer, SlowRequest};
 
-use self::checking::{check_put, check_table};
+use self::checking::check_table;
 use self::ledger::Ledger;
 use self::operation::{Look, Operation, Purpose, PutWork, Relay, Request, Role};
 use self::operations::is_relay;
@@ -47,7 +47,7 @@ use self::replacing::{bound_consultation, is_overtaken};
 use self::retrying::recognise_retry;
 use self::stamping::wrong_clock;
 use self::timers::Timer;
-use self::writing::{knows_all, with_gathered, write};
+use self::writing::{check_put, knows_all, with_gathered, write};
 use crate::protocol::membership::WallBounds;
 use crate::protocol::replica::{ItemKey, Partition};
 use crate::protocol::ring::KeyHash;

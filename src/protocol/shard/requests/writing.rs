@@ -9,8 +9,31 @@ use crate::protocol::replica::{Partition, PartitionClock};
 use crate::protocol::shard::copies::{Copies, Held, has_lost_a_write};
 use crate::protocol::shard::ground::{Broken, Ticket};
 use crate::protocol::types::{Expiry, WallTime};
-use crate::protocol::version::{Context, Dot, Siblings, Version};
-use crate::protocol::wire::Failure;
+use crate::protocol::version::{Context, Dot, Siblings, Version, checksum};
+use crate::protocol::wire::{Failure, FailureCode, PutRequest};
+
+/// Everything about a put that can be judged without the item.
+pub(super) fn check_put(copies: &Copies<'_>, request: &PutRequest) -> Result<Context, Failure> {
+    let (found, limit) = (request.value.len(), copies.ground.config.value_bytes_max);
+    if found > limit {
+        let text = format!("the value has {found} bytes; the limit here is {limit} (value_bytes_max); split it");
+        return Err(Failure::new(FailureCode::TooLarge, text));
+    }
+    let tombstone = request.want.is_delete();
+    if request.checksum != checksum(&request.address, request.write_id, tombstone, &request.value) {
+        let text = "the checksum does not match address, write id and value: the request was damaged on its way; \
+                    send it again";
+        return Err(Failure::new(FailureCode::BadInput, text));
+    }
+    if let Err(error) = request.expires_at.check(copies.now.wall) {
+        return Err(Failure::new(FailureCode::BadInput, error.to_string()));
+    }
+    if request.token.is_empty() {
+        return Ok(Context::default());
+    }
+    Context::from_token(&request.token, &request.address, &copies.ground.view.token_keys)
+        .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
+}
 
 /// What is known here of the item that an operation writes: this node's copy, with what was read elsewhere for it.
 pub(super) fn with_gathered(copies: &mut Copies<'_>, operation: &Operation, before: Option<&Held>) -> Siblings {

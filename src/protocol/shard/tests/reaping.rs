@@ -147,7 +147,6 @@ fn rule_8_a_late_frame_does_not_bring_a_reaped_item_back() {
     assert_equal(&cluster, &[k]);
 }
 
-/// The other half of it: what comes late is the tombstone, and it must not take the new value along.
 /// With the damaged record of one item the clock is forgotten, which is all that is left of another one.
 #[test]
 fn rule_8_a_late_frame_does_not_bring_a_reaped_item_back_beside_a_record_that_has_rotted() {
@@ -156,8 +155,7 @@ fn rule_8_a_late_frame_does_not_bring_a_reaped_item_back_beside_a_record_that_ha
         let mut cluster = three(Durability::Os);
         cluster.break_rule(broken);
         let k = address("k");
-        let mut others = (0..).map(|number| address(&format!("other {number}")));
-        let other = others.find(|other| place(&cluster, other).0 == place(&cluster, &k).0).unwrap();
+        let other = neighbour(&cluster, &k);
         let (_, late) = written(&mut cluster, &k, 1, "old");
         delete(&mut cluster, 0, &k, 2);
         put(&mut cluster, 0, &other, 3, "rots");
@@ -183,8 +181,7 @@ fn rule_8_a_late_frame_does_not_bring_a_reaped_item_back_beside_a_record_that_ha
 fn rule_8_a_record_that_is_gone_beside_one_that_has_rotted_is_restored() {
     let mut cluster = Cluster::new(2, 2, Durability::Os);
     let k = address("k");
-    let mut others = (0..).map(|number| address(&format!("other {number}")));
-    let other = others.find(|other| place(&cluster, other).0 == place(&cluster, &k).0).unwrap();
+    let other = neighbour(&cluster, &k);
     put(&mut cluster, 0, &k, 1, "gone");
     put(&mut cluster, 0, &other, 2, "rots");
     exchange(&mut cluster);
@@ -197,6 +194,7 @@ fn rule_8_a_record_that_is_gone_beside_one_that_has_rotted_is_restored() {
     assert_eq!(values(&cluster.get(1, &k, 1).got()), ["gone"]);
 }
 
+/// What comes late is the tombstone, and it must not take the new value along.
 #[test]
 fn rule_8_a_late_tombstone_does_not_delete_what_was_created_after_it_was_reaped() {
     let mut cluster = three(Durability::Os);
