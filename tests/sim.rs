@@ -80,6 +80,10 @@ const FOUND: &[(u64, &str)] = &[
     (9_650_013_521, "an owner on an old disk coordinated a read, and showed what another old disk had"),
     (9_670_003_516, "a late page brought a reaped value to an owner that had forgotten its clock with a rotten record"),
     (9_740_003_195, "two owners whose copies of one item had rotted waited for each other"),
+    (9_760_002_766, "the checker did not know the owners that a stand-in had gone by before it lost its power"),
+    (9_760_028_723, "an owner that could not read its own copy showed a late hint of a reaped value"),
+    (9_760_043_544, "the same, beside a value that was written since"),
+    (9_760_049_452, "a tombstone that one owner had reaped made another think that its disk had lost a write"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.
@@ -316,6 +320,7 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::Shard(Broken::ConfirmNameless), &[Checker::Siblings], 60),
     (Mutation::Shard(Broken::TrustEarlyCopies), &[Checker::Deletes], 400),
     (Mutation::Shard(Broken::ShowUnjudged), &[Checker::Deletes], 400),
+    (Mutation::Shard(Broken::ShowBesideUnreadable), &[Checker::Deletes], 400),
     (Mutation::Shard(Broken::ForgetWholeClock), &[Checker::Deletes], 400),
     (Mutation::Shard(Broken::CountGoneCopies), &[Checker::Durability], 60),
     (Mutation::Shard(Broken::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 60),

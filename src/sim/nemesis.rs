@@ -196,6 +196,8 @@ fn change_disk(world: &mut World, number: u16, lasts: u64, change: impl FnOnce(&
     let node = &mut world.nodes[usize::from(number)];
     node.damaged = true;
     change(&mut node.disk);
+    // A hint that comes back with a backup was not on the disk of which its keeper has said that it has none.
+    world.hints.iter_mut().filter(|((keeper, _), _)| *keeper == number).for_each(|(_, since)| *since = world.now);
     world.heap.push(world.now + lasts, Event::Start { node: number });
 }
 

@@ -157,6 +157,18 @@ fn provoke_deletes(options: &mut Options, rule: Broken) {
             (load.keys, load.hot, load.think_us_max, load.operations, load.sloppy) = (40, 0, 300_000, 3_000, 1_000_000);
             options.partitions = 8;
         }
+        // Hints that come after their keeper was asked whether it has any, read by owners whose disks fail.
+        Broken::ShowBesideUnreadable => {
+            straggling(options, &[Fault::ReadErrors, Fault::OneWayCut], 100_000);
+            (options.nodes, options.founders, options.shards) = (4, 4, vec![1; 4]);
+            (options.n, options.r, options.w, options.partitions) = (2, 2, 2, 8);
+            (options.settling_ms, options.nemesis.wall_ms_max, options.network.loss) = (0, 0, 0);
+            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (1_000, 2_000);
+            let load = &mut options.load;
+            (load.readers, load.deleters, load.modifiers, load.chain_writers, load.blind_writers) = (30, 6, 0, 0, 6);
+            (load.keys, load.hot, load.think_us_max, load.operations, load.sloppy) =
+                (3, 0, 1_500_000, 3_000, 1_000_000);
+        }
         // Two old disks with the same value, which was deleted and reaped since: each is the other's witness.
         Broken::ConfirmUnverified | Broken::ShowUnjudged => {
             among(options, &[Fault::RestoreBackup], options.durability);

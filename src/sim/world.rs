@@ -20,7 +20,8 @@ use super::options::{Fault, Options};
 use super::oracle::Oracle;
 use super::report::Tally;
 use crate::protocol::membership;
-use crate::protocol::ring::{Charter, Layout, Member, Parameters, Register, Roster};
+use crate::protocol::replica::holding_key;
+use crate::protocol::ring::{Charter, Holding, Layout, Member, Parameters, Register, Roster};
 use crate::protocol::shard::View;
 use crate::protocol::types::{ClusterId, Instant, NodeId, WallTime};
 use crate::protocol::version::{ConflictPolicy, TokenKey, TokenKeys};
@@ -206,12 +207,16 @@ impl World {
     /// The owners of an item as a node knows them now.
     pub(super) fn owners_by(&self, number: u16, item: &Item) -> Vec<u16> {
         let node = self.nodes.get(usize::from(number)).filter(|_| self.options.moves());
-        let shard = node.and_then(|node| shard_of(node, item.partition));
+        let owners = node.and_then(|node| match shard_of(node, item.partition) {
+            Some(shard) => Some(shard.holding(item.partition).owners()),
+            // Its process has ended since it acted: it went by what it had written down (seed 9760002766).
+            None => {
+                let record = node.disk.held(item.partition, &holding_key(item.partition))?;
+                Some(Holding::from_record(record).ok()?.owners())
+            }
+        });
         let number = |node: NodeId| u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
-        match shard {
-            Some(shard) => shard.holding(item.partition).owners().into_iter().map(number).collect(),
-            None => item.owners.clone(),
-        }
+        owners.map_or_else(|| item.owners.clone(), |owners| owners.into_iter().map(number).collect())
     }
 
     /// What a right clock says.

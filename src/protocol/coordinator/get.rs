@@ -162,10 +162,11 @@ impl Get {
         self.changes
     }
 
-    /// Whether every copy that was heard of knows a write.
+    /// Whether every copy that was heard of knows a write, and one of them counts: hints alone are no witnesses.
     #[must_use]
     pub fn is_known_to_all(&self, dot: Dot) -> bool {
-        self.answered.iter().filter_map(|(_, answer)| answer.item.as_ref()).all(|item| item.knows(dot))
+        self.answered.iter().any(|(_, answer)| answer.counts && answer.item.is_some())
+            && self.answered.iter().filter_map(|(_, answer)| answer.item.as_ref()).all(|item| item.knows(dot))
     }
 
     /// A slot's copy, which counts, was looked at again: what is there now takes the place of what was heard of it.

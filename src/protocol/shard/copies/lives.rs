@@ -78,9 +78,18 @@ impl Clocks {
 }
 
 /// Whether this replica's copy of an item is older than its clock: another one has replaced a version that lies here,
-/// and by nothing that the clock does not cover. Had that been reaped, this copy would have gone with it; so the disk
-/// has lost a write, and what the clock covers proves nothing.
+/// by a value that is not known here, and by nothing that the clock does not cover. Had that been reaped, this copy
+/// would have gone with it; so the disk has lost a write, and what the clock covers proves nothing.
+///
+/// To believe so wrongly brings back what was reaped, and not all that is in a past was replaced by a write: twins
+/// enter it, and a tombstone that one owner reaped while the next write reached the others (seed 9760049452). So the
+/// value has to be stamped later, as a write is than what it replaces, and a reaped one is not where clocks agree. A
+/// delete that is lost needs none of this: the past that it left is joined, and deletes.
 pub(crate) fn has_lost_a_write(clock: &PartitionClock, ours: &Siblings, theirs: &Siblings) -> bool {
-    let known = |version: &Version| ours.knows(version.dot) || clock.covers_up_to(version.dot);
-    ours.versions().iter().any(|held| theirs.has_replaced(held.dot)) && theirs.versions().iter().all(known)
+    let missed = || theirs.versions().iter().filter(|version| !ours.knows(version.dot));
+    let may_be_reaped = |held: &Version| held.tombstone && missed().count() < theirs.versions().len();
+    let is_replaced = |held: &Version| {
+        theirs.has_replaced(held.dot) && !may_be_reaped(held) && missed().any(|by| !by.tombstone && by.hlc >= held.hlc)
+    };
+    ours.versions().iter().any(is_replaced) && missed().all(|version| clock.covers_up_to(version.dot))
 }

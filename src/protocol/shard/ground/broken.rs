@@ -50,6 +50,8 @@ pub enum Broken {
     TrustEarlyCopies,
     /// Rule 8: a coordinator whose clock does not count shows what an owner in doubt has.
     ShowUnjudged,
+    /// Rule 8: a coordinator that cannot read its own copy shows what its clock may call obsolete.
+    ShowBesideUnreadable,
     /// Rule 8: with one damaged record a replica forgets what is obsolete of all other items.
     ForgetWholeClock,
     /// Rule 8: the clock's record does not keep up with the end of the change log.
@@ -94,7 +96,7 @@ pub enum Broken {
 
 impl Broken {
     /// Every one of them.
-    pub const ALL: [Self; 43] = [
+    pub const ALL: [Self; 44] = [
         Self::JoinByNewPolicy,
         Self::KeepStandInActor,
         Self::KeepActorOfLostRecord,
@@ -118,6 +120,7 @@ impl Broken {
         Self::ConfirmUnverified,
         Self::TrustEarlyCopies,
         Self::ShowUnjudged,
+        Self::ShowBesideUnreadable,
         Self::ForgetWholeClock,
         Self::TrimNeededLog,
         Self::ExpireLocally,

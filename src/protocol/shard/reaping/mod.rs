@@ -42,7 +42,9 @@
 //! the background finds its items again. A replica that has lost records forgets its clock for their leaves of the
 //! tree, or for all where it cannot say which. There it may take a late frame of a reaped item in until its exchanges
 //! have settled. The others refuse it, and it is dropped; until then a sloppy read that this replica coordinates shows
-//! it.
+//! it. Two owners that both have forgotten that leaf may be each other's witness, and then the value stays. A hint may
+//! reach its keeper after that has said it has none. No owner takes it; but until it is delivered, a sloppy read shows
+//! it where the coordinator has no clock that counts, just as it would have while the hint blocked the round.
 
 mod confirming;
 mod ending;

@@ -7,6 +7,7 @@ use super::operation::{Operation, Purpose, Reading, Role};
 use crate::protocol::shard::copies::{Copies, LocalCopy, has_lost_a_write, twins_of_replaced};
 use crate::protocol::shard::ground::Broken;
 use crate::protocol::version::{Context, Dot, Siblings, Version};
+use crate::protocol::wire::{Failure, FailureCode};
 
 /// Whether a read passes over the copies of owners in doubt, this node's too. What only these have may have been
 /// deleted and reaped since, and nothing tells but a clock that counts: a stand-in has none, and that of an owner in
@@ -37,12 +38,22 @@ pub(super) fn is_to_be_judged(copies: &Copies<'_>, operation: &Operation, readin
     merged.versions().iter().any(obsolete) || has_twins()
 }
 
+/// Why a read that has to be judged is not answered here. Without this node's copy a version that some owner lacks may
+/// be one that it has yet to get, or one that is deleted and reaped: another owner can tell.
+pub(super) fn cannot_judge(copies: &Copies<'_>, copy: &LocalCopy) -> Option<Failure> {
+    let why = copy.as_ref().err().filter(|_| !copies.ground.breaks(Broken::ShowBesideUnreadable))?;
+    let text = format!(
+        "the copies of this item differ, and this node cannot read its own to tell what of them was deleted: {why}; \
+         ask again, through another node"
+    );
+    Some(Failure::new(FailureCode::Unreadable, text))
+}
+
 /// Takes out of a read what this node's copy and clock show to be obsolete. Returns that copy when it has changed since
 /// the read heard of it.
 pub(super) fn retire_obsolete(copies: &Copies<'_>, operation: &mut Operation, copy: LocalCopy) -> Option<Siblings> {
     let reading = operation.reading.as_mut()?;
     reading.judged_to = reading.get.changes();
-    // Of a copy that cannot be read nothing can be said.
     let (Ok(copy), Some(state)) = (copy, copies.state_for(operation.partition, &operation.key)) else { return None };
     let item = copy.map(|held| held.item).unwrap_or_default();
     let clock = state.clock_of(&operation.key);

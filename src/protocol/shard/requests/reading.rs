@@ -7,7 +7,7 @@
 use core::time::Duration;
 
 use super::asking::{arm_hedge, ask_more, ask_one};
-use super::judging::{is_to_be_judged, retire_obsolete, shows_only_what_counts};
+use super::judging::{cannot_judge, is_to_be_judged, retire_obsolete, shows_only_what_counts};
 use super::ledger::Ledger;
 use super::measures::Verb;
 use super::operation::{Look, Operation, Purpose, Reading, Request, Role, Show};
@@ -477,6 +477,10 @@ impl Reads {
     /// may have changed since the read heard of it, and what it has now belongs to the answer: of what is replaced here
     /// another copy may have told what it was before.
     pub(super) fn judge(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64, copy: LocalCopy) -> Next {
+        if let Some(failure) = cannot_judge(copies, &copy) {
+            ledger.refuse(copies, id, &failure);
+            return Next::Wait;
+        }
         let Some(operation) = ledger.operation(id) else { return Next::Wait };
         let changed = retire_obsolete(copies, operation, copy);
         match changed {

@@ -11,6 +11,7 @@ use super::cluster::{Cluster, Disk, Flight, Told, address, put_of, table_address
 use super::exchanges::{clock, place};
 use super::failures::{Place, five, quieten, sloppy};
 use super::field::turn_clocks;
+use super::reaping::caught;
 use crate::protocol::replica::ReadError;
 use crate::protocol::shard::Broken;
 use crate::protocol::types::{Address, Durability, Strictness, WriteId};
@@ -434,5 +435,38 @@ fn rule_8_a_value_that_was_deleted_meanwhile_is_not_given_back_to_who_has_lost_i
         cluster.deliver(late);
         cluster.settle();
         assert_eq!(cluster.nodes[2].shard.as_ref().unwrap().counters().taken_back, u64::from(!is_deleted));
+    }
+}
+
+/// A hint comes after its keeper has said that it has none, and the delete is reaped. An owner that cannot read its
+/// own copy hears the hint beside another owner's nothing, or beside another hint.
+#[test]
+fn rule_8_an_owner_that_cannot_read_its_copy_does_not_show_a_hint_of_what_was_reaped() {
+    for (away, broken) in [(1, None), (2, None), (1, Some(Broken::ShowBesideUnreadable))] {
+        let Place { mut cluster, k, owners, fallbacks } = five();
+        cluster.crash(owners[2]);
+        let written = cluster.ask_put(owners[0], &sloppy(&k, 1, "deleted", &none()));
+        let late = caught(&cluster, Kind::Hint, fallbacks[0]);
+        cluster.settle();
+        cluster.told_now(written).put();
+        cluster.boot(owners[2], false);
+        quieten(&mut cluster);
+        cluster.put(owners[0], &delete_of(&k, 2)).put();
+        quieten(&mut cluster);
+        assert!((0..5).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
+
+        owners[3 - away..].iter().for_each(|at| cluster.crash(*at));
+        fallbacks.iter().for_each(|to| cluster.deliver(Flight { to: *to, ..late.clone() }));
+        let key = cluster.item_key(&k);
+        cluster.nodes[owners[0]].disk.broken.push(key);
+        cluster.break_rule(broken);
+        let mut body = Vec::new();
+        GetRequest { address: k, r: 2, strictness: Strictness::Sloppy }.encode(&mut body);
+        let read = cluster.request(owners[0], Kind::Get, body);
+        cluster.settle();
+        match broken {
+            None => assert_eq!(cluster.told_now(read).failed().code, FailureCode::Unreadable, "{away} away"),
+            Some(_) => assert_eq!(values(&cluster.told_now(read).got()), ["deleted"]),
+        }
     }
 }

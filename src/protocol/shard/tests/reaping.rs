@@ -9,7 +9,7 @@ use super::exchanges::{assert_equal, clock, exchange, lose_nothing, no_merge_to,
 use super::field::turn_clocks;
 use crate::protocol::merkle::item_hash;
 use crate::protocol::shard::{Broken, Counters};
-use crate::protocol::types::{ActorId, Address, Durability, Expiry, Hlc, Strictness, WriteId};
+use crate::protocol::types::{ActorId, Address, Durability, Expiry, Hlc, Strictness, WallTime, WriteId};
 use crate::protocol::version::{Dot, Siblings, Version, VersionVector, checksum};
 use crate::protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PutReply, PutRequest, ReapRequest, Reaped, Want};
 
@@ -512,6 +512,44 @@ fn rule_8_what_follows_a_gap_in_the_clock_is_not_obsolete() {
         }
         cluster.deliver(flight);
         assert_eq!(is_stored(&cluster, 2, &k), !broken);
+    }
+}
+
+/// An owner that takes itself for one that has lost a write forgets its clock, and with it all that is reaped. A past
+/// that has one of its versions is no reason, where no write has put it there.
+#[test]
+fn rule_8_a_past_that_no_write_has_made_does_not_bring_a_reaped_value_back() {
+    let k = address("k");
+    // Versions by their counter and their stamp; 1 is a value that 2 deletes.
+    let version = |(counter, ms): (u64, u64), tombstone| Version {
+        hlc: Hlc::ZERO.tick(WallTime::from_millis(ms)),
+        ..version_of(&k, counter, tombstone)
+    };
+    let (value, delete) = (|at| version(at, false), |at| version(at, true));
+    let item = |past: u64, versions| {
+        Siblings::from_parts(VersionVector::from_sorted(vec![(ELSEWHERE, past)]).unwrap_or_default(), versions).unwrap()
+    };
+    let cases = [
+        (
+            "a tombstone that another owner has reaped, stamped by a clock that is behind",
+            item(0, vec![delete((3, 5)), value((4, 40))]),
+            item(3, vec![value((1, 10)), value((4, 40))]),
+        ),
+        ("a twin beside a reaped tombstone", item(0, vec![value((3, 5))]), item(3, vec![delete((2, 20))])),
+        ("a twin beside a reaped value", item(0, vec![value((3, 30))]), item(3, vec![value((1, 10))])),
+    ];
+    for (case, here, late) in cases {
+        let mut cluster = three(Durability::Os);
+        for item in [item(0, vec![value((1, 10))]), item(1, vec![delete((2, 20))])] {
+            (0..3).for_each(|to| cluster.deliver(merge_of(&cluster, to, &k, &item)));
+        }
+        exchange_for_long(&mut cluster);
+        assert!(!is_stored(&cluster, 2, &k), "it is reaped");
+        for item in [&here, &late] {
+            cluster.deliver(merge_of(&cluster, 2, &k, item));
+        }
+        assert_eq!(counters(&cluster, 2).clocks_forgotten, 0, "{case}");
+        assert!(cluster.copy(2, &k).versions().iter().all(|version| version.dot.counter() > 2), "{case}");
     }
 }
 
