@@ -84,6 +84,7 @@ const FOUND: &[(u64, &str)] = &[
     (9_760_028_723, "an owner that could not read its own copy showed a late hint of a reaped value"),
     (9_760_043_544, "the same, beside a value that was written since"),
     (9_760_049_452, "a tombstone that one owner had reaped made another think that its disk had lost a write"),
+    (9_780_014_530, "the checker of strips looked into an owner that had confirmed, and left the partition since"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.

@@ -16,6 +16,7 @@ use super::world::World;
 use crate::protocol::merkle::item_hash;
 use crate::protocol::replica::{ItemKey, KeyKind, Mutation, open_copy};
 use crate::protocol::ring::Holding;
+use crate::protocol::types::PartitionId;
 use crate::protocol::version::{Dot, Siblings, VersionVector};
 use crate::protocol::wire::{ConfirmRequest, Frame, Kind, Reapable};
 
@@ -166,6 +167,16 @@ pub(super) fn asked(world: &mut World, number: u16, frame: &Frame) {
         let Some(at) = world.oracle.place_of(&key) else { continue };
         let owners = world.owners_by(number, &world.oracle.items[at]);
         world.oracle.items[at].rounds.insert(number, (hash, owners));
+    }
+}
+
+/// A node drops its copies of a partition, perhaps between its answer to a round and that round's end (seed
+/// 9780014530). What it knew is not at hand any more, and need not be: it has no copy left that anything forgotten
+/// stood against, and owns the partition again only as a newcomer, with the clock of a settled owner (H5).
+pub(super) fn given_back(world: &mut World, number: u16, partition: PartitionId) {
+    let items = world.oracle.items.iter_mut().filter(|item| item.partition == partition);
+    for (_, owners) in items.flat_map(|item| item.rounds.values_mut()) {
+        owners.retain(|owner| *owner != number);
     }
 }
 

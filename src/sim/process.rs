@@ -482,6 +482,7 @@ fn carry_out(world: &mut World, seat: SeatId) -> Vec<(PeerIndex, u64)> {
             Output::Drop(partition) => {
                 world.trace(|| Some(format!("n{} drops {partition}", seat.node + 1)));
                 world.nodes[usize::from(seat.node)].disk.give_back(partition);
+                deletes::given_back(world, seat.node, partition);
             }
             Output::Forward { shard, source, frame } => {
                 let Some(asker) = answered(world, seat, source) else { continue };
