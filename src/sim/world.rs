@@ -207,14 +207,10 @@ impl World {
     /// The owners of an item as a node knows them now.
     pub(super) fn owners_by(&self, number: u16, item: &Item) -> Vec<u16> {
         let node = self.nodes.get(usize::from(number)).filter(|_| self.options.moves());
-        let owners = node.and_then(|node| match shard_of(node, item.partition) {
-            Some(shard) => Some(shard.holding(item.partition).owners()),
-            // Its process has ended since it acted: it went by what it had written down (seed 9760002766).
-            None => {
-                let record = node.disk.held(item.partition, &holding_key(item.partition))?;
-                Some(Holding::from_record(record).ok()?.owners())
-            }
-        });
+        let running = node.and_then(|node| shard_of(node, item.partition));
+        // A process that has ended since it acted went by what it had written down (seed 9760002766).
+        let written = || Holding::from_record(node?.disk.held(item.partition, &holding_key(item.partition))?).ok();
+        let owners = running.map(|shard| shard.holding(item.partition).owners()).or_else(|| Some(written()?.owners()));
         let number = |node: NodeId| u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
         owners.map_or_else(|| item.owners.clone(), |owners| owners.into_iter().map(number).collect())
     }

@@ -456,7 +456,9 @@ fn rule_8_an_owner_that_cannot_read_its_copy_does_not_show_a_hint_of_what_was_re
         assert!((0..5).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
 
         owners[3 - away..].iter().for_each(|at| cluster.crash(*at));
-        fallbacks.iter().for_each(|to| cluster.deliver(Flight { to: *to, ..late.clone() }));
+        for to in fallbacks {
+            cluster.deliver(Flight { to, ..late.clone() });
+        }
         let key = cluster.item_key(&k);
         cluster.nodes[owners[0]].disk.broken.push(key);
         cluster.break_rule(broken);
