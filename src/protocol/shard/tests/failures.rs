@@ -38,7 +38,7 @@ pub(super) fn sloppy(address: &Address, id: u128, value: &str, token: &Bytes) ->
     PutRequest { strictness: Strictness::Sloppy, ..put_of(address, id, value, token) }
 }
 
-fn sloppy_get(cluster: &mut Cluster, at: usize, address: &Address) -> Told {
+pub(super) fn sloppy_get(cluster: &mut Cluster, at: usize, address: &Address) -> Told {
     let mut body = Vec::new();
     GetRequest { address: address.clone(), r: 2, strictness: Strictness::Sloppy }.encode(&mut body);
     let id = cluster.request(at, Kind::Get, body);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::cluster::{Cluster, Disk, Flight, Told, address, put_of, table_address, values};
 use super::exchanges::{clock, place};
-use super::failures::{Place, five, quieten, sloppy};
+use super::failures::{Place, five, quieten, sloppy, sloppy_get};
 use super::field::turn_clocks;
 use super::reaping::caught;
 use crate::protocol::replica::ReadError;
@@ -293,12 +293,9 @@ fn rule_8_an_owner_on_an_old_disk_does_not_show_what_was_reaped_since() {
     cluster.crash(owners[0]);
     cluster.nodes[owners[0]].disk = old;
     cluster.boot(owners[0], true);
-    let mut body = Vec::new();
-    GetRequest { address: k, r: 2, strictness: Strictness::Sloppy }.encode(&mut body);
-    let asked = cluster.request(fallbacks[0], Kind::Get, body);
-    cluster.settle();
+    let told = sloppy_get(&mut cluster, fallbacks[0], &k);
     assert_eq!(cluster.nodes[owners[0]].shard.as_ref().unwrap().counters().gets, 1, "it was asked");
-    assert!(values(&cluster.told_now(asked).got()).is_empty());
+    assert!(values(&told.got()).is_empty());
 }
 
 /// Two owners are back on old disks. The one passes a read on to the other, whose clock is as old as their copies.
@@ -462,13 +459,10 @@ fn rule_8_an_owner_that_cannot_read_its_copy_does_not_show_a_hint_of_what_was_re
         let key = cluster.item_key(&k);
         cluster.nodes[owners[0]].disk.broken.push(key);
         cluster.break_rule(broken);
-        let mut body = Vec::new();
-        GetRequest { address: k, r: 2, strictness: Strictness::Sloppy }.encode(&mut body);
-        let read = cluster.request(owners[0], Kind::Get, body);
-        cluster.settle();
+        let told = sloppy_get(&mut cluster, owners[0], &k);
         match broken {
-            None => assert_eq!(cluster.told_now(read).failed().code, FailureCode::Unreadable, "{away} away"),
-            Some(_) => assert_eq!(values(&cluster.told_now(read).got()), ["deleted"]),
+            None => assert_eq!(told.failed().code, FailureCode::Unreadable, "{away} away"),
+            Some(_) => assert_eq!(values(&told.got()), ["deleted"]),
         }
     }
 }
