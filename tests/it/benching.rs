@@ -259,6 +259,7 @@ fn two_builds_are_asked_in_turn() {
     }
     compare(&[program, report]).expect_code(2).complains(&["is a program and", "two reports"]);
     compare(&[report, report, "--rounds", "2"]).expect_code(2).complains(&["--rounds: it is for programs"]);
+    compare(&[report, report, "--in-flight", "1"]).expect_code(2).complains(&["--in-flight: it is for programs"]);
     compare(&[program, program, "--value-size", "9000000"]).expect_code(2).complains(&["--value-size: ", "8388608"]);
 }
 

@@ -45,6 +45,9 @@ pub(super) struct CompareArgs {
     /// Sizes of the values that programs are given, bytes [default: 128,1024].
     #[arg(long, value_name = "BYTES", value_delimiter = ',')]
     value_size: Vec<usize>,
+    /// Requests that programs have in flight; with few, what a turn costs by itself shows [default: 64].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    in_flight: Option<u16>,
     /// Different keys that programs are given [default: 100000].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(2000..))]
     keys: Option<u64>,
@@ -53,8 +56,7 @@ pub(super) struct CompareArgs {
     durability: Option<String>,
 }
 
-/// Requests in flight, and how long a slice is: as `quorate bench versus` has them.
-const IN_FLIGHT: usize = 64;
+/// How long a slice is: as `quorate bench versus` has it.
 const SLICE: Duration = Duration::from_secs(2);
 
 /// Runs the subcommand.
@@ -93,6 +95,7 @@ impl CompareArgs {
         let said = [
             ("--rounds", self.rounds.is_some()),
             ("--value-size", !self.value_size.is_empty()),
+            ("--in-flight", self.in_flight.is_some()),
             ("--keys", self.keys.is_some()),
             ("--durability", self.durability.is_some()),
         ];
@@ -139,7 +142,8 @@ impl CompareArgs {
 
     fn contest(&self, value_bytes: usize) -> Contest {
         let (rounds, keys) = (self.rounds.unwrap_or(10), self.keys.unwrap_or(100_000));
-        Contest { value_bytes, in_flight: IN_FLIGHT, keys, rounds, duration: SLICE, seed: 1 }
+        let in_flight = self.in_flight.unwrap_or(64).into();
+        Contest { value_bytes, in_flight, keys, rounds, duration: SLICE, seed: 1 }
     }
 }
 
