@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
+use quinn::{AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 
 use crate::protocol::wire::Sender;
 
@@ -48,6 +48,14 @@ const _: () = assert!(UDP_PAYLOAD_BYTES_MAX as u32 * SEGMENTS_MAX < 65_536);
 /// Bytes on their way before the first acknowledgement: a burst of a turn's frames goes out at once. quinn's 12,000
 /// would make the ninth packet wait for a round trip.
 const INITIAL_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
+/// Packets that may wait for an answer to take their acknowledgement along. With QUIC's one, the second packet of a
+/// turn is acknowledged by a packet of its own just before the answer leaves: three in ten of all that a node sent.
+const UNACKNOWLEDGED_PACKETS_MAX: u32 = 16;
+const _: () = assert!((UNACKNOWLEDGED_PACKETS_MAX + 1) * (UDP_PAYLOAD_BYTES_MAX as u32) < NARROW_WINDOW_BYTES);
+/// How long they may. Where much is lost a sender's window is smaller than that many, and it stands still for so long
+/// each time: QUIC's 25 ms halved the rate of large values there. With 5 ms a timer is always about to be due, which a
+/// turn of one request pays for. A sender's patience goes by it, too: it repeats a last packet sooner.
+const UNACKNOWLEDGED_FOR_MAX: Duration = Duration::from_millis(10);
 /// Lanes that a peer may have open on one connection: normal and bulk, twice.
 pub const LANES_MAX: u32 = 4;
 /// Unread bytes of one lane. Large, so that the credit is renewed rarely; the connection's window is the bound.
@@ -138,6 +146,10 @@ fn transport_config(purpose: Purpose, end: End, offload: Offload) -> TransportCo
     congestion.initial_window(INITIAL_WINDOW_BYTES);
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
+    let mut acknowledgements = AckFrequencyConfig::default();
+    acknowledgements
+        .ack_eliciting_threshold(VarInt::from_u32(UNACKNOWLEDGED_PACKETS_MAX))
+        .max_ack_delay(Some(UNACKNOWLEDGED_FOR_MAX));
     config
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         // Fairness would cut every lane's frames into slices; among the few lanes priority is enough.
@@ -145,6 +157,7 @@ fn transport_config(purpose: Purpose, end: End, offload: Offload) -> TransportCo
         .keep_alive_interval(Some(KEEP_ALIVE))
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT_MS))))
         .initial_rtt(INITIAL_RTT)
+        .ack_frequency_config(Some(acknowledgements))
         .mtu_discovery_config(Some(discovery))
         .congestion_controller_factory(Arc::new(congestion))
         .enable_segmentation_offload(offload == Offload::On);
