@@ -69,7 +69,7 @@ impl ShardThread {
         let name = format!("shard-{}", options.number);
         let join = std::thread::Builder::new()
             .name(name)
-            .spawn(move || run(&options, &tell_bound, on_begin))
+            .spawn(move || run(options, &tell_bound, on_begin))
             .map_err(|source| BindError::Io { address: SocketAddr::from(([0, 0, 0, 0], 0)), source })?;
         match is_bound.recv() {
             Ok(Ok(())) => Ok(Self { join, begin: Some(begin) }),
@@ -98,7 +98,7 @@ impl ShardThread {
 }
 
 fn run(
-    options: &ShardThreadOptions,
+    options: ShardThreadOptions,
     bound: &mpsc::SyncSender<Result<(), BindError>>,
     begun: oneshot::Receiver<Membership>,
 ) -> Ending {
@@ -124,7 +124,9 @@ fn run(
         tokio::spawn(renew(endpoint.clone(), renewals, Purpose::Data));
         // Until the node is a member, connections wait unaccepted and are dropped when too many do.
         let Ok(membership) = begun.await else { return Ending::Stopped };
-        let ending = serve(options, endpoint.clone(), membership).await;
+        // A task, not this future: tokio would ask the kernel for events twice more in each turn, before and after it.
+        let served = tokio::spawn(serve(options, endpoint.clone(), membership)).await;
+        let ending = served.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         endpoint.close(0_u32.into(), b"the node stops");
         // Says goodbye to the peers, so that they need not find out by a timeout.
         let goodbye = tokio::time::timeout(std::time::Duration::from_millis(200), endpoint.wait_idle()).await;
@@ -133,7 +135,7 @@ fn run(
     })
 }
 
-async fn serve(options: &ShardThreadOptions, endpoint: quinn::Endpoint, membership: Membership) -> Ending {
+async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, membership: Membership) -> Ending {
     let Membership { view, seat, config, hello, rules, ready } = membership;
     let mut storage = seat.storage();
     let shard = match Shard::new(config, view.clone(), super::entropy::random(), &mut storage) {

@@ -21,6 +21,7 @@ use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::crypto::tls13::{Hkdf, OkmBlock};
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::port::Port;
 use super::settings::UDP_PAYLOAD_BYTES_MAX;
 
 /// Bytes of a socket's buffer in each direction: 600 packets of the largest size, or what 10 Gbit/s brings in 3 ms.
@@ -95,9 +96,9 @@ pub fn bind(
         io::ErrorKind::PermissionDenied => BindError::NotPermitted(address),
         _ => BindError::Io { address, source },
     };
-    let socket = open_socket(address).map_err(classify)?;
+    let socket = Arc::new(open_socket(address).and_then(Port::new).map_err(classify)?);
     let runtime = Arc::new(quinn::TokioRuntime);
-    quinn::Endpoint::new(endpoint_config(secret), server_config, socket, runtime).map_err(classify)
+    quinn::Endpoint::new_with_abstract_socket(endpoint_config(secret), server_config, socket, runtime).map_err(classify)
 }
 
 fn endpoint_config(secret: Option<&NodeSecret>) -> EndpointConfig {

@@ -19,7 +19,7 @@
 //! | module | noun |
 //! |---|---|
 //! | [`settings`] | numbers of QUIC, each with its reason |
-//! | [`endpoint`] | a UDP port |
+//! | [`endpoint`], `port` | how a UDP port is opened; how it is read and written |
 //! | [`closing`] | why a connection ended, in words for an operator |
 //! | [`gate`] | back-pressure on readers |
 //! | [`lane`] | a queue, its writer, its reader |
@@ -56,6 +56,7 @@ pub mod greeting;
 mod intake;
 pub mod lane;
 pub mod link;
+mod port;
 pub mod purse;
 pub mod service;
 pub mod session;
