@@ -9,6 +9,9 @@
 //! Heads are in memory, or not, by chance. That of a record which has rotted may be there still, as it was before: its
 //! value never comes.
 //!
+//! Every other partition deletes the trimmed entries of its change log a stretch at a time, as the store does: a
+//! process that starts finds some again.
+//!
 //! A batch is atomic, as a `WriteBatch` of RocksDB is; its log's checksums cut a torn one off.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
@@ -23,12 +26,15 @@ use super::papers::Papers;
 use crate::protocol::merkle::{Listed, Tree, TreeStamp, item_hash, leaf_of};
 use crate::protocol::replica::{
     Batch, Digest, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation,
-    PartitionImage, RANGE_ROWS_MAX, RangePage, ReadError, ReadId, ScanPage, ScanRange, Storage, hint_prefix,
-    holding_key, intact_head, lies_with_hints,
+    PartitionImage, RANGE_ROWS_MAX, RangePage, ReadError, ReadId, ScanPage, ScanRange, Storage, change_sequence,
+    hint_prefix, holding_key, intact_head, lies_with_hints,
 };
 use crate::protocol::ring::{Crew, Holding, Layout};
 use crate::protocol::types::{BootGeneration, NodeId, PartitionId};
 use crate::protocol::version::{Siblings, Version, checksum, first_expiry, is_reapable, shows_nothing};
+
+/// Entries of a change log that are deleted together.
+const TRIMMED_TOGETHER: u64 = 16;
 
 /// What the partitions of a disk hold.
 type Partitions = BTreeMap<PartitionId, BTreeMap<Bytes, Bytes>>;
@@ -144,11 +150,18 @@ impl Disk {
         self.sequence += 1;
         // A copy, as RocksDB makes one: a slice would keep the whole receive buffer in memory.
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
-        let mutations: Vec<Mutation> = batch
-            .mutations
-            .into_iter()
-            .map(|mutation| Mutation { value: mutation.value.as_ref().map(copy), ..mutation })
-            .collect();
+        let mut mutations = Vec::with_capacity(batch.mutations.len());
+        for Mutation { partition, key, value } in batch.mutations {
+            match change_sequence(&key).filter(|_| value.is_none() && partition.as_u16() % 2 == 1) {
+                None => mutations.push(Mutation { partition, key, value: value.as_ref().map(copy) }),
+                Some(trimmed) if trimmed % TRIMMED_TOGETHER == 0 => {
+                    let log = self.committed.get(&partition).into_iter().flat_map(|map| of_kind(map, KeyKind::Change));
+                    let old = log.map(|(old, _)| old).take_while(|old| **old <= key);
+                    mutations.extend(old.map(|old| Mutation { partition, key: old.clone(), value: None }));
+                }
+                Some(_) => {}
+            }
+        }
         for mutation in &mutations {
             self.remembered.remove(&mutation.key);
         }
@@ -514,8 +527,8 @@ impl Desk<'_> {
     fn shown_tree(&self, record: &Bytes, map: &BTreeMap<Bytes, Bytes>) -> Bytes {
         let stamped = Tree::from_record(record).filter(|_| self.broken == Some(Broken::BelieveStaleTree));
         let Some((tree, stamp)) = stamped else { return record.clone() };
-        let newest = of_kind(map, KeyKind::Change).next_back().and_then(|(key, _)| key.get(1..)?.try_into().ok());
-        let sequence = newest.map_or(stamp.sequence, u64::from_be_bytes);
+        let newest = of_kind(map, KeyKind::Change).next_back().and_then(|(key, _)| change_sequence(key));
+        let sequence = newest.unwrap_or(stamp.sequence);
         tree.to_record(TreeStamp { sequence, ..stamp }).expect("a stored tree is ready")
     }
 }
@@ -581,7 +594,7 @@ impl Storage for Desk<'_> {
     fn load(&mut self, partition: PartitionId) -> Result<PartitionImage, ReadError> {
         let Some(map) = self.disk.committed.get(&partition) else { return Ok(PartitionImage::default()) };
         let entry = |(key, value): (&Bytes, &Bytes)| {
-            let sequence = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+            let sequence = change_sequence(key);
             let sequence = sequence.ok_or_else(|| ReadError("a key of the change log has no sequence".to_owned()))?;
             Ok((sequence, value.clone()))
         };

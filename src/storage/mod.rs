@@ -45,6 +45,7 @@
 mod board;
 mod boot;
 mod callbacks;
+mod column;
 mod database;
 mod directory;
 mod family;

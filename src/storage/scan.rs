@@ -166,7 +166,7 @@ pub(super) fn page_of_items(database: &Database, range: &ItemRange) -> Result<It
     Ok(page)
 }
 
-/// What a memtable has at most when it is listed and stays: some 1,500 records, each with its part of the change log
+/// What a memtable has at most when it is listed and stays: some 2,000 records, each with its part of the change log
 /// and of the clock. Their size does not matter, for it is pointers that are sorted.
 pub(super) const LISTED_ENTRIES_MAX: u64 = 4000;
 /// Up to here it costs less to sort them than to go through the memtable's buckets, which no flush spares.

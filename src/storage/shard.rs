@@ -26,11 +26,12 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
-use rocksdb::{BoundColumnFamily, ReadOptions, ReadTier, WriteBatch, WriteOptions};
+use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
 
 use super::callbacks::{ReadCompletion, ShardCallbacks};
+use super::column::Column;
 use super::database::{Database, Failed, is_cache_miss};
-use super::family::{Family, FamilyName};
+use super::family::FamilyName;
 use super::flusher::Errand;
 use super::hints::all_hints;
 use super::items::ItemCache;
@@ -39,7 +40,7 @@ use super::scan::{Scan, missing, rows_of_kind};
 use crate::metrics::ItemCacheNumbers;
 use crate::protocol::replica::{
     Batch, Digest, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage, ReadError,
-    ReadId, ScanRange, Storage, lies_with_hints,
+    ReadId, ScanRange, Storage, change_sequence, lies_with_hints,
 };
 use crate::protocol::types::PartitionId;
 
@@ -88,12 +89,6 @@ pub struct ShardStorage<'seat> {
     write: WriteOptions,
 }
 
-/// A partition's column family, resolved.
-struct Column<'seat> {
-    handle: Arc<BoundColumnFamily<'seat>>,
-    family: Arc<Family>,
-}
-
 impl ShardSeat {
     pub(super) fn new(
         database: Arc<Database>,
@@ -127,12 +122,12 @@ impl ShardSeat {
         for partition in self.database.partitions() {
             storage.resolve(partition);
         }
-        storage.hints = resolved(&self.database, FamilyName::Hints);
+        storage.hints = Column::resolve(&self.database, FamilyName::Hints);
         storage
     }
 }
 
-impl ShardStorage<'_> {
+impl<'seat> ShardStorage<'seat> {
     /// Commits a turn, as one: its sequence number, which is above that of every commit that a shard finished before.
     /// With the operating system when it returns; on the disk when `durable` has said so.
     pub fn commit(&mut self, batch: &Batch) -> Result<u64, CommitError> {
@@ -145,10 +140,7 @@ impl ShardStorage<'_> {
         mutations.sort_by_key(|mutation| mutation.partition);
         for mutation in mutations {
             let column = self.column_of(mutation).ok_or(CommitError::PartitionMissing(mutation.partition))?;
-            match &mutation.value {
-                Some(value) => writes.put_cf(&column.handle, &mutation.key, value),
-                None => writes.delete_cf(&column.handle, &mutation.key),
-            }
+            column.write(mutation, &mut writes);
         }
         let written = self.database.write(writes, &self.write);
         let sequence = written.map_err(|Failed(message)| CommitError::Failed { message })?;
@@ -207,24 +199,24 @@ impl ShardStorage<'_> {
     }
 
     /// Where a mutation goes.
-    fn column_of(&mut self, mutation: &Mutation) -> Option<&Column<'_>> {
+    fn column_of(&mut self, mutation: &Mutation) -> Option<&mut Column<'seat>> {
         match lies_with_hints(&mutation.key) {
-            true => self.hints.as_ref(),
+            true => self.hints.as_mut(),
             false => self.column(mutation.partition),
         }
     }
 
     /// A partition's column family. Resolved at the first use for a partition that was created meanwhile.
-    fn column(&mut self, partition: PartitionId) -> Option<&Column<'_>> {
+    fn column(&mut self, partition: PartitionId) -> Option<&mut Column<'seat>> {
         let index = partition.as_index();
         if self.columns.get(index).is_none_or(Option::is_none) && !self.away.contains(&partition) {
             self.resolve(partition);
         }
-        self.columns.get(index)?.as_ref()
+        self.columns.get_mut(index)?.as_mut()
     }
 
     fn resolve(&mut self, partition: PartitionId) {
-        let Some(column) = resolved(self.database, FamilyName::Partition(partition)) else { return };
+        let Some(column) = Column::resolve(self.database, FamilyName::Partition(partition)) else { return };
         let index = partition.as_index();
         if self.columns.len() <= index {
             self.columns.resize_with(index + 1, || None);
@@ -332,7 +324,10 @@ impl Storage for ShardStorage<'_> {
         // A tree that cannot be read is built again; what is beside it is what counts.
         let tree = tree.ok().flatten().map(|record| Bytes::copy_from_slice(&record));
         let rows = rows_of_kind(database, name, &column.handle, KeyKind::Change)?;
-        let log: Result<_, _> = rows.into_iter().map(|(key, entry)| Ok((change_sequence(&key)?, entry))).collect();
+        let sequence = |key: &[u8]| {
+            change_sequence(key).ok_or_else(|| ReadError(format!("a change-log key of {} bytes; it has 9", key.len())))
+        };
+        let log: Result<_, ReadError> = rows.into_iter().map(|(key, entry)| Ok((sequence(&key)?, entry))).collect();
         let filled = database.db().get_pinned_cf(&column.handle, [KeyKind::Filled as u8]);
         // Without it the partition is copied from the beginning.
         let filled = filled.ok().flatten().map(|key| Bytes::copy_from_slice(&key));
@@ -344,19 +339,6 @@ impl fmt::Debug for ShardStorage<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ShardStorage").field("columns", &self.columns.iter().flatten().count()).finish_non_exhaustive()
     }
-}
-
-fn resolved(database: &Database, name: FamilyName) -> Option<Column<'_>> {
-    let family = database.family(name)?;
-    let handle = database.db().cf_handle(family.as_str())?;
-    Some(Column { handle, family })
-}
-
-/// The sequence in the key of a change-log entry.
-fn change_sequence(key: &[u8]) -> Result<u64, ReadError> {
-    let sequence = key.get(1..).and_then(|rest| <[u8; 8]>::try_from(rest).ok());
-    let sequence = sequence.ok_or_else(|| ReadError(format!("a change-log key of {} bytes; it has 9", key.len())))?;
-    Ok(u64::from_be_bytes(sequence))
 }
 
 /// The size of a batch in RocksDB's encoding, within a few bytes.

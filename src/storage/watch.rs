@@ -52,6 +52,9 @@ impl Watch {
         let Some(handle) = database.handle(name) else { return };
         let mut options = ReadOptions::default();
         options.fill_cache(false);
+        // Else the iterator leaps over trimmed entries of a change log (`column`), which a compaction does not.
+        #[expect(deprecated, reason = "as a means to read faster; there is no other to read every block")]
+        options.set_ignore_range_deletions(true);
         let mut rows = database.rows(&handle, options);
         rows.seek(&from);
         let mut bytes = 0;

@@ -275,11 +275,18 @@ const fn index_of(number: u32, first: u32) -> usize {
 }
 
 /// The storage key of an entry.
-fn change_key(sequence: u64) -> Bytes {
+#[must_use]
+pub fn change_key(sequence: u64) -> Bytes {
     let mut key = Vec::with_capacity(9);
     key.put_u8(KeyKind::Change as u8);
     key.put_u64(sequence);
     key.into()
+}
+
+/// The sequence in a storage key, if that is an entry's.
+#[must_use]
+pub fn change_sequence(key: &[u8]) -> Option<u64> {
+    key.strip_prefix(&[KeyKind::Change as u8])?.try_into().ok().map(u64::from_be_bytes)
 }
 
 #[cfg(test)]

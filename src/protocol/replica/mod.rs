@@ -12,7 +12,7 @@ mod page;
 mod partition;
 mod storage;
 
-pub use change_log::{Change, ChangeLog, ChangeSet, LOG_BYTES_MAX, RETRY_WINDOW_MS};
+pub use change_log::{Change, ChangeLog, ChangeSet, LOG_BYTES_MAX, RETRY_WINDOW_MS, change_key, change_sequence};
 pub use clock::PartitionClock;
 pub use copy::{Unreadable, intact_head, open_copy, open_row};
 pub use key::{

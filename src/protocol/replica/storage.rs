@@ -162,7 +162,8 @@ pub const RANGE_ROWS_MAX: usize = 4096;
 pub struct PartitionImage {
     /// The partition clock's record.
     pub clock: Option<Bytes>,
-    /// The change log's entries by rising sequence.
+    /// The change log's entries by rising sequence. Those that were trimmed last may be there again: it is always the
+    /// oldest that is deleted, and a storage may wait until it has many of them.
     pub log: Vec<(u64, Bytes)>,
     /// The hash tree's record, when the last process left one and nothing was written since.
     pub tree: Option<Bytes>,

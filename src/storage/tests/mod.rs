@@ -8,6 +8,7 @@ mod model;
 mod range;
 mod reads;
 mod rot;
+mod trimming;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::{Boot, ReadCompletion, ShardCallbacks, Store, StoreOptions};
-use crate::protocol::replica::{Batch, ItemKey, Mutation};
+use crate::protocol::replica::{Batch, ItemKey, Mutation, change_key};
 use crate::protocol::ring::KeyHash;
 use crate::protocol::types::{
     ActorId, Address, ClusterId, DiskId, Durability, Expiry, Hlc, NodeId, PartitionId, WriteId,
@@ -111,6 +112,11 @@ pub(super) fn record_of(key: &ItemKey, write: u64, bytes: usize) -> Bytes {
 fn put(partition: u16, key: &ItemKey, value: &[u8]) -> Mutation {
     let value = Some(Bytes::copy_from_slice(value));
     Mutation { partition: PartitionId::new(partition), key: key.as_bytes().clone(), value }
+}
+
+/// An entry of partition 0's change log, or its end.
+fn logged(sequence: u64, entry: Option<Vec<u8>>) -> Mutation {
+    Mutation { partition: PartitionId::new(0), key: change_key(sequence), value: entry.map(Bytes::from) }
 }
 
 fn batch(mutations: Vec<Mutation>) -> Batch {

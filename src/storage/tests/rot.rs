@@ -19,6 +19,8 @@ use crate::storage::watch::Watch;
 
 const ZERO: PartitionId = PartitionId::new(0);
 const ITEMS: u64 = 3000;
+/// The last entry that was trimmed from the log.
+const TRIMMED: u64 = 0x0102_0304_0506_0700;
 
 /// Bytes that are overwritten.
 const ROT: [u8; 100] = [0xA5; 100];
@@ -70,7 +72,7 @@ fn rot(file: &Path, at: usize) {
 }
 
 /// A closed directory: generation 1 of all items at the bottom, generation 2 of the even ones in one file above, whose
-/// name it is; a clock and a log entry; and other partitions.
+/// name it is; a clock, a log entry and the end of older ones; and other partitions.
 fn two_generations(home: &Path) -> PathBuf {
     let store = open(home, Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
@@ -80,8 +82,8 @@ fn two_generations(home: &Path) -> PathBuf {
     drop(handle);
     let record = |key: Vec<u8>| Mutation { partition: ZERO, key: key.into(), value: Some(Bytes::from_static(b"r")) };
     let seat = store.shard_seat(callbacks().0);
-    let log = [&[3][..], &1_u64.to_be_bytes()].concat();
-    seat.storage().commit(&batch(vec![record(vec![2]), record(log)])).unwrap();
+    let log = [logged(TRIMMED + 1, Some(b"r".to_vec())), logged(TRIMMED, None)];
+    seat.storage().commit(&batch([record(vec![2])].into_iter().chain(log).collect())).unwrap();
     drop(seat);
     write(&store, 0, (0..ITEMS).step_by(2), 2);
     let file = newest_table(&store, "p0000");
@@ -260,23 +262,30 @@ fn damaged_hints_are_rebuilt_around_by_the_first_open() {
     );
 }
 
-/// Where the rot is in a file of so many bytes; `None` for a file that is gone.
-type Place = fn(usize) -> Option<usize>;
+/// Where the rot is in a file; `None` for a file that is gone.
+type Place = fn(&[u8]) -> Option<usize>;
+
+/// A range tombstone has the first key that it leaves, and lies behind the rows and their index.
+fn range_tombstones(file: &[u8]) -> usize {
+    let until = change_key(TRIMMED + 1);
+    file.windows(until.len()).rposition(|bytes| bytes == until).unwrap()
+}
 
 #[test]
 fn damage_is_survived_wherever_in_the_file_it_is() {
     // First block, index and filters, footer; and a file that is gone.
-    let places: [(&str, Place); 5] = [
+    let places: [(&str, Place); 6] = [
         ("the first block", |_| Some(100)),
-        ("the filter or the index", |length| Some(length - 3_000)),
-        ("the properties", |length| Some(length - 700)),
-        ("the footer", |length| Some(length - ROT.len())),
+        ("the filter or the index", |file| Some(file.len() - 3_000)),
+        ("the range tombstones", |file| Some(range_tombstones(file))),
+        ("the properties", |file| Some(file.len() - 700)),
+        ("the footer", |file| Some(file.len() - ROT.len())),
         ("all of it", |_| None),
     ];
     for (what, place) in places {
         let home = tempfile::tempdir().unwrap();
         let file = two_generations(home.path());
-        match place(usize::try_from(fs::metadata(&file).unwrap().len()).unwrap()) {
+        match place(&fs::read(&file).unwrap()) {
             Some(at) => rot(&file, at),
             None => fs::remove_file(&file).unwrap(),
         }
@@ -447,6 +456,35 @@ fn damage_that_only_a_compaction_meets_is_found_and_stops_nobody() {
 }
 
 /// The next start would have repaired a partition that had moved away, and not the one that was damaged.
+/// Unfound, it would fail every compaction, until so many files wait that RocksDB takes no more writes.
+#[test]
+fn damage_under_a_range_tombstone_is_found_and_costs_nothing() {
+    let home = tempfile::tempdir().unwrap();
+    let store = open(home.path(), Durability::Os);
+    write(&store, 0, 0..10, 1);
+    let seat = store.shard_seat(callbacks().0);
+    seat.storage().commit(&batch((1..=1_000).map(|at| logged(at, Some(noise(at, 500)))).collect())).unwrap();
+    flush(&store, 0);
+    let file = newest_table(&store, "p0000");
+    seat.storage().commit(&batch(vec![logged(999, None)])).unwrap();
+    drop(seat);
+    write(&store, 0, 0..10, 2);
+    store.close().unwrap();
+    rot(&file, 250_000);
+
+    let log = |store: &Store| store.shard_seat(callbacks().0).storage().load(ZERO).unwrap().log.len();
+    let store = open(home.path(), Durability::Os);
+    assert_eq!((log(&store), store.damaged(), store.rebuilt().unwrap().len()), (1, 0, 0), "no reader meets it");
+    let handle = store.database.handle(FamilyName::Partition(ZERO)).unwrap();
+    store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
+    drop(handle);
+    wait_for("the damage is on record", || store.meta().record("damaged").unwrap().is_some());
+    drop(store);
+    let store = open(home.path(), Durability::Os);
+    assert_eq!(store.rebuilt().unwrap(), [Rebuilt { partition: Some(ZERO), kept: 10, gaps: 0 }]);
+    assert_eq!(log(&store), 1);
+}
+
 #[test]
 fn damage_is_on_record_though_another_damaged_family_has_gone_meanwhile() {
     let home = tempfile::tempdir().unwrap();
