@@ -85,6 +85,7 @@ const FOUND: &[(u64, &str)] = &[
     (9_760_043_544, "the same, beside a value that was written since"),
     (9_760_049_452, "a tombstone that one owner had reaped made another think that its disk had lost a write"),
     (9_780_014_530, "the checker of strips looked into an owner that had confirmed, and left the partition since"),
+    (9_820_003_724, "an old disk refused the tombstone of its last write as obsolete, and gave the value to others"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.

@@ -13,9 +13,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::replica::PartitionClock;
+use crate::protocol::replica::{ItemKey, PartitionClock};
+use crate::protocol::shard::ground::Ground;
 use crate::protocol::types::PartitionId;
-use crate::protocol::version::{Siblings, Version};
+use crate::protocol::version::{ConflictPolicy, Siblings, Version};
 use crate::protocol::wire::CompareReply;
 
 /// The lives of this process, by partition.
@@ -92,4 +93,14 @@ pub(crate) fn has_lost_a_write(clock: &PartitionClock, ours: &Siblings, theirs: 
         theirs.has_replaced(held.dot) && !may_be_reaped(held) && missed().any(|by| !by.tombstone && by.hlc >= held.hlc)
     };
     ours.versions().iter().any(is_replaced) && missed().all(|version| clock.covers_up_to(version.dot))
+}
+
+/// Whether their tombstone deletes a last write that is still here, as on an old disk. It is let in then, obsolete or
+/// not: such a value gives way to a version only. A past alone would leave it standing, and it would then take the
+/// tombstone's place at an owner that has not reaped that yet.
+pub(super) fn deletes_last_write(ground: &Ground, key: &ItemKey, ours: &Siblings, theirs: &Siblings) -> bool {
+    let Some((_, address)) = key.parts() else { return false };
+    let first = ground.first_policy(address.table());
+    let is_last = |version: &Version| version.policy(first) == ConflictPolicy::LastWriterWins;
+    theirs.is_dead() && !ours.is_dead() && ours.versions().iter().all(|it| is_last(it) && theirs.has_replaced(it.dot))
 }

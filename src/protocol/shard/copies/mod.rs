@@ -51,6 +51,7 @@ use rand_core::Rng;
 
 use self::hints::HINTS_FULL_FOR;
 use self::items::LATCH_QUEUE_MAX;
+use self::lives::deletes_last_write;
 use self::room::TOMBSTONE_BYTES;
 use self::stock::{HINT_OVERHEAD_BYTES, Stock};
 use crate::protocol::anti_entropy::Pair;
@@ -302,7 +303,8 @@ impl Copies<'_> {
         let over_gaps = self.ground.breaks(Broken::ObsoleteOverGaps);
         let covered = |dot: Dot| clock.covers_up_to(dot) || over_gaps && clock.covers(dot);
         let obsolete = |dot: Dot| covered(dot) && !known(dot);
-        if !theirs.item.versions().iter().any(|version| obsolete(version.dot)) {
+        let is_needed = || ours.is_some_and(|ours| deletes_last_write(self.ground, key, &ours.item, &theirs.item));
+        if !theirs.item.versions().iter().any(|version| obsolete(version.dot)) || is_needed() {
             return (theirs, Retired::default());
         }
         if ours.is_some_and(|ours| has_lost_a_write(clock, &ours.item, &theirs.item)) {

@@ -11,10 +11,10 @@ use super::cluster::{Cluster, Disk, Flight, Told, address, put_of, table_address
 use super::exchanges::{clock, place};
 use super::failures::{Place, five, quieten, sloppy, sloppy_get};
 use super::field::turn_clocks;
-use super::reaping::caught;
+use super::reaping::{caught, exchange_for_long};
 use crate::protocol::replica::ReadError;
 use crate::protocol::shard::Broken;
-use crate::protocol::types::{Address, Durability, Strictness, WriteId};
+use crate::protocol::types::{Address, Durability, Strictness, WallTime, WriteId};
 use crate::protocol::version::{Context, checksum};
 use crate::protocol::wire::{Body, FailureCode, GetRequest, Kind, PutRequest, Want};
 
@@ -324,6 +324,40 @@ fn rule_8_two_owners_on_old_disks_do_not_show_what_was_reaped_since() {
         assert_eq!(cluster.nodes[coordinator].shard.as_ref().unwrap().counters().gets, 1, "it was passed on");
         assert_eq!(values(&cluster.told_now(read).got()).is_empty(), broken.is_none());
     }
+}
+
+/// An owner on an old disk has a last write, and the clock of one that has reaped its tombstone. A third has that
+/// still.
+#[test]
+fn rule_8_a_last_write_on_an_old_disk_gives_way_to_a_tombstone_that_a_borrowed_clock_covers() {
+    let mut cluster = Cluster::new(3, 3, Durability::Os);
+    let k = table_address("latest", "k");
+    cluster.put(0, &put_of(&k, 1, "deleted", &none())).put();
+    quieten(&mut cluster);
+    let old = cluster.nodes[0].disk.clone();
+    let last = cluster.put(1, &delete_of(&k, 2)).put().dot;
+    let place = place(&cluster, &k);
+    let tombstone = cluster.nodes[1].disk.items[&place].clone();
+    cluster.now.wall = WallTime::from_millis(cluster.now.wall.as_millis() + 3_600_000);
+    exchange_for_long(&mut cluster);
+    assert!((0..3).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
+
+    cluster.crash(1);
+    cluster.nodes[1].disk.items.insert(place, tombstone);
+    cluster.boot(1, false);
+    cluster.crash(0);
+    cluster.nodes[0].disk = old;
+    cluster.boot(0, true);
+    cluster.lose = Box::new(|flight| flight.from + flight.to == 1);
+    quieten(&mut cluster);
+    assert!(clock(&cluster, 0, &k).covers(last) && !cluster.copy(0, &k).is_dead(), "it has the clock of n3");
+    // No round of reaping comes to its aid.
+    cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Confirm));
+    exchange_for_long(&mut cluster);
+    assert!(cluster.copy(0, &k).is_dead(), "{:?}", cluster.copy(0, &k));
+    cluster.lose = Box::new(|_| false);
+    exchange_for_long(&mut cluster);
+    assert!((0..3).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped again");
 }
 
 /// An owner on an old disk has another one's clock, and still the value that was deleted and reaped. A tombstone that
