@@ -455,7 +455,6 @@ fn damage_that_only_a_compaction_meets_is_found_and_stops_nobody() {
     assert!(matches!(rebuilt.as_slice(), [Rebuilt { partition: Some(ZERO), gaps: 1.., .. }]), "{rebuilt:?}");
 }
 
-/// The next start would have repaired a partition that had moved away, and not the one that was damaged.
 /// Unfound, it would fail every compaction, until so many files wait that RocksDB takes no more writes.
 #[test]
 fn damage_under_a_range_tombstone_is_found_and_costs_nothing() {
@@ -485,6 +484,7 @@ fn damage_under_a_range_tombstone_is_found_and_costs_nothing() {
     assert_eq!(log(&store), 1);
 }
 
+/// The next start would have repaired a partition that had moved away, and not the one that was damaged.
 #[test]
 fn damage_is_on_record_though_another_damaged_family_has_gone_meanwhile() {
     let home = tempfile::tempdir().unwrap();

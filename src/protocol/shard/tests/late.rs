@@ -15,7 +15,7 @@ use super::reaping::{caught, exchange_for_long};
 use crate::protocol::replica::ReadError;
 use crate::protocol::shard::Broken;
 use crate::protocol::types::{Address, Durability, Strictness, WallTime, WriteId};
-use crate::protocol::version::{Context, checksum};
+use crate::protocol::version::{Context, Dot, checksum};
 use crate::protocol::wire::{Body, FailureCode, GetRequest, Kind, PutRequest, Want};
 
 fn none() -> Bytes {
@@ -326,6 +326,23 @@ fn rule_8_two_owners_on_old_disks_do_not_show_what_was_reaped_since() {
     }
 }
 
+/// After an item was reaped, n2 has its tombstone again and n1 an old disk with its value. Those two are cut off from
+/// each other, so n1 takes the clock of n3, which covers the tombstone's dot.
+fn bring_back_old_disk(cluster: &mut Cluster, k: &Address, old: Disk, (last, tombstone): (Dot, Bytes)) {
+    assert!((0..3).all(|at| cluster.copy(at, k).is_empty()), "it is reaped");
+
+    let place = place(cluster, k);
+    cluster.crash(1);
+    cluster.nodes[1].disk.items.insert(place, tombstone);
+    cluster.boot(1, false);
+    cluster.crash(0);
+    cluster.nodes[0].disk = old;
+    cluster.boot(0, true);
+    cluster.lose = Box::new(|flight| flight.from + flight.to == 1);
+    quieten(cluster);
+    assert!(clock(cluster, 0, k).covers(last) && !cluster.copy(0, k).is_dead(), "it has the clock of n3");
+}
+
 /// An owner on an old disk has a last write, and the clock of one that has reaped its tombstone. A third has that
 /// still.
 #[test]
@@ -336,21 +353,10 @@ fn rule_8_a_last_write_on_an_old_disk_gives_way_to_a_tombstone_that_a_borrowed_c
     quieten(&mut cluster);
     let old = cluster.nodes[0].disk.clone();
     let last = cluster.put(1, &delete_of(&k, 2)).put().dot;
-    let place = place(&cluster, &k);
-    let tombstone = cluster.nodes[1].disk.items[&place].clone();
+    let tombstone = cluster.nodes[1].disk.items[&place(&cluster, &k)].clone();
     cluster.now.wall = WallTime::from_millis(cluster.now.wall.as_millis() + 3_600_000);
     exchange_for_long(&mut cluster);
-    assert!((0..3).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
-
-    cluster.crash(1);
-    cluster.nodes[1].disk.items.insert(place, tombstone);
-    cluster.boot(1, false);
-    cluster.crash(0);
-    cluster.nodes[0].disk = old;
-    cluster.boot(0, true);
-    cluster.lose = Box::new(|flight| flight.from + flight.to == 1);
-    quieten(&mut cluster);
-    assert!(clock(&cluster, 0, &k).covers(last) && !cluster.copy(0, &k).is_dead(), "it has the clock of n3");
+    bring_back_old_disk(&mut cluster, &k, old, (last, tombstone));
     // No round of reaping comes to its aid.
     cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Confirm));
     exchange_for_long(&mut cluster);
@@ -374,20 +380,9 @@ fn rule_8_a_value_on_an_old_disk_replaces_no_tombstone_that_a_borrowed_clock_cov
     quieten(&mut cluster);
     cluster.put(1, &put_of(&k, 3, "later", &none())).put();
     let last = cluster.put(1, &delete_of(&k, 4)).put().dot;
-    let place = place(&cluster, &k);
-    let tombstone = cluster.nodes[1].disk.items[&place].clone();
+    let tombstone = cluster.nodes[1].disk.items[&place(&cluster, &k)].clone();
     quieten(&mut cluster);
-    assert!((0..3).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
-
-    cluster.crash(1);
-    cluster.nodes[1].disk.items.insert(place, tombstone);
-    cluster.boot(1, false);
-    cluster.crash(0);
-    cluster.nodes[0].disk = old;
-    cluster.boot(0, true);
-    cluster.lose = Box::new(|flight| flight.from + flight.to == 1);
-    quieten(&mut cluster);
-    assert!(clock(&cluster, 0, &k).covers(last) && !cluster.copy(0, &k).is_dead(), "it has the clock of n3");
+    bring_back_old_disk(&mut cluster, &k, old, (last, tombstone));
     // It compares itself with n2 before n2 does, and before either asks whether the item may go.
     cluster.lose = Box::new(|Flight { from, frame, .. }| match frame.kind() {
         Some(Kind::Compare) => *from != 0,
