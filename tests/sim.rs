@@ -86,6 +86,8 @@ const FOUND: &[(u64, &str)] = &[
     (9_760_049_452, "a tombstone that one owner had reaped made another think that its disk had lost a write"),
     (9_780_014_530, "the checker of strips looked into an owner that had confirmed, and left the partition since"),
     (9_820_003_724, "an old disk refused the tombstone of its last write as obsolete, and gave the value to others"),
+    (9_840_005_632, "a tombstone took a late hint into its past while it was reaped, and stayed with one owner"),
+    (9_860_005_140, "the checker of deletes expected a node that was given up, and lived, to know what was reaped"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.
@@ -96,7 +98,7 @@ const FIXED: std::ops::Range<u64> = 0..400;
 /// Fresh seeds of every run: a defect of one seed in two thousand must not live for weeks.
 const FRESH: u64 = 1_000;
 /// What the first 200 seeds draw, as one number: draws are integers, so it is the same on every machine.
-const DRAWN: u64 = 0x2bbb_e055_85e0_2277;
+const DRAWN: u64 = 0x3502_b3cf_34d8_3205;
 /// Seeds that are run twice.
 const TWICE: std::ops::Range<u64> = 1_000..1_020;
 
@@ -323,6 +325,8 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
     (Mutation::Shard(Broken::TrustEarlyCopies), &[Checker::Deletes], 400),
     (Mutation::Shard(Broken::ShowUnjudged), &[Checker::Deletes], 400),
     (Mutation::Shard(Broken::ShowBesideUnreadable), &[Checker::Deletes], 400),
+    (Mutation::Shard(Broken::KeepLastWrite), &[Checker::Deletes], 400),
+    (Mutation::Shard(Broken::AskByWholePast), &[Checker::Convergence], 1_500),
     (Mutation::Shard(Broken::ForgetWholeClock), &[Checker::Deletes], 400),
     (Mutation::Shard(Broken::CountGoneCopies), &[Checker::Durability], 60),
     (Mutation::Shard(Broken::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 60),
@@ -357,17 +361,19 @@ const BROKEN: &[(Mutation, &[Checker], u64)] = &[
 /// the search is as long as without them, and prints the new ones.
 const FOUND_BY: &[(Mutation, u64)] = &[
     (Mutation::Shard(Broken::ReadOldCrewOnly), 740),
-    (Mutation::Shard(Broken::CountOldCrewOnly), 610),
+    (Mutation::Shard(Broken::CountOldCrewOnly), 755),
     (Mutation::Shard(Broken::KeepActorOfLostRecord), 230),
     (Mutation::ForgetUnreachable, 166),
     (Mutation::Shard(Broken::TrustEarlyCopies), 113),
     (Mutation::Shard(Broken::ShowUnjudged), 78),
     (Mutation::SkipWriteBack, 66),
     (Mutation::CollectByMajority, 62),
-    (Mutation::Shard(Broken::ReadyWithoutClock), 57),
     (Mutation::OverlookCopies, 52),
+    (Mutation::Shard(Broken::AskByWholePast), 49),
     (Mutation::Shard(Broken::ReapDespiteHints), 47),
     (Mutation::Shard(Broken::LeaveAtOnce), 47),
+    (Mutation::Shard(Broken::KeepLastWrite), 45),
+    (Mutation::Shard(Broken::ReadyWithoutClock), 42),
     (Mutation::LoseHint, 41),
     (Mutation::Shard(Broken::ForgetWholeClock), 38),
 ];

@@ -91,7 +91,19 @@ fn reaped(world: &mut World, number: u16, at: usize, before: &Siblings) -> Resul
     }
     let past = before.context();
     if !item.gone.descends(&past) {
-        if let Some((other, why)) = ignorant(world, number, (at, before), &past.iter().collect::<Vec<_>>()) {
+        let unknown = ignorant(world, number, (at, before), &past.iter().collect::<Vec<_>>());
+        let dots: Vec<Dot> = before.versions().iter().map(|version| version.dot).collect();
+        // It was reaped before, and this copy has met a late write since, behind a gap: that is buried, and not gone.
+        let remover = world.nodes.get(usize::from(number));
+        let clock = remover.and_then(|node| shard_of(node, item.partition)?.clock(item.partition));
+        let is_left_over = !dots.is_empty()
+            && dots.iter().all(|dot| item.gone.covers(*dot))
+            && clock.is_none_or(|clock| !clock.covers_past(&past));
+        if unknown.is_some() && is_left_over {
+            world.oracle.items[at].graves.entry(dots).or_default().join(before.vector());
+            return Ok(());
+        }
+        if let Some((other, why)) = unknown {
             let text = format!("{node} reaped {address:?} with the past {past:?} too early: n{} {why}", other + 1);
             return Err(Finding::new(Checker::Deletes, text));
         }

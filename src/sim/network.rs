@@ -32,6 +32,14 @@ pub(super) struct Flight {
     pub(super) garbage: bool,
 }
 
+impl Flight {
+    /// Whether it tells the first node to reap, or is that node's question whether it may.
+    fn lets_first_reap(&self) -> bool {
+        let is = |kind| !self.garbage && Frame::from_own(self.bytes.clone()).kind() == Some(kind);
+        self.to == 0 && is(Kind::Reap) || self.from == 0 && is(Kind::Confirm)
+    }
+}
+
 /// A datagram, or a frame of a control connection, on its way.
 #[derive(Debug, Clone)]
 pub(super) struct Letter {
@@ -189,7 +197,7 @@ impl Network {
         let options = &mut self.options;
         (options.loss, options.duplicate, options.reorder) = (0, 0, 0);
         (options.lane_full, options.garbage, options.tail) = (0, 0, 0);
-        (options.resent, options.straggle) = (0, 0);
+        (options.resent, options.straggle, options.half_reaped) = (0, 0, 0);
         self.gossip.calm();
     }
 
@@ -240,6 +248,9 @@ impl Network {
         let (asker, answerer) = if flight.answer { (to, from) } else { (from, to) };
         let link = *self.link(Route::data(asker, answerer));
         if way.cuts > 0 || !link.alive || link.epoch != flight.epoch || self.draw.chance(self.options.loss) {
+            return Fate::Lost;
+        }
+        if self.options.half_reaped > 0 && flight.lets_first_reap() && self.draw.chance(self.options.half_reaped) {
             return Fate::Lost;
         }
         // A gigabit a second, a jitter of a quarter, and now and then a retransmission.

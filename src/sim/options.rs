@@ -156,6 +156,9 @@ pub struct NetworkOptions {
     /// Chance that a frame is overtaken for seconds: items are deleted and reaped, and partitions move, meanwhile.
     /// Harsher than QUIC.
     pub straggle: u32,
+    /// Chance that a frame vanishes which tells n1 to reap, or by which it asks whether it may. Otherwise owners reap
+    /// within a round trip of each other, and hardly anything meets an item that is half reaped. Harsher than QUIC.
+    pub half_reaped: u32,
 }
 
 /// The detectors' pace, and the faults of their datagrams. Chances are in a million.
@@ -475,9 +478,9 @@ impl Options {
 
     /// Whether nothing else happens: every member can be reached all the time.
     pub(super) fn only_moves(&self) -> bool {
-        let NetworkOptions { tail, loss, reorder, lane_full, garbage, straggle, .. } = self.network;
+        let NetworkOptions { tail, loss, reorder, lane_full, garbage, straggle, half_reaped, .. } = self.network;
         let chances = [tail, loss, reorder, lane_full, garbage, straggle, self.gossip.loss, self.gossip.late];
-        self.nemesis.kinds == [Fault::Change] && chances == [0; 8]
+        self.nemesis.kinds == [Fault::Change] && chances == [0; 8] && half_reaped == 0
     }
 
     /// Whether tables do now this and now that with concurrent versions.
@@ -499,7 +502,7 @@ impl Options {
         self.nemesis.power_loss_at_end = false;
         self.load.answer_loss = 0;
         let network = &mut self.network;
-        (network.loss, network.duplicate, network.reorder) = (0, 0, 0);
+        (network.loss, network.duplicate, network.reorder, network.half_reaped) = (0, 0, 0, 0);
         (network.lane_full, network.garbage, network.tail, network.straggle) = (0, 0, 0, 0);
         self.gossip.calm();
     }
@@ -583,6 +586,7 @@ fn network(draw: &mut Draw, seed: u64) -> NetworkOptions {
         // This came later: a stream of its own leaves the draws of all else what they were.
         resent: Draw::new(seed, "resent").pick(&[0, 0, 0, 500_000]),
         straggle: Draw::new(seed, "stragglers").pick(&[0, 0, 0, 0, 0, 0, 2_000, 30_000]),
+        half_reaped: Draw::new(seed, "half reaped").pick(&[0, 0, 0, 900_000]),
     }
 }
 

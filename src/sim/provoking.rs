@@ -169,6 +169,25 @@ fn provoke_deletes(options: &mut Options, rule: Broken) {
             (load.keys, load.hot, load.think_us_max, load.operations, load.sloppy) =
                 (3, 0, 1_500_000, 3_000, 1_000_000);
         }
+        // Last writes on old disks, deleted as siblings, of which one owner still has the tombstones.
+        Broken::KeepLastWrite => {
+            options.calm();
+            among(options, &[Fault::RestoreBackup, Fault::Clog, Fault::Table], options.durability);
+            deleting(options, (2, 6, 6));
+            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (700, 1_000);
+            (options.load.keys, options.load.think_us_max, options.load.operations) = (20, 1_000_000, 1_500);
+            options.network.half_reaped = 1_000_000;
+        }
+        // Hints of writes that were made again elsewhere, which get home while a round of reaping waits for an fsync.
+        Broken::AskByWholePast => {
+            straggling(options, &[Fault::Partition, Fault::OneWayCut], 0);
+            deleting(options, (0, 6, 3));
+            (options.n, options.durability, options.disk.interval_ms) = (2, Durability::Interval, 1_500);
+            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (500, 1_000);
+            let load = &mut options.load;
+            (load.keys, load.think_us_max, load.operations, load.sloppy) = (40, 100_000, 2_000, 1_000_000);
+            (load.budget_ms_min, load.budget_ms_max, load.attempts_max) = (300, 600, 3);
+        }
         // Two old disks with the same value, which was deleted and reaped since: each is the other's witness.
         Broken::ConfirmUnverified | Broken::ShowUnjudged => {
             among(options, &[Fault::RestoreBackup], options.durability);
@@ -277,6 +296,15 @@ fn moving_alone(options: &mut Options, kinds: &[Fault]) {
     moving(options, kinds);
     (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
     (options.load.sloppy, options.load.think_us_max, options.load.batch_max) = (0, 100_000, 1);
+}
+
+/// Three nodes that reap at once, under so many readers, deleters and blind writers, and nobody else who writes.
+fn deleting(options: &mut Options, sessions: (u16, u16, u16)) {
+    (options.nodes, options.founders, options.shards) = (3, 3, vec![1; 3]);
+    (options.partitions, options.settling_ms, options.nemesis.wall_ms_max) = (8, 0, 0);
+    let load = &mut options.load;
+    (load.readers, load.deleters, load.blind_writers) = sessions;
+    (load.modifiers, load.chain_writers, load.hot) = (0, 0, 0);
 }
 
 /// A fast network on which some frames straggle, and clients that wait for those.

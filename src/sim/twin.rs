@@ -57,14 +57,17 @@ pub(super) fn begin(world: &mut World, of: u16, lasts: u64) {
     world.heap.push(world.now + lasts, Event::Undo(Undo::Twin { keep }));
 }
 
-/// Whether a read at a process may be answered by one of two disks of a node, and by nothing else.
+/// Whether a read at a process may be answered by a disk that reaping has not asked, and by nothing else.
 ///
-/// Such a read may show what was reaped (seed 9310020073). The other disk confirmed the delete in the name of both.
-/// This one, if it has heard of nobody since, has had the very inputs of a node that was started again while all others
-/// are off: that one has to serve R = 1 (`protocol::lives`), so no rule can have this one refuse.
+/// Such a read may show what was reaped (seed 9310020073). Of two disks of a node the other confirmed the delete in the
+/// name of both. This one, if it has heard of nobody since, has had the very inputs of a node that was started again
+/// while all others are off: that one has to serve R = 1 (`protocol::lives`), so no rule can have this one refuse.
+///
+/// So with a node that was given up while it lives (seed 9860005140): nobody asks it before reaping, or tells it.
 pub(super) fn reads_alone(world: &World, number: u16) -> bool {
     // A twin that has ended since is no node any more.
-    world.options.r == 1 && world.nodes.get(usize::from(number)).is_none_or(|node| node.split)
+    let is_split = world.nodes.get(usize::from(number)).is_none_or(|node| node.split);
+    world.options.r == 1 && (is_split || world.given_up == Some(number))
 }
 
 /// One of the two processes ends for good. With `keep` it is the original: the node goes on with the copy.

@@ -28,7 +28,7 @@ pub struct Reapable {
     pub key: Bytes,
     /// The hash of the asker's record.
     pub hash: u64,
-    /// All that the asker's record knows.
+    /// All that the asker's record knows; of one that is left over from a reaping, the dots of its versions.
     pub past: VersionVector,
 }
 

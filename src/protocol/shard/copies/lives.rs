@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use crate::protocol::replica::{ItemKey, PartitionClock};
-use crate::protocol::shard::ground::Ground;
+use crate::protocol::shard::ground::{Broken, Ground};
 use crate::protocol::types::PartitionId;
 use crate::protocol::version::{ConflictPolicy, Siblings, Version};
 use crate::protocol::wire::CompareReply;
@@ -99,7 +99,7 @@ pub(crate) fn has_lost_a_write(clock: &PartitionClock, ours: &Siblings, theirs: 
 /// not: such a value gives way to a version only. A past alone would leave it standing, and it would then take the
 /// tombstone's place at an owner that has not reaped that yet.
 pub(super) fn deletes_last_write(ground: &Ground, key: &ItemKey, ours: &Siblings, theirs: &Siblings) -> bool {
-    let Some((_, address)) = key.parts() else { return false };
+    let Some((_, address)) = key.parts().filter(|_| !ground.breaks(Broken::KeepLastWrite)) else { return false };
     let first = ground.first_policy(address.table());
     let is_last = |version: &Version| version.policy(first) == ConflictPolicy::LastWriterWins;
     theirs.is_dead() && !ours.is_dead() && ours.versions().iter().all(|it| is_last(it) && theirs.has_replaced(it.dot))

@@ -52,6 +52,10 @@ pub enum Broken {
     ShowUnjudged,
     /// Rule 8: a coordinator that cannot read its own copy shows what its clock may call obsolete.
     ShowBesideUnreadable,
+    /// Rule 8: a tombstone is refused as obsolete though the last write that it deleted is still here.
+    KeepLastWrite,
+    /// Rule 8: what was refused stays until the clocks cover all that has entered its past since it was reaped.
+    AskByWholePast,
     /// Rule 8: with one damaged record a replica forgets what is obsolete of all other items.
     ForgetWholeClock,
     /// Rule 8: the clock's record does not keep up with the end of the change log.
@@ -96,7 +100,7 @@ pub enum Broken {
 
 impl Broken {
     /// Every one of them.
-    pub const ALL: [Self; 44] = [
+    pub const ALL: [Self; 46] = [
         Self::JoinByNewPolicy,
         Self::KeepStandInActor,
         Self::KeepActorOfLostRecord,
@@ -121,6 +125,8 @@ impl Broken {
         Self::TrustEarlyCopies,
         Self::ShowUnjudged,
         Self::ShowBesideUnreadable,
+        Self::KeepLastWrite,
+        Self::AskByWholePast,
         Self::ForgetWholeClock,
         Self::TrimNeededLog,
         Self::ExpireLocally,

@@ -17,6 +17,13 @@
 //! owner ever saw, because its successor overtook it, could arrive later and pass for new. An item with such a gap
 //! stays as it is, for ever if the write below it was lost with its coordinator: a tombstone too many is no harm.
 //!
+//! *What is left over.* A copy that has missed its reaping may take a late write into its past, and come to a gap so.
+//! The others refuse it by its versions, and by these alone they are asked about it: they would never cover the rest,
+//! and it would stay, a deleted value too. A value is dropped as any other; a tombstone when no member keeps a hint
+//! that it would have to meet. The price: should that late write come once more, in a frame, it passes for new, as it
+//! would have a moment later. The others do not take the tombstone back instead: it need not be the item's last one,
+//! and what replaced it would then look like a write that they have lost.
+//!
 //! *Why a value stays.* An item with a value is dropped only by the node that holds it, only after another owner
 //! refused it, and only when *all* other owners say `Obsolete`, but for those who are taking over and not sure yet. An
 //! owner that lost a record without noticing says so too, but an owner that counts (rule 4) and still holds the same
@@ -81,7 +88,21 @@ struct Weighed {
     item: Siblings,
     /// Some clock may still give a stamp that is not above its own: nobody may reap it yet.
     is_near: bool,
+    /// Its versions were refused, and it knows more than this node's clock covers.
+    is_left_over: bool,
     answers: BTreeMap<u16, Confirmed>,
+}
+
+impl Weighed {
+    /// What the others' clocks have to cover.
+    fn past(&self) -> VersionVector {
+        if !self.is_left_over {
+            return self.item.context();
+        }
+        let mut dots = VersionVector::new();
+        self.item.versions().iter().for_each(|version| dots.add(version.dot));
+        dots
+    }
 }
 
 /// How far a round is.
@@ -121,7 +142,7 @@ impl Round {
         let reapable = |(key, weighed): (&ItemKey, &Weighed)| Reapable {
             key: key.as_bytes().clone(),
             hash: weighed.hash,
-            past: weighed.item.context(),
+            past: weighed.past(),
         };
         self.items.iter().map(reapable).collect()
     }
@@ -270,8 +291,8 @@ impl Reaping {
         let mut places = Vec::with_capacity(items.len());
         for (key, candidate) in items {
             let Some((_, address)) = key.parts() else { continue };
-            let weighed =
-                Weighed { candidate, hash: 0, item: Siblings::default(), is_near: false, answers: BTreeMap::new() };
+            let (item, answers) = (Siblings::default(), BTreeMap::new());
+            let weighed = Weighed { candidate, hash: 0, item, is_near: false, is_left_over: false, answers };
             round.items.insert(key.clone(), weighed);
             places.push((key, address));
         }
@@ -357,6 +378,8 @@ impl Reaping {
                 let wanted = weighed.candidate.refused || item.is_dead() || item.vector().len() > VECTOR_ENTRIES_KEPT;
                 let whole = clock.covers_past(&item.context());
                 weighed.hash = item_hash(key.as_bytes(), &held.record);
+                let is_refused = weighed.candidate.refused && !item.versions().is_empty();
+                weighed.is_left_over = is_refused && !whole && !copies.ground.breaks(Broken::AskByWholePast);
                 weighed.item = item;
                 weighed.candidate.gap = false;
                 weighed.is_near = near;
@@ -505,12 +528,15 @@ impl Reaping {
         let mut blocked = Vec::new();
         for (key, weighed) in std::mem::take(&mut round.items) {
             let all = |fits: &[Confirmed]| weighed.answers.values().all(|answer| fits.contains(answer));
+            let witnessed = weighed.answers.values().any(|answer| *answer == Confirmed::Obsolete);
+            let is_alone = witnessed && all(&[Confirmed::Obsolete]);
+            // Of what is left over `Same` does not speak for the past: that is enough only where it was reaped before.
+            let is_proven = witnessed || !weighed.is_left_over;
             let confirmed = match weighed.item.is_dead() {
-                true => !weighed.is_near && all(&[Confirmed::Same, Confirmed::Obsolete]),
+                true => is_alone || !weighed.is_near && is_proven && all(&[Confirmed::Same, Confirmed::Obsolete]),
                 false => !weighed.candidate.refused && all(&[Confirmed::Same]),
             };
             // An owner in doubt is no witness. What this node has is in doubt too, and all who count call it obsolete.
-            let witnessed = weighed.answers.values().any(|answer| *answer == Confirmed::Obsolete);
             let refused = weighed.candidate.refused && all(&[Confirmed::Obsolete, Confirmed::Unsure]);
             // Nor is one that is taking over. It may wait for this very value, so it is for the settled ones to say. It
             // never waits for a delete: that stays until it is sure.
@@ -518,7 +544,8 @@ impl Reaping {
             let is_obsolete = |answer: &Confirmed| *answer == Confirmed::Obsolete;
             let is_settled =
                 !weighed.item.is_dead() && by_settled.next().is_some_and(is_obsolete) && by_settled.all(is_obsolete);
-            if witnessed && (refused && (doubts || is_settled) || all(&[Confirmed::Obsolete])) {
+            let minds_hints = weighed.is_left_over && weighed.item.is_dead();
+            if witnessed && refused && (doubts || is_settled) || is_alone && !minds_hints {
                 dropped.push((key, weighed.hash));
             } else if confirmed && !doubts && (is_whole || weighed.candidate.refused && witnessed) {
                 round.items.insert(key, weighed);
@@ -594,7 +621,9 @@ impl Reaping {
         for peer in of(&[Confirmed::Different, Confirmed::SameUncovered, Confirmed::AbsentUncovered]) {
             copies.held.notes.push(Note::Disturbed(Pair { partition, peer }));
         }
-        copies.held.reapable.again(copies.now.instant, partition, key, weighed.candidate);
+        // What all of them hold nobody refuses any more. Behind a gap it would be asked about for ever.
+        let refused = weighed.candidate.refused && held.len() < weighed.answers.len();
+        copies.held.reapable.again(copies.now.instant, partition, key, Candidate { refused, ..weighed.candidate });
     }
 
     /// No member keeps anything for the partition, and all said who mints: the items end everywhere.
@@ -608,7 +637,9 @@ impl Reaping {
         actors.extend(copies.held.partitions.get(&partition).and_then(Partition::actor));
         let mut items = Vec::new();
         for (key, weighed) in round.items {
-            let end = if weighed.item.is_dead() {
+            let end = if weighed.is_left_over {
+                End::Drop
+            } else if weighed.item.is_dead() {
                 End::Reap
             } else {
                 let ended = weighed.item.vector().iter().filter(|dot| !actors.contains(&dot.actor()));
@@ -659,8 +690,9 @@ impl Reaping {
         let Some(round) = self.round.take() else { return };
         *copies.ground.counters.reaping_blocked.entry(why).or_default() += round.items.len() as u64;
         for (key, weighed) in round.items {
-            // Hints are in the way of what was refused only once the owners have confirmed it.
-            let candidate = if why == "hints" { weighed.candidate } else { weighed.candidate.unanswered() };
+            // Hints and members are in the way of what was refused only once the owners have confirmed it.
+            let is_answered = why == "hints" || round.stage == Stage::Members;
+            let candidate = if is_answered { weighed.candidate } else { weighed.candidate.unanswered() };
             copies.held.reapable.again(copies.now.instant, round.partition, key, candidate);
         }
     }

@@ -8,6 +8,7 @@ mod expiring;
 mod failures;
 mod field;
 mod filling;
+mod gaps;
 mod heads;
 mod inspecting;
 mod joining;

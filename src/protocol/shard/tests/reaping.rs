@@ -32,7 +32,7 @@ pub(super) fn counters(cluster: &Cluster, at: usize) -> &Counters {
     shard(cluster, at).counters()
 }
 
-fn blocked(cluster: &Cluster, at: usize, why: &str) -> u64 {
+pub(super) fn blocked(cluster: &Cluster, at: usize, why: &str) -> u64 {
     counters(cluster, at).reaping_blocked.get(why).copied().unwrap_or(0)
 }
 
@@ -43,7 +43,7 @@ pub(super) fn caught(cluster: &Cluster, kind: Kind, to: usize) -> Flight {
 }
 
 /// The owners of an item, in the order in which they begin to reap it.
-fn ranks(cluster: &Cluster, address: &Address) -> Vec<usize> {
+pub(super) fn ranks(cluster: &Cluster, address: &Address) -> Vec<usize> {
     let partition = place(cluster, address).0;
     cluster.owners(partition).into_iter().map(usize::from).collect()
 }
@@ -466,9 +466,9 @@ fn rule_8_a_late_retry_does_not_write_again_what_was_deleted() {
 }
 
 /// The actor of writes that some other node coordinated.
-const ELSEWHERE: ActorId = ActorId::new(77);
+pub(super) const ELSEWHERE: ActorId = ActorId::new(77);
 
-fn version_of(address: &Address, counter: u64, tombstone: bool) -> Version {
+pub(super) fn version_of(address: &Address, counter: u64, tombstone: bool) -> Version {
     let write_id = WriteId::new(u128::from(counter));
     let value = if tombstone { Bytes::new() } else { Bytes::from_static(b"old") };
     let checksum = checksum(address, write_id, tombstone, &value);
@@ -486,33 +486,12 @@ fn version_of(address: &Address, counter: u64, tombstone: bool) -> Version {
     }
 }
 
-fn merge_of(cluster: &Cluster, to: usize, address: &Address, item: &Siblings) -> Flight {
+pub(super) fn merge_of(cluster: &Cluster, to: usize, address: &Address, item: &Siblings) -> Flight {
     let header = Header::new(Kind::Merge, 5, 500, cluster.view[0].layout.id());
     let request = MergeRequest { address: address.clone(), record: item.to_record() };
     let mut body = Vec::new();
     request.encode(&mut body);
     Flight { from: (to + 1) % 3, to, frame: Frame::new(header, body.into()) }
-}
-
-/// A clock with a gap says that its node missed something: what follows the gap may be what it missed, too.
-#[test]
-fn rule_8_what_follows_a_gap_in_the_clock_is_not_obsolete() {
-    for broken in [false, true] {
-        let mut cluster = three(Durability::Os);
-        let k = address("k");
-        let item = Siblings::from_parts(VersionVector::new(), vec![version_of(&k, 2, false)]).unwrap();
-        let flight = merge_of(&cluster, 2, &k, &item);
-        cluster.deliver(flight.clone());
-        cluster.crash(2);
-        let place = place(&cluster, &k);
-        assert!(cluster.nodes[2].disk.items.remove(&place).is_some(), "it was stored, and is lost without a word");
-        cluster.boot(2, false);
-        if broken {
-            cluster.nodes[2].shard.as_mut().unwrap().break_rule(Broken::ObsoleteOverGaps);
-        }
-        cluster.deliver(flight);
-        assert_eq!(is_stored(&cluster, 2, &k), !broken);
-    }
 }
 
 /// An owner that takes itself for one that has lost a write forgets its clock, and with it all that is reaped. A past
@@ -551,28 +530,6 @@ fn rule_8_a_past_that_no_write_has_made_does_not_bring_a_reaped_value_back() {
         assert_eq!(counters(&cluster, 2).clocks_forgotten, 0, "{case}");
         assert!(cluster.copy(2, &k).versions().iter().all(|version| version.dot.counter() > 2), "{case}");
     }
-}
-
-/// An item of which a dot never arrived anywhere: it could still come.
-#[test]
-fn rule_8_a_gap_in_the_clock_keeps_the_tombstone() {
-    let mut cluster = three(Durability::Os);
-    let k = address("k");
-    let past = VersionVector::from_sorted(vec![(ELSEWHERE, 2)]).unwrap();
-    let deleted = Siblings::from_parts(past, vec![version_of(&k, 3, true)]).unwrap();
-    for to in 0..3 {
-        let flight = merge_of(&cluster, to, &k, &deleted);
-        cluster.deliver(flight);
-    }
-    exchange(&mut cluster);
-    assert!((0..3).all(|at| is_stored(&cluster, at, &k)), "dot 1 of the actor is nowhere yet");
-    assert!(blocked(&cluster, 0, "gap") > 0);
-    assert_eq!((0..3).map(|at| counters(&cluster, at).reaped).sum::<u64>(), 0);
-    let late = Siblings::from_parts(VersionVector::new(), vec![version_of(&k, 1, false)]).unwrap();
-    let flight = merge_of(&cluster, 2, &k, &late);
-    cluster.deliver(flight);
-    exchange(&mut cluster);
-    assert!(cluster.get(2, &k, 3).got().versions.is_empty(), "the tombstone was there to meet it");
 }
 
 /// Whatever a peer says, a value is removed by nobody but its holder.
