@@ -35,8 +35,7 @@ pub(super) fn is_stamp_near(copies: &Copies<'_>, key: &ItemKey, held: Option<&He
 pub(super) enum End {
     /// All owners confirmed it without a value: it is removed.
     Reap,
-    /// All other owners say that what this node has is obsolete, or have it left over too: it is removed, whatever it
-    /// is.
+    /// All other owners call what this node has obsolete, or have it left over too: it is removed, whatever it is.
     Drop,
     /// All owners confirmed it, and that these entries of its past are of ended actors: they are removed from it.
     Strip(VersionVector),

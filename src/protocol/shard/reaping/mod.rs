@@ -55,6 +55,7 @@
 
 mod confirming;
 mod ending;
+mod round;
 mod scanning;
 pub(super) use confirming::Confirms;
 
@@ -62,6 +63,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::ending::{End, is_stamp_near};
+use self::round::{ReapingRound, RoundStage, Ruling, Weighed};
 use self::scanning::Scan;
 use crate::protocol::anti_entropy::Pair;
 use crate::protocol::merkle::item_hash;
@@ -69,7 +71,7 @@ use crate::protocol::replica::{ItemKey, Partition};
 use crate::protocol::shard::copies::{Candidate, Copies, Holdings, LocalCopy, Looked, Note, too_many};
 use crate::protocol::shard::ground::{Broken, Ground, PeerIndex, Questions, Ticket};
 use crate::protocol::types::limits::VECTOR_ENTRIES_KEPT;
-use crate::protocol::types::{ActorId, Instant, PartitionId};
+use crate::protocol::types::{Instant, PartitionId};
 use crate::protocol::version::{Siblings, VersionVector};
 use crate::protocol::wire::{
     ConfirmReply, ConfirmRequest, Confirmed, Frame, Kind, REAPING_ITEMS_MAX, ReapRequest, Reapable, Reaped,
@@ -79,74 +81,6 @@ use crate::protocol::wire::{
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Between two rounds.
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// An item of a round.
-#[derive(Debug)]
-struct Weighed {
-    candidate: Candidate,
-    hash: u64,
-    item: Siblings,
-    /// Some clock may still give a stamp that is not above its own: nobody may reap it yet.
-    is_near: bool,
-    /// Its versions were refused, and it knows more than this node's clock covers.
-    is_left_over: bool,
-    answers: BTreeMap<u16, Confirmed>,
-}
-
-impl Weighed {
-    /// What the others' clocks have to cover.
-    fn past(&self) -> VersionVector {
-        if !self.is_left_over {
-            return self.item.context();
-        }
-        let mut dots = VersionVector::new();
-        self.item.versions().iter().for_each(|version| dots.add(version.dot));
-        dots
-    }
-}
-
-/// How far a round is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    Reading,
-    Safe,
-    Owners,
-    Members,
-}
-
-/// A round under way.
-#[derive(Debug)]
-struct Round {
-    number: u64,
-    partition: PartitionId,
-    stage: Stage,
-    /// Copies that are being read.
-    reading: usize,
-    items: BTreeMap<ItemKey, Weighed>,
-    waiting: BTreeSet<u16>,
-    /// Who mints for the partition in some running process.
-    actors: BTreeSet<ActorId>,
-    /// An owner keeps hints: what is obsolete is dropped all the same, and nothing is reaped.
-    is_hinted: bool,
-    deadline: Instant,
-}
-
-impl Round {
-    /// Whether another owner refused one of its items.
-    fn has_refused(&self) -> bool {
-        self.items.values().any(|weighed| weighed.candidate.refused)
-    }
-
-    /// What the others are asked about.
-    fn reapable(&self) -> Vec<Reapable> {
-        let reapable = |(key, weighed): (&ItemKey, &Weighed)| Reapable {
-            key: key.as_bytes().clone(),
-            hash: weighed.hash,
-            past: weighed.past(),
-        };
-        self.items.iter().map(reapable).collect()
-    }
-}
 
 /// What this node's copy of an item is looked at for.
 #[derive(Debug)]
@@ -160,7 +94,7 @@ enum Glance {
 /// All that a shard has to reap.
 #[derive(Debug, Default)]
 pub(super) struct Reaping {
-    round: Option<Round>,
+    round: Option<ReapingRound>,
     looks: Questions<Glance>,
     /// Which round each question to a peer belongs to.
     asked: BTreeMap<u64, u64>,
@@ -184,7 +118,7 @@ impl Reaping {
     /// Whether another owner refused something of a partition that was not looked at well enough yet.
     pub(super) fn has_refused(&self, held: &Holdings, partition: PartitionId) -> bool {
         let asked = self.round.as_ref().filter(|round| round.partition == partition);
-        asked.is_some_and(Round::has_refused) || held.reapable.has_refused(partition)
+        asked.is_some_and(ReapingRound::has_refused) || held.reapable.has_refused(partition)
     }
 
     /// Items of the round that is under way.
@@ -276,10 +210,10 @@ impl Reaping {
         }
         self.next += 1;
         let number = self.next;
-        let mut round = Round {
+        let mut round = ReapingRound {
             number,
             partition,
-            stage: Stage::Reading,
+            stage: RoundStage::Reading,
             reading: items.len() + 1,
             items: BTreeMap::new(),
             waiting: BTreeSet::new(),
@@ -407,7 +341,7 @@ impl Reaping {
             self.round = None;
             return;
         }
-        round.stage = Stage::Safe;
+        round.stage = RoundStage::Safe;
         round.deadline = copies.now.instant.after(PATIENCE);
         copies.when_fsynced(Ticket::Reaping(number));
     }
@@ -415,10 +349,10 @@ impl Reaping {
     /// What this node has of the items is fsynced: the other owners are asked.
     pub(super) fn handle_safe(&mut self, copies: &mut Copies<'_>, number: u64) {
         let Some(round) = &mut self.round else { return };
-        if round.number != number || round.stage != Stage::Safe {
+        if round.number != number || round.stage != RoundStage::Safe {
             return;
         }
-        (round.stage, round.deadline) = (Stage::Owners, copies.now.instant.after(PATIENCE));
+        (round.stage, round.deadline) = (RoundStage::Owners, copies.now.instant.after(PATIENCE));
         let partition = round.partition;
         let items = round.reapable();
         let witnesses = Self::witnesses(copies, partition);
@@ -488,12 +422,12 @@ impl Reaping {
         if !round.waiting.remove(&peer) || round.deadline <= copies.now.instant {
             return;
         }
-        let expected = if round.stage == Stage::Owners { round.items.len() } else { 0 };
+        let expected = if round.stage == RoundStage::Owners { round.items.len() } else { 0 };
         let Some(reply) = reply.filter(|reply| reply.answers.len() == expected) else {
             return self.block_round(copies, "silent");
         };
         round.is_hinted |= reply.hints > 0 && copies.ground.broken != Some(Broken::ReapDespiteHints);
-        if round.is_hinted && !(round.stage == Stage::Owners && round.has_refused()) {
+        if round.is_hinted && !(round.stage == RoundStage::Owners && round.has_refused()) {
             return self.block_round(copies, "hints");
         }
         round.actors.extend(reply.actor);
@@ -507,8 +441,8 @@ impl Reaping {
 
     fn stage_over(&mut self, copies: &mut Copies<'_>) {
         match self.round.as_ref().map(|round| round.stage) {
-            Some(Stage::Owners) => self.owners_answered(copies),
-            Some(Stage::Members) => self.members_answered(copies),
+            Some(RoundStage::Owners) => self.owners_answered(copies),
+            Some(RoundStage::Members) => self.members_answered(copies),
             _ => {}
         }
     }
@@ -527,30 +461,10 @@ impl Reaping {
         let mut dropped = Vec::new();
         let mut blocked = Vec::new();
         for (key, weighed) in std::mem::take(&mut round.items) {
-            let all = |fits: &[Confirmed]| weighed.answers.values().all(|answer| fits.contains(answer));
-            let witnessed = weighed.answers.values().any(|answer| *answer == Confirmed::Obsolete);
-            let is_alone = witnessed && all(&[Confirmed::Obsolete]);
-            // Of what is left over `Same` does not speak for the past: that is enough only where it was reaped before.
-            let is_proven = witnessed || !weighed.is_left_over;
-            let confirmed = match weighed.item.is_dead() {
-                true => is_alone || !weighed.is_near && is_proven && all(&[Confirmed::Same, Confirmed::Obsolete]),
-                false => !weighed.candidate.refused && all(&[Confirmed::Same]),
-            };
-            // An owner in doubt is no witness. What this node has is in doubt too, and all who count call it obsolete.
-            let refused = weighed.candidate.refused && all(&[Confirmed::Obsolete, Confirmed::Unsure]);
-            // Nor is one that is taking over. It may wait for this very value, so it is for the settled ones to say. It
-            // never waits for a delete: that stays until it is sure.
-            let mut by_settled = weighed.answers.iter().filter(|(peer, _)| settled.contains(peer)).map(|(_, is)| is);
-            let is_obsolete = |answer: &Confirmed| *answer == Confirmed::Obsolete;
-            let is_settled =
-                !weighed.item.is_dead() && by_settled.next().is_some_and(is_obsolete) && by_settled.all(is_obsolete);
-            let minds_hints = weighed.is_left_over && weighed.item.is_dead();
-            if witnessed && refused && (doubts || is_settled) || is_alone && !minds_hints {
-                dropped.push((key, weighed.hash));
-            } else if confirmed && !doubts && (is_whole || weighed.candidate.refused && witnessed) {
-                round.items.insert(key, weighed);
-            } else {
-                blocked.push((key, weighed));
+            match weighed.ruling(doubts, is_whole, &settled) {
+                Ruling::Drop => dropped.push((key, weighed.hash)),
+                Ruling::AskMembers => drop(round.items.insert(key, weighed)),
+                Ruling::Blocked => blocked.push((key, weighed)),
             }
         }
         for (key, hash) in dropped {
@@ -567,7 +481,7 @@ impl Reaping {
         if round.is_hinted {
             return self.block_round(copies, "hints");
         }
-        (round.stage, round.deadline) = (Stage::Members, copies.now.instant.after(PATIENCE));
+        (round.stage, round.deadline) = (RoundStage::Members, copies.now.instant.after(PATIENCE));
         let items = round.reapable();
         let owners = copies.ground.other_owners(partition);
         let members = Self::others(copies).into_iter().filter(|peer| !owners.contains(peer)).collect();
@@ -691,7 +605,7 @@ impl Reaping {
         *copies.ground.counters.reaping_blocked.entry(why).or_default() += round.items.len() as u64;
         for (key, weighed) in round.items {
             // Hints and members are in the way of what was refused only once the owners have confirmed it.
-            let is_answered = why == "hints" || round.stage == Stage::Members;
+            let is_answered = why == "hints" || round.stage == RoundStage::Members;
             let candidate = if is_answered { weighed.candidate } else { weighed.candidate.unanswered() };
             copies.held.reapable.again(copies.now.instant, round.partition, key, candidate);
         }
