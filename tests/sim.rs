@@ -88,6 +88,7 @@ const FOUND: &[(u64, &str)] = &[
     (9_820_003_724, "an old disk refused the tombstone of its last write as obsolete, and gave the value to others"),
     (9_840_005_632, "a tombstone took a late hint into its past while it was reaped, and stayed with one owner"),
     (9_860_005_140, "the checker of deletes expected a node that was given up, and lived, to know what was reaped"),
+    (9_862_008_412, "the simulated disk brought a hash tree back that it had thrown away before it was fsynced"),
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.

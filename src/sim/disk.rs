@@ -434,6 +434,9 @@ impl Disk {
             for image in [&mut self.committed, &mut self.durable] {
                 image.entry(partition).or_default().retain(|key, _| !state(key));
             }
+            for (_, mutations) in &mut self.pending {
+                mutations.retain(|mutation| mutation.partition != partition || !state(&mutation.key));
+            }
             self.papers.lacks_state = true;
             return true;
         }
@@ -604,5 +607,25 @@ impl Storage for Desk<'_> {
             tree: map.get([KeyKind::Tree as u8].as_slice()).map(|record| self.shown_tree(record, map)),
             filled: map.get([KeyKind::Filled as u8].as_slice()).cloned(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A hash tree that no process had seen, and so none had deleted, came back long after it was true.
+    #[test]
+    fn state_that_was_thrown_away_does_not_come_back_with_a_power_loss() {
+        let (mut disk, partition) = (Disk::new(), PartitionId::new(0));
+        let keys = [KeyKind::Clock, KeyKind::Tree].map(|kind| Bytes::from(vec![kind as u8]));
+        let write = |key: &Bytes| Mutation { partition, key: key.clone(), value: Some(Bytes::from_static(b"state")) };
+        disk.commit(Batch { mutations: keys.iter().map(write).collect(), coordinated: Vec::new() });
+        let mut draw = Draw::new(0, "rot");
+        while !disk.papers.lacks_state {
+            disk.rot_state(&mut draw);
+        }
+        disk.lose_power(disk.pending());
+        assert!(keys.iter().all(|key| disk.held(partition, key).is_none()));
     }
 }
