@@ -268,13 +268,18 @@ impl Disk {
     pub(super) fn give_back(&mut self, partition: PartitionId) {
         self.places.remove(&partition);
         self.remembered.clear();
+        self.keep_only(partition, |key| lies_with_hints(key));
+    }
+
+    /// Throws the other rows of a partition away for good: neither an fsync nor a power loss brings one back.
+    fn keep_only(&mut self, partition: PartitionId, stays: impl Fn(&Bytes) -> bool) {
         for image in [&mut self.committed, &mut self.durable] {
             if let Some(map) = image.get_mut(&partition) {
-                map.retain(|key, _| lies_with_hints(key));
+                map.retain(|key, _| stays(key));
             }
         }
         for (_, mutations) in &mut self.pending {
-            mutations.retain(|mutation| mutation.partition != partition || lies_with_hints(&mutation.key));
+            mutations.retain(|mutation| mutation.partition != partition || stays(&mutation.key));
         }
     }
 
@@ -430,13 +435,7 @@ impl Disk {
         }
         let (partition, key) = rows[draw.index(rows.len())].clone();
         if [KeyKind::Clock as u8, KeyKind::Change as u8].contains(&key[0]) {
-            let state = |key: &Bytes| key[0] != KeyKind::Hint as u8 && kinds.contains(&key[0]);
-            for image in [&mut self.committed, &mut self.durable] {
-                image.entry(partition).or_default().retain(|key, _| !state(key));
-            }
-            for (_, mutations) in &mut self.pending {
-                mutations.retain(|mutation| mutation.partition != partition || !state(&mutation.key));
-            }
+            self.keep_only(partition, |key| key[0] == KeyKind::Hint as u8 || !kinds.contains(&key[0]));
             self.papers.lacks_state = true;
             return true;
         }

@@ -35,7 +35,7 @@ pub(super) struct Flight {
 impl Flight {
     /// Whether it tells the first node to reap, or is that node's question whether it may.
     fn lets_first_reap(&self) -> bool {
-        let is = |kind| !self.garbage && Frame::from_own(self.bytes.clone()).kind() == Some(kind);
+        let is = |kind| !self.garbage && frame_of(&self.bytes).kind() == Some(kind);
         self.to == 0 && is(Kind::Reap) || self.from == 0 && is(Kind::Confirm)
     }
 }

@@ -478,9 +478,9 @@ impl Options {
 
     /// Whether nothing else happens: every member can be reached all the time.
     pub(super) fn only_moves(&self) -> bool {
-        let NetworkOptions { tail, loss, reorder, lane_full, garbage, straggle, half_reaped, .. } = self.network;
+        let NetworkOptions { tail, loss, reorder, lane_full, garbage, straggle, .. } = self.network;
         let chances = [tail, loss, reorder, lane_full, garbage, straggle, self.gossip.loss, self.gossip.late];
-        self.nemesis.kinds == [Fault::Change] && chances == [0; 8] && half_reaped == 0
+        self.nemesis.kinds == [Fault::Change] && chances == [0; 8]
     }
 
     /// Whether tables do now this and now that with concurrent versions.

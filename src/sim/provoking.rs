@@ -144,16 +144,16 @@ fn provoke_deletes(options: &mut Options, rule: Broken) {
         Broken::TrustEarlyCopies => {
             straggling(options, &[], 500_000);
             (options.settling_ms, options.nemesis.wall_ms_max) = (0, 0);
+            sessions(options, (100, 6, 6));
             let load = &mut options.load;
-            (load.readers, load.deleters, load.modifiers, load.chain_writers, load.blind_writers) = (100, 6, 0, 0, 6);
             (load.keys, load.hot, load.think_us_max, load.operations, load.batch_max) = (3, 0, 1_500_000, 3_000, 1);
         }
         // Values that are on their way for longer than it takes to delete and reap them, to owners whose disks rot.
         Broken::ForgetWholeClock => {
             straggling(options, &[Fault::BitRot], 100_000);
             (options.settling_ms, options.nemesis.wall_ms_max, options.nemesis.every_ms) = (0, 0, 100);
+            sessions(options, (30, 6, 6));
             let load = &mut options.load;
-            (load.readers, load.deleters, load.modifiers, load.chain_writers, load.blind_writers) = (30, 6, 0, 0, 6);
             (load.keys, load.hot, load.think_us_max, load.operations, load.sloppy) = (40, 0, 300_000, 3_000, 1_000_000);
             options.partitions = 8;
         }
@@ -164,8 +164,8 @@ fn provoke_deletes(options: &mut Options, rule: Broken) {
             (options.n, options.r, options.w, options.partitions) = (2, 2, 2, 8);
             (options.settling_ms, options.nemesis.wall_ms_max, options.network.loss) = (0, 0, 0);
             (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (1_000, 2_000);
+            sessions(options, (30, 6, 6));
             let load = &mut options.load;
-            (load.readers, load.deleters, load.modifiers, load.chain_writers, load.blind_writers) = (30, 6, 0, 0, 6);
             (load.keys, load.hot, load.think_us_max, load.operations, load.sloppy) =
                 (3, 0, 1_500_000, 3_000, 1_000_000);
         }
@@ -173,7 +173,8 @@ fn provoke_deletes(options: &mut Options, rule: Broken) {
         Broken::KeepLastWrite => {
             options.calm();
             among(options, &[Fault::RestoreBackup, Fault::Clog, Fault::Table], options.durability);
-            deleting(options, (2, 6, 6));
+            three_that_reap(options);
+            sessions(options, (2, 6, 6));
             (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (700, 1_000);
             (options.load.keys, options.load.think_us_max, options.load.operations) = (20, 1_000_000, 1_500);
             options.network.half_reaped = 1_000_000;
@@ -181,7 +182,8 @@ fn provoke_deletes(options: &mut Options, rule: Broken) {
         // Hints of writes that were made again elsewhere, which get home while a round of reaping waits for an fsync.
         Broken::AskByWholePast => {
             straggling(options, &[Fault::Partition, Fault::OneWayCut], 0);
-            deleting(options, (0, 6, 3));
+            three_that_reap(options);
+            sessions(options, (0, 6, 3));
             (options.n, options.durability, options.disk.interval_ms) = (2, Durability::Interval, 1_500);
             (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (500, 1_000);
             let load = &mut options.load;
@@ -298,13 +300,18 @@ fn moving_alone(options: &mut Options, kinds: &[Fault]) {
     (options.load.sloppy, options.load.think_us_max, options.load.batch_max) = (0, 100_000, 1);
 }
 
-/// Three nodes that reap at once, under so many readers, deleters and blind writers, and nobody else who writes.
-fn deleting(options: &mut Options, sessions: (u16, u16, u16)) {
+/// Three nodes that reap at once.
+fn three_that_reap(options: &mut Options) {
     (options.nodes, options.founders, options.shards) = (3, 3, vec![1; 3]);
     (options.partitions, options.settling_ms, options.nemesis.wall_ms_max) = (8, 0, 0);
+    options.load.hot = 0;
+}
+
+/// So many readers, deleters and blind writers, and nobody else who writes.
+fn sessions(options: &mut Options, counts: (u16, u16, u16)) {
     let load = &mut options.load;
-    (load.readers, load.deleters, load.blind_writers) = sessions;
-    (load.modifiers, load.chain_writers, load.hot) = (0, 0, 0);
+    (load.readers, load.deleters, load.blind_writers) = counts;
+    (load.modifiers, load.chain_writers) = (0, 0);
 }
 
 /// A fast network on which some frames straggle, and clients that wait for those.

@@ -45,9 +45,9 @@ pub struct ConfirmRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Confirmed {
-    /// It has the same record, fsynced, and its clock covers the whole past.
+    /// It has the same record, fsynced, and its clock covers all of [`Reapable::past`].
     Same = 0,
-    /// It has nothing, and its clock covers the whole past: whatever the asker has is obsolete.
+    /// It has nothing, and its clock covers all of that past: whatever the asker has is obsolete.
     Obsolete = 1,
     /// It has the same record, and its clock lacks something of the past.
     SameUncovered = 2,

@@ -15,14 +15,16 @@
 //! a late frame, a hint or a backup, meets a clock at each owner that covers it and a copy that does not know it: that
 //! is what obsolete means (`Copies::without_obsolete`), and it is refused. Without the demand for no gap a dot that no
 //! owner ever saw, because its successor overtook it, could arrive later and pass for new. An item with such a gap
-//! stays as it is, for ever if the write below it was lost with its coordinator: a tombstone too many is no harm.
+//! stays as it is, for ever if the write below it was lost with its coordinator: a tombstone too many is no harm. The
+//! one exception follows.
 //!
 //! *What is left over.* A copy that has missed its reaping may take a late write into its past, and come to a gap so.
 //! The others refuse it by its versions, and by these alone they are asked about it: they would never cover the rest,
 //! and it would stay, a deleted value too. A value is dropped as any other; a tombstone when no member keeps a hint
 //! that it would have to meet. The price: should that late write come once more, in a frame, it passes for new, as it
-//! would have a moment later. The others do not take the tombstone back instead: it need not be the item's last one,
-//! and what replaced it would then look like a write that they have lost.
+//! would have a moment later; and an owner that loses a tombstone behind a gap without noticing refuses it as if it
+//! were reaped, so that the others drop theirs. The others do not take the tombstone back instead: it need not be the
+//! item's last one, and what replaced it would then look like a write that they have lost.
 //!
 //! *Why a value stays.* An item with a value is dropped only by the node that holds it, only after another owner
 //! refused it, and only when *all* other owners say `Obsolete`, but for those who are taking over and not sure yet. An

@@ -19,9 +19,7 @@ fn rule_8_an_old_backup_does_not_bring_back_what_was_deleted_and_reaped() {
     let backup = cluster.nodes[2].disk.clone();
     delete(&mut cluster, 0, &k, 2);
     exchange(&mut cluster);
-    cluster.crash(2);
-    cluster.nodes[2].disk = backup;
-    cluster.boot(2, true);
+    cluster.swap_disk(2, backup);
     assert!(is_stored(&cluster, 2, &k));
     for at in 0..3 {
         assert!(cluster.get(at, &k, 2).got().versions.is_empty(), "n{} shows what was deleted", at + 1);
@@ -86,9 +84,7 @@ fn rule_8_an_old_backup_is_not_believed_because_an_owner_was_away() {
 #[test]
 fn rule_8_an_old_backup_is_not_believed_because_there_is_much_to_reap() {
     let (mut cluster, k, mut backups) = deleted_and_reaped(1);
-    cluster.crash(2);
-    cluster.nodes[2].disk = backups.remove(0);
-    cluster.boot(2, true);
+    cluster.swap_disk(2, backups.remove(0));
     let partition = place(&cluster, &k).0;
     let elsewhere = (0..100).map(|at| place(&cluster, &address(&format!("x{at}"))).0).find(|other| *other != partition);
     let elsewhere = elsewhere.expect("there are eight partitions");
@@ -135,9 +131,7 @@ fn rule_8_an_old_backup_with_the_tombstone_is_reaped_again() {
     delete(&mut cluster, 0, &k, 2);
     let backup = cluster.nodes[2].disk.clone();
     exchange(&mut cluster);
-    cluster.crash(2);
-    cluster.nodes[2].disk = backup;
-    cluster.boot(2, true);
+    cluster.swap_disk(2, backup);
     exchange(&mut cluster);
     assert!((0..3).all(|at| !is_stored(&cluster, at, &k)));
     assert_equal(&cluster, &[k]);
@@ -156,9 +150,7 @@ fn rule_8_an_old_tombstone_of_a_clock_that_was_ahead_is_dropped_at_once() {
     exchange_for_long(&mut cluster);
     assert!((0..3).all(|at| !is_stored(&cluster, at, &k)));
     cluster.now.wall = WallTime::from_millis(cluster.now.wall.as_millis() - 3_600_000);
-    cluster.crash(2);
-    cluster.nodes[2].disk = backup;
-    cluster.boot(2, true);
+    cluster.swap_disk(2, backup);
     exchange(&mut cluster);
     assert!(!is_stored(&cluster, 2, &k) && !shard(&cluster, 2).is_unverified());
     assert_eq!(counters(&cluster, 2).dropped_obsolete, 1);

@@ -183,6 +183,13 @@ impl Cluster {
         }
     }
 
+    /// Starts a node again on an old disk or an empty one, of which it knows that it is not the last.
+    pub(super) fn swap_disk(&mut self, at: usize, disk: Disk) {
+        self.crash(at);
+        self.nodes[at].disk = disk;
+        self.boot(at, true);
+    }
+
     pub(super) fn peer(&mut self, at: usize, peer: usize, up: bool) {
         let now = self.now;
         let node = &mut self.nodes[at];

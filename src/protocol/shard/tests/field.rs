@@ -165,9 +165,7 @@ fn replica_that_got_a_forgotten_item_back_gives_its_next_write_a_new_name() {
     let mut cluster = three();
     let k = address("k");
     let first = cluster.put(0, &put_of(&k, 1, "a", &none())).put();
-    cluster.crash(0);
-    cluster.nodes[0].disk = Disk::founded(&cluster.view[0]);
-    cluster.boot(0, true);
+    cluster.swap_disk(0, Disk::founded(&cluster.view[0]));
     cluster.put(1, &put_of(&k, 2, "b", &none())).put();
     assert!(cluster.copy(0, &k).knows(first.dot), "it has its own old write back, and did not ask for it");
     let seen = cluster.get(1, &k, 2).got().token;

@@ -24,9 +24,7 @@ fn restore(delay: impl Fn(u32) -> u32) -> (u64, u64) {
         let item = Address::new("items".into(), "k".into(), format!("{sort:03}").into()).unwrap();
         cluster.put(0, &put_of(&item, 1 + u128::from(sort), &"v".repeat(9_000), &Bytes::new())).put();
     }
-    cluster.crash(2);
-    cluster.nodes[2].disk = Disk::founded(&cluster.view[2]);
-    cluster.boot(2, true);
+    cluster.swap_disk(2, Disk::founded(&cluster.view[2]));
     let (mut pages, mut late) = (0, Vec::<(u32, Flight)>::new());
     for now in 0..600 {
         cluster.pass(Duration::from_millis(100));
@@ -70,9 +68,7 @@ fn partitions_whose_owners_are_away_hold_up_no_others() {
     let shared = items.iter().filter(|item| cluster.copy(1, item).is_empty()).count() as u64;
     assert!(shared > 0);
     cluster.crash(1);
-    cluster.crash(2);
-    cluster.nodes[2].disk = Disk::founded(&cluster.view[2]);
-    cluster.boot(2, true);
+    cluster.swap_disk(2, Disk::founded(&cluster.view[2]));
     for _ in 0..100 {
         cluster.pass(Duration::from_millis(100));
         cluster.settle();

@@ -101,6 +101,13 @@ fn rule_8_a_tombstone_that_is_left_over_waits_for_all_members() {
     cluster.crash(fallbacks[0]);
     cluster.lose = Box::new(|_| false);
     (0..2).for_each(|_| exchange_for_long(&mut cluster));
+    let rounds = counters(&cluster, left).reaping_rounds;
+    for _ in 0..60 {
+        cluster.pass(Duration::from_secs(1));
+        cluster.settle();
+    }
+    let rounds = counters(&cluster, left).reaping_rounds - rounds;
+    assert!((1..=3).contains(&rounds), "it asks twice a minute by now, not {rounds} times");
     assert!(is_stored(&cluster, left, &k));
     cluster.boot(fallbacks[0], false);
     exchange_for_long(&mut cluster);
@@ -135,9 +142,7 @@ fn rule_8_a_deleted_value_on_an_old_disk_is_dropped_though_it_has_come_to_a_gap(
         delete(&mut cluster, 1, &k, 2);
         exchange_for_long(&mut cluster);
         assert!((0..3).all(|at| !is_stored(&cluster, at, &k)), "it is reaped");
-        cluster.crash(2);
-        cluster.nodes[2].disk = old;
-        cluster.boot(2, true);
+        cluster.swap_disk(2, old);
         cluster.break_rule(broken);
         cluster.deliver(merge_of(&cluster, 2, &k, &late_past()));
         exchange_for_long(&mut cluster);

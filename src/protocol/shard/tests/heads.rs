@@ -252,9 +252,7 @@ fn is_first(flight: &Flight) -> bool {
 #[test]
 fn node_in_doubt_of_its_copies_lets_another_owner_read_and_the_values_come_through() {
     let (mut cluster, k) = three();
-    cluster.crash(0);
-    cluster.nodes[0].disk = super::cluster::Disk::default();
-    cluster.boot(0, true);
+    cluster.swap_disk(0, super::cluster::Disk::default());
     let before = counters(&cluster, 0).relayed;
     assert_eq!(values(&cluster.get(0, &k, 2).got()), [large("a")]);
     assert_eq!(counters(&cluster, 0).relayed, before + 1);

@@ -122,9 +122,7 @@ fn copy_that_was_lost_before_its_write_had_a_quorum_is_not_counted() {
         }
         assert_eq!(cluster.copy(lost, &k).versions().len(), 1, "one owner has confirmed it");
 
-        cluster.crash(lost);
-        cluster.nodes[lost].disk = Disk::default();
-        cluster.boot(lost, true);
+        cluster.swap_disk(lost, Disk::default());
         cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Hint));
         cluster.deliver(merge.expect("the loop ends with one"));
         cluster.settle();
@@ -290,9 +288,7 @@ fn rule_8_an_owner_on_an_old_disk_does_not_show_what_was_reaped_since() {
     cluster.put(owners[0], &delete_of(&k, 2)).put();
     quieten(&mut cluster);
     assert!((0..5).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
-    cluster.crash(owners[0]);
-    cluster.nodes[owners[0]].disk = old;
-    cluster.boot(owners[0], true);
+    cluster.swap_disk(owners[0], old);
     let told = sloppy_get(&mut cluster, fallbacks[0], &k);
     assert_eq!(cluster.nodes[owners[0]].shard.as_ref().unwrap().counters().gets, 1, "it was asked");
     assert!(values(&told.got()).is_empty());
@@ -312,9 +308,7 @@ fn rule_8_two_owners_on_old_disks_do_not_show_what_was_reaped_since() {
         assert!((0..5).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
         let (asked, coordinator) = (old[0].0, old[1].0);
         for (at, disk) in old {
-            cluster.crash(at);
-            cluster.nodes[at].disk = disk;
-            cluster.boot(at, true);
+            cluster.swap_disk(at, disk);
         }
         cluster.break_rule(broken);
         let mut body = Vec::new();
@@ -335,9 +329,7 @@ fn bring_back_old_disk(cluster: &mut Cluster, k: &Address, old: Disk, (last, tom
     cluster.crash(1);
     cluster.nodes[1].disk.items.insert(place, tombstone);
     cluster.boot(1, false);
-    cluster.crash(0);
-    cluster.nodes[0].disk = old;
-    cluster.boot(0, true);
+    cluster.swap_disk(0, old);
     cluster.lose = Box::new(|flight| flight.from + flight.to == 1);
     quieten(cluster);
     assert!(clock(cluster, 0, k).covers(last) && !cluster.copy(0, k).is_dead(), "it has the clock of n3");

@@ -177,8 +177,6 @@ fn range_that_comes_to_an_owner_in_doubt_shows_what_that_one_lacks() {
     cluster.lose = Box::new(move |flight| flight.to == never);
     cluster.put(lost, &put_of(&k, 1, "", &Bytes::new())).put();
     cluster.lose = Box::new(|_| false);
-    cluster.crash(lost);
-    cluster.nodes[lost].disk = Disk::default();
-    cluster.boot(lost, true);
+    cluster.swap_disk(lost, Disk::default());
     assert_eq!(all(&mut cluster, fallbacks[0], &RangeRequest::from(k)), [""]);
 }

@@ -628,9 +628,7 @@ fn rule_8_a_hint_that_is_obsolete_at_home_is_settled_there() {
     exchange(&mut cluster);
     assert!(owners.iter().all(|at| !is_stored(&cluster, *at, &k)));
     // The keeper comes back from a backup that still has the hint.
-    cluster.crash(keeper);
-    cluster.nodes[keeper].disk = with_hint;
-    cluster.boot(keeper, true);
+    cluster.swap_disk(keeper, with_hint);
     exchange(&mut cluster);
     assert!(cluster.nodes[keeper].disk.hints().is_empty(), "it is delivered, and is nothing");
     assert!(owners.iter().all(|at| !is_stored(&cluster, *at, &k)));

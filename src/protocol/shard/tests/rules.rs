@@ -75,9 +75,7 @@ fn rule_1_a_lost_disk_does_not_repeat_dots() {
     let mut cluster = three();
     let k = address("k");
     let first = cluster.put(0, &put_of(&k, 1, "before", &none())).put();
-    cluster.crash(0);
-    cluster.nodes[0].disk = Disk::default();
-    cluster.boot(0, true);
+    cluster.swap_disk(0, Disk::default());
     let second = cluster.put(0, &put_of(&k, 2, "after", &none())).put();
     assert_ne!(first.dot.actor(), second.dot.actor());
     assert_eq!(values(&cluster.get(1, &k, 2).got()), ["after", "before"]);
@@ -290,9 +288,7 @@ fn rule_4_an_unverified_node_does_not_count() {
     cluster.lose = Box::new(|flight| flight.to == 2 && flight.frame.kind() == Some(Kind::Merge));
     cluster.put(0, &put_of(&k, 1, "v", &none())).put();
     cluster.lose = Box::new(|_| false);
-    cluster.crash(0);
-    cluster.nodes[0].disk = Disk::default();
-    cluster.boot(0, true);
+    cluster.swap_disk(0, Disk::default());
     // n1 lost the write and n3 never had it: asked alone, they would say "absent".
     for at in 0..3 {
         assert_eq!(values(&cluster.get(at, &k, 2).got()), ["v"], "asked at n{}", at + 1);
