@@ -15,6 +15,9 @@
 //! Clients ask the first owner of an item. The others are sent writes and asked for heads, and need its value for
 //! neither: so each node has the heads of all its items in the room that their values would not fit into.
 //!
+//! Fronts come first, but a table of small items that nobody reads any more must not keep its room for ever: the
+//! border between the shelves follows what each of them misses.
+//!
 //! *Caveats.* What is found here says nothing of the disk. Verifying reads the disk itself, and when that differs from
 //! what was written everything here is dropped ([`ItemCache::clear`]), so that reads meet the damage.
 
@@ -39,6 +42,13 @@ const RECORD_BYTES_MAX: usize = 64 * 1024;
 const PARTS: u64 = 32;
 /// .. of which fronts take as many as they need, up to these.
 const FRONT_PARTS_MAX: u64 = 24;
+/// .. and give way to values that are missed, down to these.
+const FRONT_PARTS_MIN: u64 = 4;
+/// Bytes that fronts lose for a value that was missed ..
+const PULL_BYTES: u64 = 2048;
+/// .. and how many times as much they get back for one of their own. The border rests where one miss in so many is
+/// theirs: that is the most that giving way costs where the values will never fit.
+const FRONT_WORTH: u64 = 16;
 
 /// Items of one shard, the least useful leaving first when a bound of bytes is reached.
 pub(super) struct ItemCache {
@@ -46,6 +56,8 @@ pub(super) struct ItemCache {
     large: Shelf,
     /// Bytes of one part.
     part: u64,
+    /// Bytes that fronts are due, by what was missed. Their shelf follows by whole parts.
+    due: u64,
     hits: u64,
     misses: u64,
 }
@@ -85,7 +97,8 @@ impl ItemCache {
     pub(super) fn new(bytes_max: usize) -> Self {
         let part = bytes_max as u64 / PARTS;
         let shelf = |parts: u64| Shelf(Cache::with_weighter(bytes_max / ENTRY_BYTES_USUAL, parts * part, Weight));
-        Self { fronts: shelf(FRONT_PARTS_MAX), large: shelf(PARTS), part, hits: 0, misses: 0 }
+        let due = FRONT_PARTS_MAX * part;
+        Self { fronts: shelf(FRONT_PARTS_MAX), large: shelf(PARTS), part, due, hits: 0, misses: 0 }
     }
 
     /// The item's record, if it is here. If not, its head is forgotten: the disk is asked, and may say that the record
@@ -93,7 +106,8 @@ impl ItemCache {
     pub(super) fn find(&mut self, partition: PartitionId, key: &[u8]) -> Option<Bytes> {
         let place = Place::of(partition, key)?;
         let Some((record, None)) = self.large.get(place).or_else(|| self.fronts.get(place)) else {
-            self.fronts.remove(place);
+            let had_head = self.fronts.remove(place);
+            self.move_border(had_head);
             self.misses += 1;
             return None;
         };
@@ -124,6 +138,8 @@ impl ItemCache {
             self.put_front(place, &head, Some(Digest::of(key, record)));
             self.large.put(place, record, None);
         }
+        // This read counts as a use. A full shelf is slow to let in what has none, however idle all that it holds.
+        self.fronts.get(place);
     }
 
     /// Keeps, or forgets, what was committed. `is_wanted`: its readers are going to ask this node.
@@ -131,11 +147,13 @@ impl ItemCache {
         let Some(place) = Place::of(mutation.partition, &mutation.key) else { return };
         let Some(record) = mutation.value.as_ref().filter(|record| record.len() <= RECORD_BYTES_MAX) else {
             self.fronts.remove(place);
-            return self.large.remove(place);
+            self.large.remove(place);
+            return;
         };
         let Some(head) = head_of_large(record) else {
             self.put_front(place, record, None);
-            return self.large.remove(place);
+            self.large.remove(place);
+            return;
         };
         self.put_front(place, &head, Some(Digest::of(&mutation.key, record)));
         if is_wanted || self.large.0.contains_key(&place.hash) {
@@ -153,6 +171,18 @@ impl ItemCache {
     pub(super) fn clear(&mut self) {
         self.fronts.0.clear();
         self.large.0.clear();
+    }
+
+    /// Gives room to the shelf that has just missed an item: to that of values if its head was here.
+    fn move_border(&mut self, had_head: bool) {
+        if !had_head {
+            self.due = (self.due + FRONT_WORTH * PULL_BYTES).min(FRONT_PARTS_MAX * self.part);
+        } else if self.large.0.weight() + self.part > self.large.0.capacity() {
+            self.due = self.due.saturating_sub(PULL_BYTES).max(FRONT_PARTS_MIN * self.part);
+        }
+        if self.due.abs_diff(self.fronts.0.capacity()) >= self.part {
+            self.fronts.0.set_capacity(self.due.next_multiple_of(self.part.max(1)));
+        }
     }
 
     /// Large items have the room that fronts leave.
@@ -195,8 +225,9 @@ impl Shelf {
         self.0.insert(hash, entry_in(Vec::with_capacity(bytes)));
     }
 
-    fn remove(&mut self, place: Place<'_>) {
-        self.0.remove(&place.hash);
+    /// Says whether something was there.
+    fn remove(&mut self, place: Place<'_>) -> bool {
+        self.0.remove(&place.hash).is_some()
     }
 }
 
@@ -319,5 +350,64 @@ mod tests {
         assert!(items.fronts.0.len() > 1_000 && (50..100).contains(&items.large.0.len()), "{}", items.large.0.len());
         items.clear();
         assert_eq!(items.numbers().bytes, 0);
+    }
+
+    /// Reads items in no order, as a node does that coordinates every third. Says how many heads or small items it
+    /// missed, and how many values.
+    fn read(items: &mut ItemCache, written: &[Mutation], round: u64) -> (usize, usize) {
+        let (mut fronts, mut values) = (0, 0);
+        for step in 0..written.len() {
+            let drawn = xxh3_64_with_seed(&step.to_le_bytes(), round) % written.len() as u64;
+            let Mutation { key, value, .. } = &written[usize::try_from(drawn).unwrap()];
+            let has_head = items.fronts.0.contains_key(&Place::of(ZERO, key).unwrap().hash);
+            if (drawn.is_multiple_of(3) || items.head(ZERO, key).is_none()) && items.find(ZERO, key).is_none() {
+                *(if has_head { &mut values } else { &mut fronts }) += 1;
+                items.keep(ZERO, key, value.as_ref().unwrap());
+            }
+        }
+        (fronts, values)
+    }
+
+    /// The misses of the last of so many rounds of reads.
+    fn misses_after(items: &mut ItemCache, written: &[Mutation], rounds: u64) -> (usize, usize) {
+        (1..rounds).for_each(|round| _ = read(items, written, round));
+        read(items, written, rounds)
+    }
+
+    fn writes(numbers: std::ops::Range<u64>, bytes: usize) -> Vec<Mutation> {
+        numbers.map(|number| write(number, bytes)).collect()
+    }
+
+    #[test]
+    fn small_items_that_nobody_reads_any_more_give_way() {
+        for (bytes, rounds) in [(1_000, 30), (128, 10)] {
+            let mut items = ItemCache::new(4 << 20);
+            misses_after(&mut items, &writes(0..9_000, 128), 5);
+            let (fronts, values) = misses_after(&mut items, &writes(10_000..16_000, bytes), rounds);
+            assert!(fronts + values < 60, "{fronts} fronts and {values} values of {bytes} bytes are missed");
+        }
+    }
+
+    #[test]
+    fn heads_do_not_give_way_to_values_that_will_never_fit() {
+        let (fronts, values) = misses_after(&mut ItemCache::new(4 << 20), &writes(0..9_000, 3_000), 20);
+        assert!(fronts * 8 < values, "{fronts} heads and {values} values are missed");
+    }
+
+    #[test]
+    fn stream_of_new_items_does_not_drive_out_those_that_are_read() {
+        let (mut items, read_often) = (ItemCache::new(1 << 20), writes(0..1_000, 128));
+        misses_after(&mut items, &read_often, 20);
+        for new in writes(1_000..20_000, 128) {
+            assert_eq!(items.find(ZERO, &new.key), None);
+            items.note(&new, true);
+        }
+        assert_eq!(read(&mut items, &read_often, 0), (0, 0));
+    }
+
+    #[test]
+    fn without_room_nothing_is_kept() {
+        let mut items = ItemCache::new(0);
+        assert_eq!(misses_after(&mut items, &writes(0..10, 1_000), 2), (10, 0));
     }
 }
