@@ -1,58 +1,56 @@
-//! The build script: tells the program which commit it is made from, as `QUORATE_COMMIT`.
+//! Build script of `quorate` and `quorate-sim`: sets `QUORATE_COMMIT` to the commit being built.
 //!
-//! A failing seed of the simulated world replays on its own commit only, so every report of one names it. What counts,
-//! in order: the variable `QUORATE_COMMIT` of whoever builds (a package, a container without `.git`); the commit that
-//! is checked out, with `-dirty` when what is compiled differs from it; `unknown` in a tarball.
+//! A simulator seed replays only on the commit that ran it, so failure reports name the commit. The value is the first
+//! of these that is available:
 //!
-//! Cargo runs this again when the commit may be another one, and then compiles this one crate again, no dependency. The
-//! files that say so lie in git's own directory, which in a worktree is elsewhere: git is asked where.
+//! 1. the environment variable `QUORATE_COMMIT`, for builds without a `.git` directory;
+//! 2. the checked-out commit, with the suffix `-dirty` if the sources differ from it;
+//! 3. `unknown`.
+//!
+//! Only packages with a binary use this script, so that a new commit does not recompile the other crates.
 
 use std::path::Path;
 use std::process::Command;
 
-/// What goes into the program. Edits elsewhere, in tests or pages, change no run of a seed.
-const COMPILED: [&str; 3] = ["src", "Cargo.toml", "Cargo.lock"];
+/// The paths that determine the binaries, relative to the workspace root.
+const SOURCES: [&str; 3] = ["src", "Cargo.toml", "Cargo.lock"];
 
-/// Files of git that change when the checked out commit does: the branch, its commit, and the log of both.
-const WATCHED: [&str; 3] = ["HEAD", "logs/HEAD", "packed-refs"];
+/// The files in the git directory that change when the checked-out commit does.
+const GIT_FILES: [&str; 3] = ["HEAD", "logs/HEAD", "packed-refs"];
 
 fn main() {
     println!("cargo::rerun-if-env-changed=QUORATE_COMMIT");
-    // Also with a commit from outside: a build script that names nothing is run after every edit of any file.
-    println!("cargo::rerun-if-changed=src/build.rs");
     let given = std::env::var("QUORATE_COMMIT").ok().filter(|commit| !commit.trim().is_empty());
-    let commit = given.or_else(checked_out).unwrap_or_else(|| "unknown".to_owned());
+    let commit = given.or_else(checked_out_commit).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo::rustc-env=QUORATE_COMMIT={}", commit.trim());
 }
 
-/// The commit of this checkout. None in a tarball, even one that was unpacked inside somebody's repository.
-fn checked_out() -> Option<String> {
-    let top = git(&["rev-parse", "--show-toplevel"])?;
-    // Cargo runs a build script in the package's own directory.
-    let here = Path::new(".").canonicalize().ok()?;
-    if Path::new(&top).canonicalize().ok()? != here {
+/// Returns the commit of this checkout, or `None` for a tarball, even one that was unpacked inside another repository.
+fn checked_out_commit() -> Option<String> {
+    // Cargo runs a build script in the directory of its package.
+    let package = Path::new(".").canonicalize().ok()?;
+    let root = package.ancestors().find(|directory| directory.join("Cargo.lock").is_file())?;
+    if Path::new(&git(root, &["rev-parse", "--show-toplevel"])?).canonicalize().ok()? != root {
         return None;
     }
-    let branch = git(&["rev-parse", "--symbolic-full-name", "HEAD"]);
-    for name in WATCHED.into_iter().chain(branch.as_deref()) {
-        // A file that is not there would be "changed" in every build.
-        if let Some(path) = git(&["rev-parse", "--git-path", name]).filter(|path| Path::new(path).is_file()) {
-            println!("cargo::rerun-if-changed={path}");
-        }
+    let branch = git(root, &["rev-parse", "--symbolic-full-name", "HEAD"]);
+    // In a worktree the git directory is elsewhere, so ask git for the paths.
+    let git_files = GIT_FILES.into_iter().chain(branch.as_deref());
+    let git_files = git_files.filter_map(|name| git(root, &["rev-parse", "--git-path", name]));
+    // Cargo treats a missing file as changed on every build.
+    for path in git_files.chain(SOURCES.map(String::from)).map(|path| root.join(path)).filter(|path| path.exists()) {
+        println!("cargo::rerun-if-changed={}", path.display());
     }
-    for path in COMPILED {
-        println!("cargo::rerun-if-changed={path}");
-    }
-    let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
-    let differs = git(&[&["--no-optional-locks", "status", "--porcelain", "--"][..], &COMPILED].concat());
-    match differs.is_none_or(|files| files.is_empty()) {
+    let commit = git(root, &["rev-parse", "--short=12", "HEAD"])?;
+    let changes = git(root, &[&["--no-optional-locks", "status", "--porcelain", "--"][..], &SOURCES].concat());
+    match changes.is_none_or(|files| files.is_empty()) {
         true => Some(commit),
         false => Some(format!("{commit}-dirty")),
     }
 }
 
-/// What git says; none when there is no git, or it refuses.
-fn git(arguments: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(arguments).output().ok().filter(|output| output.status.success())?;
-    String::from_utf8(output.stdout).ok().map(|text| text.trim().to_owned())
+/// Runs git in `directory` and returns its trimmed output, or `None` if git is missing or fails.
+fn git(directory: &Path, arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").current_dir(directory).args(arguments).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

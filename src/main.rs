@@ -1,11 +1,23 @@
-//! The one binary. What it does is in [`quorate::cli`].
+//! The `quorate` binary: server, command-line client and tools.
+
+mod cli;
 
 use std::process::ExitCode;
 
-/// Small messages are allocated by the hundred thousand a second.
+/// The commit that this binary was built from (see `build.rs`).
+const COMMIT: &str = env!("QUORATE_COMMIT");
+
+// Cargo unifies features across the packages of one build, so building this binary together with the simulator would
+// compile the injected bugs into it.
+const _: () = assert!(
+    cfg!(debug_assertions) || !quorate_shard::FAULT_INJECTION,
+    "a release build of `quorate` must not enable `fault-injection`; build `quorate-sim` in a separate command"
+);
+
+/// A node allocates hundreds of thousands of small messages per second.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    quorate::cli::run()
+    cli::run()
 }

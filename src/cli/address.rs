@@ -4,9 +4,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE, URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use clap::Args;
+use quorate_protocol::types::{Address, TableName};
 
-use super::outcome::UsageError;
-use crate::protocol::types::{Address, TableName};
+use super::exit_code::UsageError;
 
 /// The table when none is named.
 pub(super) const TABLE: &str = "default";

@@ -11,18 +11,17 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-
-use crate::pki::authority::{
-    AUTHORITY_LIFETIME, Authority, CERTIFICATE_FILE, KEY_FILE, LEAF_LIFETIME, random_cluster, random_node,
-};
-use crate::pki::{Moment, Role};
-use crate::protocol::types::{ClusterId, NodeId};
 use files::{authority, write};
 use lifetime::Lifetime;
+use quorate_pki::authority::{
+    AUTHORITY_LIFETIME, Authority, CERTIFICATE_FILE, KEY_FILE, LEAF_LIFETIME, random_cluster, random_node,
+};
+use quorate_pki::{Moment, Role};
+use quorate_protocol::types::{ClusterId, NodeId};
 
 /// Make the cluster's authority, and certificates for nodes, clients and administrators.
 #[derive(Debug, Args)]
-pub struct CertArgs {
+pub(crate) struct CertArgs {
     /// Directory of the authority and of what it issues; created when missing.
     #[arg(long, global = true, default_value = "./certs", value_name = "DIR")]
     dir: PathBuf,
@@ -107,7 +106,7 @@ struct Making {
 ///
 /// # Errors
 /// Whatever the authority refuses; no file was changed then.
-pub fn run(args: CertArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: CertArgs) -> anyhow::Result<()> {
     let report = make(args, Moment::now())?;
     match io::stdout().lock().write_all(report.as_bytes()) {
         // `quorate cert .. | head -1`: the reader has seen enough, and the files are made.

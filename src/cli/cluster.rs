@@ -10,45 +10,45 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
+use admin::AdminArgs;
+pub(super) use admin::MemberArgs;
 use anyhow::{Context as _, bail, ensure};
+use change::{ChangeArgs, PauseArgs, ResumeArgs, UndoArgs};
+pub(super) use change::{change_now, check_that_it_runs};
 use clap::{Args, Subcommand};
+pub(super) use desired::Wish;
+use name_value::{Named, last};
+use progress::ProgressArgs;
+use quorate_client::{ClientError, Control};
+use quorate_pki::Credentials;
+use quorate_protocol::ring::{Charter, Layout, LayoutId, Member, Parameters, Roster, partitions_for};
+use quorate_protocol::types::limits::PARTITIONS_MAX;
+use quorate_protocol::types::{ClusterId, TableName};
+use quorate_protocol::version::ConflictPolicy;
+use quorate_protocol::wire::{Creation, NodeState, TableRecord};
+use tokens::RotateArgs;
 use tokio::task::JoinSet;
 
 use super::connection::{Contact, block_on};
-use super::outcome::{Outcome, UsageError};
+use super::exit_code::{Outcome, UsageError};
+use super::output;
 use super::request::{replicas, timeout};
-use super::screen;
-use crate::client::{ClientError, Control};
-use crate::pki::Credentials;
-use crate::protocol::ring::{Charter, Layout, LayoutId, Member, Parameters, Roster, partitions_for};
-use crate::protocol::types::limits::PARTITIONS_MAX;
-use crate::protocol::types::{ClusterId, TableName};
-use crate::protocol::version::ConflictPolicy;
-use crate::protocol::wire::{Creation, NodeState, TableRecord};
-use admin::AdminArgs;
-pub(super) use admin::MemberArgs;
-use change::{ChangeArgs, PauseArgs, ResumeArgs, UndoArgs};
-pub(super) use change::{change_now, check_that_it_runs};
-use named::{Named, last};
-use progress::ProgressArgs;
-use tokens::RotateArgs;
-pub(super) use wish::Wish;
 
 mod admin;
 mod change;
-mod difference;
+mod data_loss;
+mod desired;
+mod diff;
 mod label;
-mod loss;
 mod members;
-mod named;
+mod name_value;
 mod plan;
 mod progress;
 mod tokens;
-mod wish;
 
 /// Make and change the cluster. Needs the certificate of an administrator.
 #[derive(Debug, Args)]
-pub struct ClusterArgs {
+pub(crate) struct ClusterArgs {
     #[command(subcommand)]
     what: ClusterWhat,
 }
@@ -280,7 +280,7 @@ fn layout_id(roster: &Roster, parameters: Parameters) -> anyhow::Result<LayoutId
 ///
 /// # Errors
 /// A node that does not answer, or belongs to another cluster: nothing was changed then.
-pub fn run(args: ClusterArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: ClusterArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let args = match args.what {
         ClusterWhat::Create(args) => args,
         ClusterWhat::Change(args) => return change::run(args, contact),
@@ -325,7 +325,7 @@ async fn create(plan: &Plan, credentials: &Credentials, timeout: Duration) -> an
         Outcome::Done => next_step(plan),
         _ => "run the same command again for the rest; nodes that are members keep what they have\n".to_owned(),
     });
-    screen::print(report.as_bytes())?;
+    output::print(report.as_bytes())?;
     for control in controls {
         control.close().await;
     }

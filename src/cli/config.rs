@@ -5,15 +5,15 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
+use quorate_config::ServerConfig;
+use quorate_config::server::Loaded;
+use quorate_pki::{Credentials, Moment, Role};
 
-use super::screen;
-use crate::config::ServerConfig;
-use crate::config::server::Loaded;
-use crate::pki::{Credentials, Moment, Role};
+use super::output;
 
 /// Show what can be configured, and check a configuration.
 #[derive(Debug, Args)]
-pub struct ConfigArgs {
+pub(crate) struct ConfigArgs {
     #[command(subcommand)]
     what: ConfigWhat,
 }
@@ -43,9 +43,9 @@ enum ConfigWhat {
 ///
 /// # Errors
 /// The first mistake in the configuration.
-pub fn run(args: ConfigArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
     match args.what {
-        ConfigWhat::Reference => screen::print(ServerConfig::reference().as_bytes()),
+        ConfigWhat::Reference => output::print(ServerConfig::reference().as_bytes()),
         ConfigWhat::Check { file, tls, show } => {
             let loaded = ServerConfig::load(&file, std::env::vars_os())?;
             let identity = if tls { Some(identity(&loaded.config)?) } else { None };
@@ -55,7 +55,7 @@ pub fn run(args: ConfigArgs) -> anyhow::Result<()> {
                     writeln!(report, "{field} = {value}")?;
                 }
             }
-            screen::print(format!("{} is a configuration\n{report}", file.display()).as_bytes())
+            output::print(format!("{} is a configuration\n{report}", file.display()).as_bytes())
         }
     }
 }

@@ -5,18 +5,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use quorate_client::{Client, ClientOptions};
+use quorate_config::Profile;
+use quorate_pki::{Credentials, Moment};
 use tracing_subscriber::EnvFilter;
-
-use crate::client::{Client, ClientOptions};
-use crate::config::Profile;
-use crate::pki::{Credentials, Moment};
 
 /// The environment variable that makes the transport talk: `QUORATE_LOG=debug`.
 const LOG_VARIABLE: &str = "QUORATE_LOG";
 
 /// Where the profile is, as far as the command line says.
 #[derive(Debug)]
-pub struct Contact {
+pub(crate) struct Contact {
     profile: Option<PathBuf>,
 }
 

@@ -4,17 +4,17 @@ use clap::Args;
 
 use super::address::AddressArgs;
 use super::connection::Contact;
-use super::outcome::Outcome;
+use super::exit_code::Outcome;
+use super::output;
 use super::put::WriteArgs;
 use super::request::RequestArgs;
-use super::screen;
 
 /// Delete an item.
 ///
 /// Without --context it deletes what a quorum holds now. With the context of a get it deletes what that get showed, and
 /// what was written since stays.
 #[derive(Debug, Args)]
-pub struct DeleteArgs {
+pub(crate) struct DeleteArgs {
     #[command(flatten)]
     address: AddressArgs,
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub struct DeleteArgs {
 ///
 /// # Errors
 /// The client's; a refused quorum says what is stored all the same.
-pub fn run(args: &DeleteArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &DeleteArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let address = args.address.check()?;
     let deleted = contact.with_client(args.request.timeout, async |client| {
         let delete = args.write.apply(client.delete(address), args.request.strict);
@@ -35,10 +35,10 @@ pub fn run(args: &DeleteArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     });
     let (deleted, roster) = deleted?;
     if args.request.json {
-        screen::print_json(&screen::written_json(&deleted, &roster))?;
+        output::print_json(&output::written_json(&deleted, &roster))?;
     } else {
-        screen::print(screen::written_text("deleted", &deleted, &roster).as_bytes())?;
-        screen::note(&format!("context: {}", deleted.context));
+        output::print(output::written_text("deleted", &deleted, &roster).as_bytes())?;
+        output::note(&format!("context: {}", deleted.context));
     }
     Ok(Outcome::Done)
 }

@@ -3,20 +3,20 @@
 use std::fmt::Write as _;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use quorate_config::server::LogFormat;
+use quorate_server::node::dev;
+use quorate_server::node::dev::{DevCluster, DevOptions, NODES_MAX};
 
 use super::cluster::{self, Wish};
 use super::connection::Contact;
-use crate::config::server::LogFormat;
-use crate::server::dev::{self, DevCluster, DevOptions, NODES_MAX};
 
 /// Runs a cluster of three nodes on this machine until Ctrl-C.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct DevArgs {
+pub(crate) struct DevArgs {
     #[command(subcommand)]
     what: Option<DevWhat>,
     /// Where certificates, data and the client's profile are kept between runs.
@@ -71,18 +71,18 @@ const DIR: &str = ".quorate";
 const STARTED_WITHIN: Duration = Duration::from_secs(20);
 
 /// Carries the command out.
-pub fn run(args: DevArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
     match args.what {
         Some(DevWhat::Add { dir }) => return add(&dir),
         Some(DevWhat::Remove { name, dir }) => return cluster::change_now(&Wish::to_remove(name), &contact(&dir)?),
         None => {}
     }
     super::log::start(None, &args.log, LogFormat::Text);
-    crate::storage::keep_files_private();
+    quorate_storage::keep_files_private();
     let temporary = args.ephemeral.then(Temporary::new).transpose()?;
     let dir = temporary.as_ref().map_or(args.dir, |temporary| temporary.0.clone());
     let DevArgs { nodes, base_port, shards, durability, .. } = args;
-    let options = DevOptions { dir: dir.clone(), nodes, base_port, shards, durability };
+    let options = DevOptions { dir: dir.clone(), nodes, base_port, shards, durability, commit: crate::COMMIT };
     say(&format!("starting a cluster in {} ..\n", dir.display()));
     let ephemeral = temporary.is_some();
     dev::run(&options, |cluster| say(&greeting(cluster, &dir, ephemeral)))?;

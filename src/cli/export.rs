@@ -21,18 +21,18 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Args;
 use futures_util::future::join_all;
+use quorate_client::{Client, Cursor, Scan, Versions};
+use quorate_protocol::types::{Address, TableName};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::address::table_name;
 use super::connection::Contact;
-use super::line::lines_of;
-use super::meter::Meter;
-use super::outcome::Outcome;
+use super::exit_code::Outcome;
+use super::jsonl::lines_of;
+use super::output;
+use super::progress_bar::Meter;
 use super::request::timeout;
-use super::screen;
-use crate::client::{Client, Cursor, Scan, Versions};
-use crate::protocol::types::{Address, TableName};
 
 /// Write all items as JSON lines, in the shape that import reads.
 ///
@@ -42,7 +42,7 @@ use crate::protocol::types::{Address, TableName};
 /// one cluster. It is no snapshot: what is written meanwhile may be in it or not, and so may what stand-ins keep for an
 /// owner that is away: a warning says when there is any.
 #[derive(Debug, Args)]
-pub struct ExportArgs {
+pub(crate) struct ExportArgs {
     /// Only this table.
     #[arg(long, value_name = "TABLE", value_parser = table_name)]
     table: Option<TableName>,
@@ -62,7 +62,7 @@ pub struct ExportArgs {
 /// # Errors
 /// A partition that too few owners list, an item that cannot be read, a file that cannot be written. What was written
 /// so far is then no export.
-pub fn run(args: ExportArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: ExportArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let in_flight = usize::from(args.in_flight);
     contact.with_client(Some(args.timeout), async |client| {
         let hints = tokio::spawn(count_hints(client.clone()));
@@ -78,9 +78,9 @@ pub fn run(args: ExportArgs, contact: &Contact) -> anyhow::Result<Outcome> {
                 count
             }
         };
-        screen::note(&format!("exported {} items, {} of them with siblings", count.items, count.with_siblings));
+        output::note(&format!("exported {} items, {} of them with siblings", count.items, count.with_siblings));
         if let hints @ 1.. = hints.await? {
-            screen::note(&format!(
+            output::note(&format!(
                 "warning: stand-ins kept {hints} hints when this began, and writes that have not reached their owners \
                  may be missing; export again when `quorate status` shows none"
             ));

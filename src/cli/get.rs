@@ -3,14 +3,14 @@
 use std::io::{self, IsTerminal as _};
 
 use clap::Args;
+use quorate_client::{Value, Versions};
 
 use super::address::AddressArgs;
 use super::connection::Contact;
-use super::outcome::Outcome;
+use super::exit_code::Outcome;
+use super::output::{Paint, paint};
 use super::request::{RequestArgs, replicas};
-use super::screen::{self, Paint, paint};
-use super::visible;
-use crate::client::{Value, Versions};
+use super::{escape, output};
 
 /// Read an item.
 ///
@@ -20,7 +20,7 @@ use crate::client::{Value, Versions};
 /// does the time at which a value is over that was put with --ttl.
 /// On a terminal control characters are shown escaped; a file or a pipe gets every byte as it is.
 #[derive(Debug, Args)]
-pub struct GetArgs {
+pub(crate) struct GetArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Replicas that must answer, 1 to 7. Default: the profile's, else the cluster's.
@@ -34,7 +34,7 @@ pub struct GetArgs {
 ///
 /// # Errors
 /// The client's.
-pub fn run(args: &GetArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &GetArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let address = args.address.check()?;
     let shown = format!("{address:?}");
     let read = contact.with_client(args.request.timeout, async |client| {
@@ -45,13 +45,13 @@ pub fn run(args: &GetArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     });
     let read = read?;
     if args.request.json {
-        screen::print_json(&screen::versions_json(&read))?;
+        output::print_json(&output::versions_json(&read))?;
     } else {
         if !read.is_absent() {
             let for_people = io::stdout().is_terminal();
-            screen::print(&text(&read.values, for_people))?;
-            if for_people && read.values.iter().any(|value| !visible::is_plain(&value.bytes)) {
-                screen::note(
+            output::print(&text(&read.values, for_people))?;
+            if for_people && read.values.iter().any(|value| !escape::is_plain(&value.bytes)) {
+                output::note(
                     "control characters are shown escaped; `quorate get .. > FILE` gives the bytes as they are",
                 );
             }
@@ -68,19 +68,19 @@ pub fn run(args: &GetArgs, contact: &Contact) -> anyhow::Result<Outcome> {
 /// What stands on standard error.
 fn note(read: &Versions, address: &str) {
     match (read.values.len(), read.context.has_seen_nothing()) {
-        (0, true) => screen::note(&format!("{address} is absent")),
-        (0, false) => screen::note(&format!("{address} is deleted, or its time is over")),
+        (0, true) => output::note(&format!("{address} is absent")),
+        (0, false) => output::note(&format!("{address} is deleted, or its time is over")),
         (1, _) => {
             if let Some(end) = read.single().and_then(|only| only.expires_at) {
-                screen::note(&format!("expires: {}", screen::time(end)));
+                output::note(&format!("expires: {}", output::time(end)));
             }
         }
-        (count, _) => screen::note(&format!(
+        (count, _) => output::note(&format!(
             "{address} has {count} concurrent versions; merge them and `quorate put` the result with --context"
         )),
     }
     if !read.context.is_none() {
-        screen::note(&format!("context: {}", read.context));
+        output::note(&format!("context: {}", read.context));
     }
 }
 
@@ -91,14 +91,14 @@ fn text(values: &[Value], for_people: bool) -> Vec<u8> {
     let count = values.len();
     for (at, value) in values.iter().enumerate() {
         if count > 1 {
-            let written = screen::time(value.written_at);
-            let end = value.expires_at.map(|end| format!(", expires {}", screen::time(end))).unwrap_or_default();
+            let written = output::time(value.written_at);
+            let end = value.expires_at.map(|end| format!(", expires {}", output::time(end))).unwrap_or_default();
             let head = format!("--- version {} of {count}, dot {}, written {written}{end}", at + 1, value.dot);
             out.extend_from_slice(paint(Paint::Bold, &head).as_bytes());
             out.push(b'\n');
         }
         match for_people {
-            true => out.extend_from_slice(visible::escaped(&value.bytes).as_bytes()),
+            true => out.extend_from_slice(escape::escaped(&value.bytes).as_bytes()),
             false => out.extend_from_slice(&value.bytes),
         }
         let is_complete = value.bytes.last() == Some(&b'\n');

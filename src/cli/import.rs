@@ -26,20 +26,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
+use progress::{Progress, Tracker};
+use quorate_client::{Client, ClientError};
+use quorate_protocol::types::{Address, TableName};
+use source::{Digest, Entry, Source, Unit};
+use store::{Existing, Stored, store};
 use tokio::task::JoinSet;
 
 use super::address::table_name;
 use super::connection::Contact;
-use super::meter::Meter;
-use super::outcome::Outcome;
+use super::exit_code::Outcome;
+use super::output;
+use super::progress_bar::Meter;
 use super::request::timeout;
-use super::screen;
-use crate::client::{Client, ClientError};
-use crate::protocol::types::{Address, TableName};
-
-use progress::{Progress, Tracker};
-use source::{Digest, Entry, Source, Unit};
-use store::{Existing, Stored, store};
 
 /// Bytes of values in flight: with 64 tasks, 1 MiB each.
 const BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
@@ -54,7 +53,7 @@ const SAVE_PAUSE: Duration = Duration::from_secs(1);
 /// after a failure: it goes on where it was, and doubles nothing; after an import that was complete it begins another
 /// one. Exit code 1 when any line failed.
 #[derive(Debug, Args)]
-pub struct ImportArgs {
+pub(crate) struct ImportArgs {
     /// File of JSON lines.
     #[arg(value_name = "FILE.jsonl")]
     file: PathBuf,
@@ -109,7 +108,7 @@ impl Counts {
 ///
 /// # Errors
 /// A file that cannot be read, no cluster; lines that fail are reported one by one instead.
-pub fn run(args: &ImportArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &ImportArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let path = &args.file;
     let unreadable = || format!("cannot read {}", path.display());
     // Two passes and a resumed run need a file that can be read again.
@@ -124,7 +123,7 @@ pub fn run(args: &ImportArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let progress = match before {
         Some(progress) if progress.digest == digest.hash => progress,
         Some(_) => {
-            screen::note(&format!(
+            output::note(&format!(
                 "{} has changed since {} was written; beginning at line 1",
                 path.display(),
                 place.display()
@@ -293,7 +292,7 @@ impl<'a> Import<'a> {
         if self.counts.failed > 0 || !is_complete {
             write!(report, "; repeat the command to go on after line {} ({place})", self.tracker.progress().line)?;
         }
-        screen::note(&report);
+        output::note(&report);
         Ok(if self.counts.errors() == 0 { Outcome::Done } else { Outcome::Failed })
     }
 }

@@ -3,21 +3,22 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use quorate_client::inspect::Inspection;
+use quorate_client::{Client, ClientError, wall_now};
+use quorate_protocol::types::Address;
 
 use super::address::AddressArgs;
 use super::connection::Contact;
-use super::outcome::{Outcome, UsageError};
+use super::exit_code::{Outcome, UsageError};
+use super::output;
+use super::output::Colours;
 use super::request::timeout;
-use super::screen::{self, Colours};
-use crate::client::inspect::Inspection;
-use crate::client::{Client, ClientError, wall_now};
-use crate::protocol::types::Address;
 
-mod account;
+mod report;
 
 /// Look at a key on all nodes.
 #[derive(Debug, Args)]
-pub struct KeyArgs {
+pub(crate) struct KeyArgs {
     #[command(subcommand)]
     command: KeyCommand,
 }
@@ -33,7 +34,7 @@ enum KeyCommand {
 /// replaced, no values. Nothing is merged and nothing repaired. A copy that lacks what another one has is behind. Exit
 /// code 1 when no node answers.
 #[derive(Debug, Args)]
-pub struct InspectArgs {
+pub(crate) struct InspectArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Ask only this node, by its name or id.
@@ -48,7 +49,7 @@ pub struct InspectArgs {
 }
 
 /// Carries the command out.
-pub fn run(args: &KeyArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &KeyArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     match &args.command {
         KeyCommand::Inspect(args) => inspect(args, contact),
     }
@@ -62,11 +63,11 @@ fn inspect(args: &InspectArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     })?;
     let now = wall_now();
     if args.json {
-        screen::print_json(&account::to_json(&address, &seen, now))?;
+        output::print_json(&report::to_json(&address, &seen, now))?;
     } else {
-        let (width, colours) = (screen::width(), Colours::of_stdout());
-        let text = account::to_text(&address, &seen, partitions, now, width, colours);
-        screen::print(text.as_bytes())?;
+        let (width, colours) = (output::width(), Colours::of_stdout());
+        let text = report::to_text(&address, &seen, partitions, now, width, colours);
+        output::print(text.as_bytes())?;
     }
     let answered = seen.replicas.iter().any(|replica| replica.answer.is_ok());
     Ok(if answered { Outcome::Done } else { Outcome::Failed })

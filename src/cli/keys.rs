@@ -1,20 +1,20 @@
 //! `quorate keys`: which keys a table has.
 
 use clap::Args;
+use quorate_client::KeysCursor;
+use quorate_protocol::types::TableName;
 
 use super::address::{TABLE, table_name};
 use super::connection::Contact;
-use super::outcome::Outcome;
-use super::screen;
-use crate::client::KeysCursor;
-use crate::protocol::types::TableName;
+use super::exit_code::Outcome;
+use super::output;
 
 /// List the keys of a table, each on a line.
 ///
 /// They come in the order of their hashes: the same each time, and no other. Exit code 4 when there is none. Keys that
 /// are written meanwhile may be listed or not.
 #[derive(Debug, Args)]
-pub struct KeysArgs {
+pub(crate) struct KeysArgs {
     /// Which table.
     #[arg(long, default_value = TABLE, value_name = "TABLE", value_parser = table_name)]
     table: TableName,
@@ -36,14 +36,14 @@ pub struct KeysArgs {
 ///
 /// # Errors
 /// The client's.
-pub fn run(args: &KeysArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &KeysArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
     let page = contact.with_client(None, async |client| {
         Ok(client.keys_beginning(&args.table, args.prefix.as_bytes(), args.after.as_ref(), limit).await?)
     })?;
-    screen::print_lines(page.keys.iter(), args.json.then_some("key"))?;
+    output::print_lines(page.keys.iter(), args.json.then_some("key"))?;
     if let Some(next) = &page.next {
-        screen::note(&format!("there is more: --after {next}"));
+        output::note(&format!("there is more: --after {next}"));
     }
     Ok(if page.keys.is_empty() && page.next.is_none() { Outcome::Absent } else { Outcome::Done })
 }

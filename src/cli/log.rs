@@ -16,6 +16,7 @@ use std::fmt::{self, Write as _};
 use std::io::IsTerminal as _;
 use std::time::SystemTime;
 
+use quorate_config::server::LogFormat;
 use serde_json::Value as Json;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -23,8 +24,6 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
-
-use crate::config::server::LogFormat;
 
 /// The variable that wins over the configuration.
 const FILTER_VARIABLE: &str = "RUST_LOG";

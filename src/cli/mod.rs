@@ -22,48 +22,48 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-pub mod bench;
-pub mod cells;
-pub mod cert;
-pub mod cluster;
-pub mod config;
-pub mod delete;
-pub mod dev;
-pub mod export;
-pub mod get;
-pub mod import;
-pub mod key;
-pub mod keys;
-pub mod object;
-pub mod pages;
-pub mod put;
-pub mod range;
-pub mod record;
-pub mod s3;
-pub mod server;
-pub mod sim;
-pub mod status;
-pub mod tables;
-pub mod top;
-pub mod values;
+mod bench;
+mod cert;
+mod cluster;
+mod config;
+mod delete;
+mod dev;
+mod export;
+mod generate;
+mod get;
+mod import;
+mod key;
+mod keys;
+mod object;
+mod put;
+mod range;
+mod record;
+mod row;
+mod s3;
+mod server;
+mod set;
+mod sim;
+mod status;
+mod tables;
+mod top;
 
 mod address;
+mod confirm;
 mod connection;
+mod escape;
 mod examples;
-mod figures;
-mod line;
+mod exit_code;
+mod jsonl;
 mod log;
-mod member;
-mod meter;
-mod outcome;
-mod question;
+mod member_status;
+mod output;
+mod progress_bar;
 mod request;
-mod screen;
-mod table;
-mod visible;
+mod text_table;
+mod units;
 
 use connection::Contact;
-use outcome::Outcome;
+use exit_code::Outcome;
 
 /// A leaderless, encrypted, replicated key-value cluster.
 #[derive(Debug, Parser)]
@@ -89,9 +89,9 @@ enum Command {
     Get(get::GetArgs),
     Range(range::RangeArgs),
     Keys(keys::KeysArgs),
-    Values(values::ValuesArgs),
+    Values(set::ValuesArgs),
     Record(record::RecordArgs),
-    Cells(cells::CellsArgs),
+    Cells(row::CellsArgs),
     Object(object::ObjectArgs),
     S3(s3::S3Args),
     Delete(delete::DeleteArgs),
@@ -105,29 +105,29 @@ enum Command {
     Export(export::ExportArgs),
     Cert(cert::CertArgs),
     Config(config::ConfigArgs),
-    Man(pages::ManArgs),
-    Completions(pages::CompletionsArgs),
-    Openapi(pages::OpenapiArgs),
+    Man(generate::ManArgs),
+    Completions(generate::CompletionsArgs),
+    Openapi(generate::OpenapiArgs),
 }
 
 /// Runs the program's command line.
 #[must_use]
-pub fn run() -> ExitCode {
+pub(crate) fn run() -> ExitCode {
     let parsed = command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches));
     let arguments = match parsed {
         Ok(arguments) => arguments,
         Err(error) => {
             // Help goes to standard output and is success; a closed pipe is nobody's fault.
             error.print().unwrap_or_default();
-            return if error.use_stderr() { outcome::USAGE.into() } else { ExitCode::SUCCESS };
+            return if error.use_stderr() { exit_code::USAGE.into() } else { ExitCode::SUCCESS };
         }
     };
     match carry_out(arguments) {
         Ok(outcome) => outcome.into(),
-        Err(error) if outcome::is_broken_pipe(&error) => ExitCode::SUCCESS,
+        Err(error) if exit_code::is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
             writeln!(io::stderr(), "error: {error:#}").unwrap_or_default();
-            outcome::code_of(&error).into()
+            exit_code::code_of(&error).into()
         }
     }
 }
@@ -144,9 +144,9 @@ fn carry_out(arguments: Arguments) -> anyhow::Result<Outcome> {
         Command::Get(args) => get::run(&args, &contact),
         Command::Range(args) => range::run(&args, &contact),
         Command::Keys(args) => keys::run(&args, &contact),
-        Command::Values(args) => values::run(&args, &contact),
+        Command::Values(args) => set::run(&args, &contact),
         Command::Record(args) => record::run(&args, &contact),
-        Command::Cells(args) => cells::run(&args, &contact),
+        Command::Cells(args) => row::run(&args, &contact),
         Command::Object(args) => object::run(&args, &contact),
         Command::S3(args) => s3::run(&args, &contact),
         Command::Delete(args) => delete::run(&args, &contact),
@@ -163,9 +163,9 @@ fn carry_out(arguments: Arguments) -> anyhow::Result<Outcome> {
         Command::Sim(args) => sim::run(args).map(|()| Outcome::Done),
         Command::Cert(args) => cert::run(args).map(|()| Outcome::Done),
         Command::Config(args) => config::run(args).map(|()| Outcome::Done),
-        Command::Man(args) => pages::write_man(&args, command()).map(|()| Outcome::Done),
-        Command::Openapi(args) => pages::print_openapi(&args).map(|()| Outcome::Done),
-        Command::Completions(args) => pages::print_completions(&args, command()).map(|()| Outcome::Done),
+        Command::Man(args) => generate::write_man(&args, command()).map(|()| Outcome::Done),
+        Command::Openapi(args) => generate::print_openapi(&args).map(|()| Outcome::Done),
+        Command::Completions(args) => generate::print_completions(&args, command()).map(|()| Outcome::Done),
     }
 }
 

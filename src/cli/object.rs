@@ -8,23 +8,23 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use futures_util::TryStreamExt as _;
+use quorate_client::{Client, ClientError, read_all};
+use quorate_model::objects::{Info, Labels, Listing, ObjectError, ObjectSelection};
 use serde_json::json;
 use tokio::fs::{self, File, OpenOptions};
 use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::connection::Contact;
-use super::meter::Meter;
-use super::outcome::{Outcome, UsageError};
-use super::{screen, visible};
-use crate::client::{Client, ClientError, read_all};
-use crate::model::objects::{Info, Labels, Listing, ObjectError, ObjectSelection};
+use super::exit_code::{Outcome, UsageError};
+use super::progress_bar::Meter;
+use super::{escape, output};
 
 /// Keep objects of any size in buckets.
 ///
 /// An object is replaced as a whole: readers see the old one or the new one. Every S3 tool reaches the same objects
 /// through a node's S3 door.
 #[derive(Debug, Args)]
-pub struct ObjectArgs {
+pub(crate) struct ObjectArgs {
     #[command(subcommand)]
     command: ObjectCommand,
 }
@@ -123,7 +123,7 @@ fn parted(object: &str) -> Result<(&str, &str), UsageError> {
 ///
 /// # Errors
 /// The client's; files that cannot be read or written.
-pub fn run(args: &ObjectArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &ObjectArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     // A request of a model has its own time: there are many of them.
     contact.with_client(None::<Duration>, async |client| match &args.command {
         ObjectCommand::Put(args) => put(client, args).await,
@@ -154,7 +154,7 @@ async fn put(client: &Client, args: &PutArgs) -> anyhow::Result<Outcome> {
         progress.finish();
         info?
     };
-    screen::print(format!("stored {} bytes as {}, ETag {}\n", info.size, args.object, info.etag).as_bytes())?;
+    output::print(format!("stored {} bytes as {}, ETag {}\n", info.size, args.object, info.etag).as_bytes())?;
     Ok(Outcome::Done)
 }
 
@@ -209,10 +209,10 @@ async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<Outcome> {
         let buckets = client.objects().buckets().await?;
         for bucket in &buckets {
             match args.json {
-                true => screen::print_json(&json!({
-                    "bucket": bucket.name.as_str(), "created": screen::time(bucket.created),
+                true => output::print_json(&json!({
+                    "bucket": bucket.name.as_str(), "created": output::time(bucket.created),
                 }))?,
-                false => screen::print(format!("{}\t{}\n", screen::time(bucket.created), bucket.name).as_bytes())?,
+                false => output::print(format!("{}\t{}\n", output::time(bucket.created), bucket.name).as_bytes())?,
             }
         }
         return Ok(if buckets.is_empty() { Outcome::Absent } else { Outcome::Done });
@@ -243,16 +243,16 @@ fn print_page(page: &Listing, as_json: bool) -> anyhow::Result<()> {
     all.sort_unstable_by_key(|(name, _)| *name);
     let for_people = io::IsTerminal::is_terminal(&io::stdout());
     let line = |(name, info): (&str, Option<&Info>)| {
-        let name_shown = if for_people { visible::escaped(name.as_bytes()) } else { name.to_owned() };
+        let name_shown = if for_people { escape::escaped(name.as_bytes()) } else { name.to_owned() };
         match (info, as_json) {
             (Some(info), true) => format!("{}\n", info_json(info)),
             (None, true) => format!("{}\n", json!({ "prefix": name })),
-            (Some(info), false) => format!("{}\t{}\t{name_shown}\n", screen::time(info.modified), info.size),
+            (Some(info), false) => format!("{}\t{}\t{name_shown}\n", output::time(info.modified), info.size),
             (None, false) => format!("\t\t{name_shown}\n"),
         }
     };
     let lines: Vec<String> = all.into_iter().map(line).collect();
-    screen::print(lines.concat().as_bytes())
+    output::print(lines.concat().as_bytes())
 }
 
 async fn remove(client: &Client, args: &RemoveArgs) -> anyhow::Result<Outcome> {
@@ -265,7 +265,7 @@ async fn remove(client: &Client, args: &RemoveArgs) -> anyhow::Result<Outcome> {
     } else {
         client.bucket(bucket).delete().await?;
     }
-    screen::print(format!("deleted {}\n", args.object).as_bytes())?;
+    output::print(format!("deleted {}\n", args.object).as_bytes())?;
     Ok(Outcome::Done)
 }
 
@@ -277,17 +277,17 @@ async fn info(client: &Client, args: &InfoArgs) -> anyhow::Result<Outcome> {
     };
     let info = object.info();
     if args.json {
-        screen::print_json(&info_json(info))?;
+        output::print_json(&info_json(info))?;
         return Ok(Outcome::Done);
     }
     let mut lines =
-        vec![("size", info.size.to_string()), ("modified", screen::time(info.modified)), ("etag", info.etag.clone())];
+        vec![("size", info.size.to_string()), ("modified", output::time(info.modified)), ("etag", info.etag.clone())];
     lines.extend(info.labels.headers.iter().map(|(name, value)| (name.as_str(), value.clone())));
-    let shown = |value: &str| visible::escaped(value.as_bytes());
+    let shown = |value: &str| escape::escaped(value.as_bytes());
     let lines = lines.iter().map(|(name, value)| format!("{name}: {}", shown(value)));
     let metadata = info.labels.metadata.iter().map(|(name, value)| format!("meta {}={}", shown(name), shown(value)));
     let text: Vec<String> = lines.chain(metadata).collect();
-    screen::print(format!("{}\n", text.join("\n")).as_bytes())?;
+    output::print(format!("{}\n", text.join("\n")).as_bytes())?;
     Ok(Outcome::Done)
 }
 
@@ -295,7 +295,7 @@ fn info_json(info: &Info) -> serde_json::Value {
     json!({
         "name": info.name,
         "size": info.size,
-        "modified": screen::time(info.modified),
+        "modified": output::time(info.modified),
         "etag": info.etag,
         "headers": info.labels.headers,
         "metadata": info.labels.metadata,
@@ -303,7 +303,7 @@ fn info_json(info: &Info) -> serde_json::Value {
 }
 
 fn absent(object: &str) -> Outcome {
-    screen::note(&format!("there is no object {object}"));
+    output::note(&format!("there is no object {object}"));
     Outcome::Absent
 }
 

@@ -7,22 +7,22 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Args;
+use quorate_client::{Context, Put};
+use quorate_protocol::types::limits::VALUE_BYTES_MAX;
+use quorate_protocol::types::{Expiry, WallTime, WriteId};
 
 use super::address::AddressArgs;
 use super::connection::Contact;
-use super::outcome::{Outcome, UsageError};
+use super::exit_code::{Outcome, UsageError};
+use super::output;
 use super::request::{RequestArgs, replicas};
-use super::screen;
-use crate::client::{Context, Put};
-use crate::protocol::types::limits::VALUE_BYTES_MAX;
-use crate::protocol::types::{Expiry, WallTime, WriteId};
 
 /// Write an item.
 ///
 /// The value replaces what is there: without --context what a quorum of the owners shows, with the context of a get
 /// exactly what that get showed. Two writes at the same moment are both kept, as siblings.
 #[derive(Debug, Args)]
-pub struct PutArgs {
+pub(crate) struct PutArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// The value itself, - for standard input, or @FILE for a file's content.
@@ -75,7 +75,7 @@ impl WriteArgs {
 ///
 /// # Errors
 /// The client's; a refused quorum says what is stored all the same.
-pub fn run(args: &PutArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &PutArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let address = args.address.check()?;
     let value = read_value(&args.value)?;
     let written = contact.with_client(args.request.timeout, async |client| {
@@ -86,10 +86,10 @@ pub fn run(args: &PutArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     });
     let (written, roster) = written?;
     if args.request.json {
-        screen::print_json(&screen::written_json(&written, &roster))?;
+        output::print_json(&output::written_json(&written, &roster))?;
     } else {
-        screen::print(screen::written_text("stored", &written, &roster).as_bytes())?;
-        screen::note(&format!("context: {}", written.context));
+        output::print(output::written_text("stored", &written, &roster).as_bytes())?;
+        output::note(&format!("context: {}", written.context));
     }
     Ok(Outcome::Done)
 }

@@ -3,22 +3,22 @@
 use std::io::{self, IsTerminal as _};
 
 use clap::Args;
+use quorate_client::{Cursor, Page, RangeItem};
+use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::wire::RANGE_ITEMS_MAX;
 
 use super::address::{from_base64, table_name};
 use super::connection::Contact;
-use super::outcome::{Outcome, UsageError};
+use super::exit_code::{Outcome, UsageError};
 use super::request::{RequestArgs, replicas};
-use super::{line, screen, visible};
-use crate::client::{Cursor, Page, RangeItem};
-use crate::protocol::types::{Address, TableName};
-use crate::protocol::wire::RANGE_ITEMS_MAX;
+use super::{escape, jsonl, output};
 
 /// Read the items of one key, by their sort keys.
 ///
 /// Each is a line: its sort key, a tab, its value. An item with siblings has a line for each, and the exit code is 3;
 /// it is 4 when there is nothing. Where a page ends and there is more, the cursor for --after goes to standard error.
 #[derive(Debug, Args)]
-pub struct RangeArgs {
+pub(crate) struct RangeArgs {
     /// Key of the items, 1 to 1024 bytes.
     #[arg(value_name = "KEY", allow_hyphen_values = true)]
     key: String,
@@ -61,7 +61,7 @@ fn limit() -> clap::builder::RangedI64ValueParser<u16> {
 ///
 /// # Errors
 /// The client's.
-pub fn run(args: &RangeArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &RangeArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let first = args.address(args.prefix.as_ref().or(args.from.as_ref()))?;
     let until = args.until.as_ref().map(|until| args.address(Some(until))).transpose()?;
     let page = contact.with_client(args.request.timeout, async |client| {
@@ -91,9 +91,9 @@ pub fn run(args: &RangeArgs, contact: &Contact) -> anyhow::Result<Outcome> {
         true => items.iter().map(|item| args.json(item)).collect::<anyhow::Result<String>>()?.into_bytes(),
         false => text(&items, io::stdout().is_terminal()),
     };
-    screen::print(&text)?;
+    output::print(&text)?;
     if let Some(next) = next {
-        screen::note(&format!("there is more: --after {next}"));
+        output::note(&format!("there is more: --after {next}"));
     }
     Ok(match items.iter().map(|item| item.versions.values.len()).max() {
         None => Outcome::Absent,
@@ -117,14 +117,14 @@ impl RangeArgs {
     fn json(&self, item: &RangeItem) -> anyhow::Result<String> {
         let key = self.address(None)?;
         let address = Address::new(key.table().as_bytes().clone(), key.key().clone(), item.sort.clone())?;
-        Ok(line::lines_of(&address, &item.versions)?)
+        Ok(jsonl::lines_of(&address, &item.versions)?)
     }
 }
 
 /// A line for each value. What a program reads is left as it is.
 fn text(items: &[RangeItem], for_people: bool) -> Vec<u8> {
     let shown = |bytes: &[u8]| match for_people {
-        true => visible::escaped(bytes).into_bytes(),
+        true => escape::escaped(bytes).into_bytes(),
         false => bytes.to_vec(),
     };
     let lines = items.iter().flat_map(|item| item.versions.values.iter().map(|value| (&item.sort, &value.bytes)));

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use quorate_client::{Record, Written};
 use serde_json::json;
 
 use super::address::AddressArgs;
 use super::connection::Contact;
-use super::outcome::{Outcome, UsageError};
+use super::exit_code::{Outcome, UsageError};
+use super::output;
 use super::put::ttl;
 use super::request::{RequestArgs, replicas};
-use super::screen;
-use crate::client::{Record, Written};
 
 /// Keep named attributes in an item, each changed by itself.
 ///
@@ -19,7 +19,7 @@ use crate::client::{Record, Written};
 /// two changes of one attribute the later stays.
 /// In a table where the last write wins only one of two such changes stays.
 #[derive(Debug, Args)]
-pub struct RecordArgs {
+pub(crate) struct RecordArgs {
     #[command(subcommand)]
     command: RecordCommand,
 }
@@ -88,7 +88,7 @@ struct ChangeArgs {
 ///
 /// # Errors
 /// The client's; an attribute without a value.
-pub fn run(args: &RecordArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &RecordArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     match &args.command {
         RecordCommand::Get(args) => get(args, contact),
         RecordCommand::Put(args) => set(args, contact, true),
@@ -108,20 +108,20 @@ fn get(args: &GetArgs, contact: &Contact) -> anyhow::Result<Outcome> {
         Ok(if args.request.strict { record.strict() } else { record }.get().await?)
     });
     let Some(attributes) = read? else {
-        screen::note(&format!("{shown} is absent"));
+        output::note(&format!("{shown} is absent"));
         return Ok(Outcome::Absent);
     };
     if args.request.json {
         let mut shown = json!({ "attributes": attributes.to_json() });
         if let Some(end) = attributes.expires_at() {
-            shown["expires_at"] = screen::time(end).into();
+            shown["expires_at"] = output::time(end).into();
         }
-        screen::print_json(&shown)?;
+        output::print_json(&shown)?;
     } else {
         let lines: Vec<_> = attributes.iter().map(|(name, value)| [name.as_bytes(), b"=", value].concat()).collect();
-        screen::print_lines(lines.into_iter().map(Into::into).collect::<Vec<_>>().iter(), None)?;
+        output::print_lines(lines.into_iter().map(Into::into).collect::<Vec<_>>().iter(), None)?;
         if let Some(end) = attributes.expires_at() {
-            screen::note(&format!("expires: {}", screen::time(end)));
+            output::note(&format!("expires: {}", output::time(end)));
         }
     }
     Ok(Outcome::Done)
@@ -157,8 +157,8 @@ fn change(
     // Whoever reads the record sees one, however many versions its item has.
     let written = Written { versions: 1, ..written };
     match args.request.json {
-        true => screen::print_json(&screen::written_json(&written, &roster))?,
-        false => screen::print(screen::written_text("stored", &written, &roster).as_bytes())?,
+        true => output::print_json(&output::written_json(&written, &roster))?,
+        false => output::print(output::written_text("stored", &written, &roster).as_bytes())?,
     }
     Ok(Outcome::Done)
 }

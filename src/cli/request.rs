@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-
-use crate::protocol::types::limits::BUDGET_MS_MAX;
+use quorate_protocol::types::limits::BUDGET_MS_MAX;
 
 /// How a request is made and its answer shown.
 #[derive(Debug, Args)]
@@ -32,6 +31,6 @@ pub(super) fn timeout(text: &str) -> Result<Duration, String> {
 
 /// For clap: a number of replicas.
 pub(super) fn replicas() -> impl clap::builder::IntoResettable<clap::builder::ValueParser> {
-    use crate::protocol::types::limits::REPLICAS_MAX;
+    use quorate_protocol::types::limits::REPLICAS_MAX;
     clap::value_parser!(u8).range(1..=i64::try_from(REPLICAS_MAX).unwrap_or(i64::MAX))
 }

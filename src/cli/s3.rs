@@ -1,22 +1,22 @@
 //! `quorate s3`: who may use the S3 doors of the cluster.
 
 use clap::{Args, Subcommand};
+use quorate_client::Client;
+use quorate_model::objects::BucketName;
+use quorate_protocol::wire::{AccessKey, AccessKeys};
+use quorate_server::cluster::key_sync::draw_key;
 use serde_json::json;
 
 use super::connection::Contact;
-use super::outcome::{Outcome, UsageError};
-use super::screen;
-use crate::client::Client;
-use crate::model::objects::BucketName;
-use crate::protocol::wire::{AccessKey, AccessKeys};
-use crate::server::access::draw_key;
+use super::exit_code::{Outcome, UsageError};
+use super::output;
 
 /// Manage access to the S3 doors.
 ///
 /// Nodes that have `[s3] listen` in their configuration serve buckets and objects to every tool that speaks Amazon's
 /// S3.
 #[derive(Debug, Args)]
-pub struct S3Args {
+pub(crate) struct S3Args {
     #[command(subcommand)]
     command: S3Command,
 }
@@ -80,7 +80,7 @@ const NAME_BYTES_MAX: usize = 64;
 ///
 /// # Errors
 /// The client's; a name that is taken.
-pub fn run(args: &S3Args, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &S3Args, contact: &Contact) -> anyhow::Result<Outcome> {
     let S3Command::Key(args) = &args.command;
     contact.with_client(None, async |client| match &args.command {
         KeyCommand::Add(args) => add(client, args).await,
@@ -106,10 +106,10 @@ async fn add(client: &Client, args: &AddArgs) -> anyhow::Result<Outcome> {
     let secret = key.secret.expose().to_owned();
     tell(client, &AccessKeys::of(id.clone(), key)).await?;
     match args.json {
-        true => screen::print_json(&json!({ "name": args.name, "access_key": id, "secret_key": secret }))?,
-        false => screen::print(format!("access key  {id}\nsecret key  {secret}\n").as_bytes())?,
+        true => output::print_json(&json!({ "name": args.name, "access_key": id, "secret_key": secret }))?,
+        false => output::print(format!("access key  {id}\nsecret key  {secret}\n").as_bytes())?,
     }
-    screen::note("the secret is not shown again");
+    output::note("the secret is not shown again");
     Ok(Outcome::Done)
 }
 
@@ -117,7 +117,7 @@ async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<Outcome> {
     let keys = tell(client, &AccessKeys::default()).await?;
     let line = |(id, key): (&str, &AccessKey)| {
         let AccessKey { name, bucket, read_only, created, .. } = key;
-        let created = screen::time(*created);
+        let created = output::time(*created);
         if args.json {
             let key =
                 json!({ "name": name, "access_key": id, "bucket": bucket, "read_only": read_only, "created": created });
@@ -128,18 +128,18 @@ async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<Outcome> {
         format!("{id}  {name}  {may} {bucket}  since {created}\n")
     };
     let lines: Vec<String> = keys.iter().map(line).collect();
-    screen::print(lines.concat().as_bytes())?;
+    output::print(lines.concat().as_bytes())?;
     Ok(if lines.is_empty() { Outcome::Absent } else { Outcome::Done })
 }
 
 async fn revoke(client: &Client, args: &RevokeArgs) -> anyhow::Result<Outcome> {
     let revoked = tell(client, &AccessKeys::default()).await?.revoked(&args.name);
     if revoked.is_empty() {
-        screen::note(&format!("there is no key {:?}", args.name));
+        output::note(&format!("there is no key {:?}", args.name));
         return Ok(Outcome::Absent);
     }
     tell(client, &revoked).await?;
-    screen::print(format!("revoked {}\n", args.name).as_bytes())?;
+    output::print(format!("revoked {}\n", args.name).as_bytes())?;
     Ok(Outcome::Done)
 }
 
@@ -155,7 +155,7 @@ async fn tell(client: &Client, news: &AccessKeys) -> anyhow::Result<AccessKeys> 
             }
             Err(error) => {
                 if !news.is_empty() {
-                    screen::note(&format!("{} did not hear of it yet ({error}); the others will tell it", member.name));
+                    output::note(&format!("{} did not hear of it yet ({error}); the others will tell it", member.name));
                 }
                 last = Some(error);
             }

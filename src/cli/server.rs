@@ -5,17 +5,17 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
+use quorate_config::ServerConfig;
+use quorate_config::server::Loaded;
+use quorate_server::node::reload::Reloads;
+use quorate_server::node::startup_phase::Phases;
+use quorate_server::node::{Node, NodeOptions};
 
 use super::log::{self, Log};
-use crate::config::ServerConfig;
-use crate::config::server::Loaded;
-use crate::server::node::{Node, NodeOptions};
-use crate::server::phase::Phases;
-use crate::server::reload::Reloads;
 
 /// Runs one node until SIGTERM or Ctrl-C.
 #[derive(Debug, Args)]
-pub struct ServerArgs {
+pub(crate) struct ServerArgs {
     /// The node's configuration, TOML.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -26,7 +26,7 @@ pub struct ServerArgs {
 }
 
 /// Carries the command out.
-pub fn run(args: &ServerArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
     let Loaded { config, overridden, ignored } = ServerConfig::load(&args.config, std::env::vars_os())?;
     let log = log::start(Some(&config.name), config.log.level.as_str(), config.log.format);
     if !overridden.is_empty() {
@@ -36,16 +36,17 @@ pub fn run(args: &ServerArgs) -> anyhow::Result<()> {
         tracing::warn!(variables = ignored.join(", "), "these environment variables mean nothing here");
     }
     let (name, listen, http) = (config.name.clone(), config.listen, config.http.listen);
-    crate::storage::keep_files_private();
+    quorate_storage::keep_files_private();
     let reloads = reloads(args.config.clone(), config.clone(), log);
     let (accept_loss, phases) = (args.accept_loss, Phases::default());
-    let options = NodeOptions { config, open_http: false, accept_loss, phases, nodes: 1 };
+    let options = NodeOptions { config, open_http: false, accept_loss, phases, nodes: 1, commit: crate::COMMIT };
     let ready = |node: &Node| {
         let state =
             if node.is_member() { "member" } else { "waits for `quorate cluster create` with an admin certificate" };
         say(&format!("{name} ({}) listens on {listen}/udp, http on {http}: {state}", node.id()));
     };
-    crate::server::run::run(options, reloads, ready).with_context(|| format!("node of {}", args.config.display()))?;
+    quorate_server::node::run::run(options, reloads, ready)
+        .with_context(|| format!("node of {}", args.config.display()))?;
     say("stopped");
     Ok(())
 }

@@ -4,20 +4,20 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
+use quorate_client::{ClientError, ClientOptions, Control};
+use quorate_http::NodeCondition;
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
 use super::connection::{Contact, block_on};
-use super::figures;
-use super::member::{self, Member, Standing};
-use super::outcome::Outcome;
+use super::exit_code::Outcome;
+use super::member_status::{Member, Standing};
+use super::output::{Colours, Paint};
 use super::request::timeout;
-use super::screen::{self, Colours, Paint};
-use super::table::{Cell, Column, Table};
-use crate::client::{ClientError, ClientOptions, Control};
-use crate::protocol::types::limits::HLC_AHEAD_MAX;
-use crate::protocol::wire::{NodeStatus, PeerStatus, ViewReply};
-use crate::server::http::NodeCondition;
+use super::text_table::{Cell, Column, Table};
+use super::{member_status, output, units};
 
 /// How long one node may take.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,7 +28,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// others: alive, suspect or unreachable. A narrow terminal is shown less of each, --json has all. Exit code 1 when no
 /// node answers.
 #[derive(Debug, Args)]
-pub struct StatusArgs {
+pub(crate) struct StatusArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -41,14 +41,14 @@ pub struct StatusArgs {
 ///
 /// # Errors
 /// No usable profile.
-pub fn run(args: &StatusArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &StatusArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let options = contact.options(None)?;
     let timeout = args.timeout.unwrap_or(NODE_TIMEOUT);
     let (view, rows) = block_on(async { Ok(ask(&options, timeout).await) })?;
     if args.json {
-        screen::print_json(&to_json(view.as_ref(), &rows))?;
+        output::print_json(&to_json(view.as_ref(), &rows))?;
     } else {
-        screen::print(to_text(view.as_ref(), &rows, screen::width(), Colours::of_stdout()).as_bytes())?;
+        output::print(to_text(view.as_ref(), &rows, output::width(), Colours::of_stdout()).as_bytes())?;
     }
     let answered = rows.iter().any(|row| row.status.is_ok());
     Ok(if answered { Outcome::Done } else { Outcome::Failed })
@@ -189,11 +189,11 @@ fn cells(member: &Member, all: &[Member]) -> Vec<Cell> {
         zone,
         member.state(all),
         member.told(|status| Cell::new(format!("{}/{}", status.partitions, status.partitions_total))),
-        member.told(|status| Cell::new(figures::bytes(status.stored_bytes))),
-        member.told(member::hints),
-        member.told(member::in_sync),
-        member.told(|status| Cell::new(figures::age(Duration::from_secs(status.uptime_s)))),
-        member.told(member::peers),
+        member.told(|status| Cell::new(units::bytes(status.stored_bytes))),
+        member.told(member_status::hints),
+        member.told(member_status::in_sync),
+        member.told(|status| Cell::new(units::age(Duration::from_secs(status.uptime_s)))),
+        member.told(member_status::peers),
         member.told(|status| Cell::new(status.version.clone())),
         member.told(|status| Cell::new(status.durability.clone())),
         member.told(|status| Cell::new(status.shards.to_string())),
@@ -232,7 +232,7 @@ fn troubles_of(status: &NodeStatus, address: SocketAddr, found: &mut Vec<(Paint,
         found.push((Paint::Bad, text));
     }
     if !matches!(&*status.room, "" | "plenty") {
-        let (free, reserve) = (figures::bytes(status.disk_free), figures::bytes(status.disk_reserve));
+        let (free, reserve) = (units::bytes(status.disk_free), units::bytes(status.disk_reserve));
         let text = format!(
             "the disk of {name} is nearly full: {free} are free, {reserve} are its reserve; it takes no new values"
         );
@@ -251,7 +251,7 @@ fn troubles_of(status: &NodeStatus, address: SocketAddr, found: &mut Vec<(Paint,
         let text = format!(
             "the clock of {name} is {} {way} those of most members: correct it; until then other owners coordinate the \
              writes of last-writer-wins tables",
-            figures::age(error)
+            units::age(error)
         );
         found.push((Paint::Bad, text));
     }
@@ -333,10 +333,11 @@ fn status_json(status: &NodeStatus) -> Json {
 
 #[cfg(test)]
 mod tests {
-    use super::super::member::tests::{member, peer, status};
+    use quorate_protocol::ring::{Layout, Member as Listed, Parameters, Roster};
+    use quorate_protocol::types::{ClusterId, NodeId};
+
+    use super::super::member_status::tests::{member, peer, status};
     use super::*;
-    use crate::protocol::ring::{Layout, Member as Listed, Parameters, Roster};
-    use crate::protocol::types::{ClusterId, NodeId};
 
     fn view() -> ViewReply {
         let listed = |n: u16| Listed {

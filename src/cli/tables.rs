@@ -13,25 +13,26 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
+use quorate_client::{Changed, Client, ClientOptions, Extent, TableKeeper};
+use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
+use quorate_protocol::types::{ConflictPolicy, TableName};
 use serde_json::json;
 
 use super::address::table_name;
 use super::cluster::{MemberArgs, Policy};
+use super::confirm::agrees;
 use super::connection::{Contact, block_on};
-use super::outcome::{Outcome, UsageError};
-use super::question::agrees;
-use super::screen::{self, Colours};
-use super::table::{Cell, Column, Table};
-use crate::client::{Changed, Client, ClientOptions, Extent, TableKeeper};
-use crate::protocol::ring::{TableEntry, TableSettings, Tables};
-use crate::protocol::types::{ConflictPolicy, TableName};
+use super::exit_code::{Outcome, UsageError};
+use super::output;
+use super::output::Colours;
+use super::text_table::{Cell, Column, Table};
 
 /// Make, change and drop tables.
 ///
 /// A table needs no settings to be written to: it keeps siblings, and everything for ever. Changes need the certificate
 /// of an administrator.
 #[derive(Debug, Args)]
-pub struct TableArgs {
+pub(crate) struct TableArgs {
     #[command(subcommand)]
     what: TableWhat,
 }
@@ -172,7 +173,7 @@ impl TableWhat {
 ///
 /// # Errors
 /// The client's, a table that is there or is not, or nobody to ask.
-pub fn run(args: TableArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: TableArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let (wish, member) = args.what.split();
     if matches!(&wish, Wish::Set(_, wanted, _) if wanted.is_empty()) {
         return Err(UsageError("name what is to change: --conflicts, --ttl or --versions".to_owned()).into());
@@ -241,7 +242,7 @@ async fn set(client: &Client, name: &TableName, wanted: &Wanted, yes: bool) -> a
             values.saturating_sub(items)
         );
         if !with_siblings.is_empty() && !agrees(&what, yes)? {
-            screen::note("nothing was changed");
+            output::note("nothing was changed");
             return Ok(Outcome::Failed);
         }
         siblings = with_siblings;
@@ -253,7 +254,7 @@ async fn set(client: &Client, name: &TableName, wanted: &Wanted, yes: bool) -> a
             "the table shows the latest value of each item now, but some of the others are still there until their \
              item is written again: should the table keep siblings again, it would show them",
         )?;
-        screen::note(&format!("siblings of {count} items are dropped"));
+        output::note(&format!("siblings of {count} items are dropped"));
     }
     tell(name, &settings, &changed)
 }
@@ -268,12 +269,12 @@ async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Res
     let present = all.entry(name.as_str());
     let has_settings = present.is_some_and(|entry| entry.settings.is_some());
     if items == 0 && !has_settings {
-        screen::print(format!("there is no table {}: no items, and no settings\n", name.as_str()).as_bytes())?;
+        output::print(format!("there is no table {}: no items, and no settings\n", name.as_str()).as_bytes())?;
         return Ok(Outcome::Done);
     }
     let what = format!("{} has {items} items, and all of them are deleted", name.as_str());
     if items > 0 && !agrees(&what, yes)? {
-        screen::note("nothing was changed");
+        output::note("nothing was changed");
         return Ok(Outcome::Failed);
     }
     let deleted = delete_all(&tables, name).await?;
@@ -282,7 +283,7 @@ async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Res
         let changed = tables.change(name, present, None).await?;
         text.push_str(&late(&changed));
     }
-    screen::print(text.as_bytes())?;
+    output::print(text.as_bytes())?;
     Ok(Outcome::Done)
 }
 
@@ -296,7 +297,7 @@ async fn delete_all(tables: &TableKeeper, name: &TableName) -> anyhow::Result<u6
 async fn list(client: &Client, json: bool) -> anyhow::Result<Outcome> {
     let all = client.tables().all().await?;
     if json {
-        screen::print_json(&shown(&all))?;
+        output::print_json(&shown(&all))?;
         return Ok(Outcome::Done);
     }
     let columns =
@@ -308,11 +309,11 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<Outcome> {
     });
     let rows: Vec<_> = rows.collect();
     if rows.is_empty() {
-        screen::note("no table has settings: all keep siblings, and everything for ever");
+        output::note("no table has settings: all keep siblings, and everything for ever");
         return Ok(Outcome::Done);
     }
-    let (lines, _) = Table::new(&columns, rows).lines(screen::width(), Colours::of_stdout());
-    screen::print((lines.join("\n") + "\n").as_bytes())?;
+    let (lines, _) = Table::new(&columns, rows).lines(output::width(), Colours::of_stdout());
+    output::print((lines.join("\n") + "\n").as_bytes())?;
     Ok(Outcome::Done)
 }
 
@@ -323,7 +324,7 @@ fn shown(all: &Tables) -> serde_json::Value {
             "conflicts": settings.conflicts.as_str(),
             "ttl_ms": settings.ttl_ms,
             "versions": settings.versions,
-            "changed_at": (!entry.author.is_empty()).then(|| screen::time(entry.stamp.wall())),
+            "changed_at": (!entry.author.is_empty()).then(|| output::time(entry.stamp.wall())),
             "changed_by": (!entry.author.is_empty()).then_some(&entry.author),
         });
         (name.to_owned(), shown)
@@ -333,7 +334,7 @@ fn shown(all: &Tables) -> serde_json::Value {
 
 fn tell(name: &TableName, settings: &TableSettings, changed: &Changed) -> anyhow::Result<Outcome> {
     let text = format!("{}: {}\n{}", name.as_str(), words(settings), late(changed));
-    screen::print(text.as_bytes())?;
+    output::print(text.as_bytes())?;
     Ok(Outcome::Done)
 }
 

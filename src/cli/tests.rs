@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Parser as _;
+use quorate_client::test_util::{Fake, Mood};
+use quorate_pki::Role;
+use quorate_protocol::wire::FailureCode;
 use tokio::runtime::Runtime;
 
 use super::*;
-use crate::client::tests::fixture::{Fake, Mood};
-use crate::pki::Role;
-use crate::protocol::wire::FailureCode;
 
 #[test]
 fn definitions_of_arguments_contradict_nothing() {
@@ -140,16 +140,16 @@ fn mistakes_name_the_argument_and_the_way_out() {
 #[test]
 fn errors_have_their_exit_codes() {
     let refused = |code| {
-        let failure = crate::protocol::wire::Failure::new(code, "no");
-        anyhow::Error::from(crate::client::ClientError::Refused { node: "n1".to_owned(), failure }).context("outer")
+        let failure = quorate_protocol::wire::Failure::new(code, "no");
+        anyhow::Error::from(quorate_client::ClientError::Refused { node: "n1".to_owned(), failure }).context("outer")
     };
-    assert_eq!(outcome::code_of(&refused(FailureCode::QuorumNotMet)), 5);
-    assert_eq!(outcome::code_of(&refused(FailureCode::TimedOut)), 5);
-    assert_eq!(outcome::code_of(&refused(FailureCode::BadInput)), 1);
-    assert_eq!(outcome::code_of(&outcome::UsageError("x".to_owned()).into()), 2);
-    assert_eq!(outcome::code_of(&anyhow::anyhow!("x")), 1);
+    assert_eq!(exit_code::code_of(&refused(FailureCode::QuorumNotMet)), 5);
+    assert_eq!(exit_code::code_of(&refused(FailureCode::TimedOut)), 5);
+    assert_eq!(exit_code::code_of(&refused(FailureCode::BadInput)), 1);
+    assert_eq!(exit_code::code_of(&exit_code::UsageError("x".to_owned()).into()), 2);
+    assert_eq!(exit_code::code_of(&anyhow::anyhow!("x")), 1);
     let pipe = io::Error::from(io::ErrorKind::BrokenPipe);
-    assert!(outcome::is_broken_pipe(&anyhow::Error::from(pipe).context("writing")));
+    assert!(exit_code::is_broken_pipe(&anyhow::Error::from(pipe).context("writing")));
 }
 
 /// A cluster of fake nodes on threads of its own, and a directory with a profile for it.
@@ -167,7 +167,11 @@ impl World {
         fake.authority.write(dir.path()).unwrap();
         for (name, role) in [("app", Role::client("app").unwrap()), ("admin", Role::admin("admin").unwrap())] {
             let hour = std::time::Duration::from_secs(3600);
-            fake.authority.issue(name, role, hour, crate::pki::Moment::now()).unwrap().write(dir.path(), name).unwrap();
+            fake.authority
+                .issue(name, role, hour, quorate_pki::Moment::now())
+                .unwrap()
+                .write(dir.path(), name)
+                .unwrap();
         }
         let nodes: Vec<String> = fake.addresses().iter().map(|address| format!("\"{address}\"")).collect();
         let files = "certificate = \"app.crt\"\nkey = \"app.key\"\nca = \"ca.crt\"\ntimeout = \"10s\"\n";
@@ -187,7 +191,7 @@ impl World {
     /// Carries out a command line; an error as its exit code and text.
     fn try_quorate(&self, line: &str) -> Result<Outcome, (u8, String)> {
         let line = format!("--profile {} {line}", self.path("client.toml").display());
-        carry_out(parse(&line).unwrap()).map_err(|error| (outcome::code_of(&error), format!("{error:#}")))
+        carry_out(parse(&line).unwrap()).map_err(|error| (exit_code::code_of(&error), format!("{error:#}")))
     }
 
     fn quorate(&self, line: &str) -> Outcome {

@@ -1,6 +1,6 @@
 //! `quorate top`: what every node is doing, live.
 //!
-//! Every node is asked over its control connection for what its shards have pinned up anyway (`server/report.rs`), so
+//! Every node is asked over its control connection for what its shards have pinned up anyway (`server/shard/status.rs`), so
 //! that watching costs a request nothing. Two accounts, a moment apart, make rates and quantiles (`rates`); a minute of
 //! them makes the sparklines (`frame`).
 
@@ -8,16 +8,17 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::Args;
+use frame::{Frame, Glyphs};
+use quorate_client::Client;
+use terminal::{Event, Terminal};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
+use watch::Watch;
 
 use super::connection::Contact;
-use super::outcome::Outcome;
-use super::screen::{self, Colours};
-use crate::client::Client;
-use frame::{Frame, Glyphs};
-use terminal::{Event, Terminal};
-use watch::Watch;
+use super::exit_code::Outcome;
+use super::output;
+use super::output::Colours;
 
 mod frame;
 mod rates;
@@ -36,7 +37,7 @@ const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// requests that succeeded, to within their histogram's bucket, a factor of two. q or Ctrl-C leaves. Exit code 1 when
 /// no node answers.
 #[derive(Debug, Args)]
-pub struct TopArgs {
+pub(crate) struct TopArgs {
     /// Print one frame as plain text after one interval, and end. So it is when standard output is no terminal.
     #[arg(long)]
     once: bool,
@@ -58,7 +59,7 @@ fn interval(text: &str) -> Result<Duration, String> {
 }
 
 /// Runs the subcommand.
-pub fn run(args: &TopArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &TopArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let live = !args.once && io::stdout().is_terminal();
     contact.with_client(None, async |client| match live {
         true => watch_live(client, args.interval).await,
@@ -73,11 +74,11 @@ async fn watch_once(client: &Client, args: &TopArgs) -> anyhow::Result<Outcome> 
     tokio::time::sleep(args.interval).await;
     watch.look(NODE_TIMEOUT_MAX).await;
     if args.json {
-        screen::print_json(&frame::to_json(&watch.roll, args.interval))?;
+        output::print_json(&frame::to_json(&watch.roll, args.interval))?;
     } else {
-        let (width, colours, interval) = (screen::width(), Colours::of_stdout(), args.interval);
+        let (width, colours, interval) = (output::width(), Colours::of_stdout(), args.interval);
         let frame = Frame { width, colours, glyphs: Glyphs::None, interval };
-        screen::print((frame.lines(&watch.roll).join("\n") + "\n").as_bytes())?;
+        output::print((frame.lines(&watch.roll).join("\n") + "\n").as_bytes())?;
     }
     Ok(if watch.roll.answered() > 0 { Outcome::Done } else { Outcome::Failed })
 }

@@ -13,12 +13,12 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use quorate_protocol::wire::Frame;
+use quorate_transport::CallError;
 use tokio::time::{Instant, timeout_at};
 
-use super::line::{Heard, Sent};
-use super::map::Candidate;
-use crate::protocol::wire::Frame;
-use crate::transport::CallError;
+use crate::cluster_map::Candidate;
+use crate::connection::{Heard, Sent};
 
 /// How long a node may send nothing at all before somebody else is asked as well: far above a round trip and the 25 ms
 /// of a late acknowledgement, far below a request's time.
@@ -26,7 +26,7 @@ const LISTEN: Duration = Duration::from_millis(150);
 
 /// The attempts in flight.
 #[derive(Default)]
-pub(super) struct Attempts(Vec<Attempt>);
+pub(crate) struct Attempts(Vec<Attempt>);
 
 struct Attempt {
     candidate: Candidate,
@@ -37,28 +37,28 @@ struct Attempt {
 }
 
 /// An attempt that is over.
-pub(super) struct Over {
-    pub(super) candidate: Candidate,
-    pub(super) result: Result<Frame, CallError>,
+pub(crate) struct Over {
+    pub(crate) candidate: Candidate,
+    pub(crate) result: Result<Frame, CallError>,
 }
 
 impl Attempts {
-    pub(super) fn begin(&mut self, candidate: Candidate, sent: Sent) {
+    pub(crate) fn begin(&mut self, candidate: Candidate, sent: Sent) {
         let began = Instant::now();
         self.0.push(Attempt { candidate, sent, began, look_at: began + LISTEN, silent: false });
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Whether one of them is with a node that is there: it has its time, and nobody else is asked meanwhile.
-    pub(super) fn are_heard(&self) -> bool {
+    pub(crate) fn are_heard(&self) -> bool {
         self.0.iter().any(|attempt| !attempt.silent)
     }
 
     /// The next attempt that is over; none when a node turned out to be silent. Waits for ever when there is none.
-    pub(super) async fn next(&mut self) -> Option<Over> {
+    pub(crate) async fn next(&mut self) -> Option<Over> {
         loop {
             let Some(wake) = self.0.iter().map(Attempt::wake_at).min() else { return std::future::pending().await };
             if let Ok((place, result)) = timeout_at(wake, self.answer()).await {

@@ -1,11 +1,10 @@
 //! Many requests side by side, each with its own answer.
 
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 
-use super::error::ClientError;
-use super::request::{Get, Put};
-use super::versions::{Versions, Written};
+use crate::error::ClientError;
+use crate::request::{Get, Put};
+use crate::versions::{Versions, Written};
 
 /// Requests under way at once: what one client may reasonably ask of a cluster in one breath, and what a node's HTTP
 /// door takes in one body.
@@ -14,8 +13,8 @@ const AT_ONCE_MAX: usize = 100;
 /// Reads and writes that are not sent yet.
 ///
 /// ```no_run
-/// # async fn example(client: &quorate::client::Client, cart: quorate::protocol::types::Address,
-/// #     order: quorate::protocol::types::Address) {
+/// # async fn example(client: &quorate_client::Client, cart: quorate_protocol::types::Address,
+/// #     order: quorate_protocol::types::Address) {
 /// let done = client.batch().with(client.get(cart).r(2)).with(client.put(order, "bread")).send().await;
 /// assert_eq!(done.len(), 2);
 /// # }

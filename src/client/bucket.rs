@@ -6,26 +6,26 @@ use std::path::Path;
 
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _};
-use tokio::fs::File;
-use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
-
-use super::content::{Fingerprint, read_all};
-use super::error::ClientError;
-use super::items::ClientItems;
-use crate::model::objects::{
+use quorate_model::objects::{
     BucketName, Chosen, Info, Labels, ListedPart, Listing, OBJECT_BYTES_MAX, Object, ObjectError, ObjectName,
     ObjectSelection, Objects, PARTS_MAX, Source,
 };
+use tokio::fs::File;
+use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
+
+use crate::error::ClientError;
+use crate::item_store::ClientItems;
+use crate::object_body::{Fingerprint, read_all};
 
 /// A bucket of objects: opaque, of any size up to 5 TiB.
 ///
 /// ```no_run
-/// # async fn example(client: &quorate::client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn example(client: &quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// use futures_util::TryStreamExt as _;
 ///
 /// let photos = client.bucket("photos");
 /// photos.create().await?;
-/// let file = quorate::client::read_all(tokio::fs::File::open("cat.jpg").await?);
+/// let file = quorate_client::read_all(tokio::fs::File::open("cat.jpg").await?);
 /// photos.put("2026/cat.jpg", file).await?;
 ///
 /// let cat = photos.open("2026/cat.jpg").await?;
@@ -55,7 +55,7 @@ const MIB: u64 = 1 << 20;
 type Outcome<T> = Result<T, ObjectError<ClientError>>;
 
 impl Bucket {
-    pub(super) fn new(objects: Objects<ClientItems>, name: String) -> Self {
+    pub(crate) fn new(objects: Objects<ClientItems>, name: String) -> Self {
         Self { objects, name }
     }
 

@@ -4,26 +4,26 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use quorate_pki::tls::quic_client_config;
+use quorate_pki::{Credentials, Expected, TlsError};
+use quorate_protocol::types::{BootGeneration, DiskId};
+use quorate_protocol::wire::{Hello, PROTOCOL_VERSION};
+use quorate_transport::{BindError, CloseCode, Offload, Purpose, Session, Tally, Terms};
 use tokio::runtime::Handle;
 
-use super::error::ClientError;
-use crate::pki::tls::quic_client_config;
-use crate::pki::{Credentials, Expected, TlsError};
-use crate::protocol::types::{BootGeneration, DiskId};
-use crate::protocol::wire::{Hello, PROTOCOL_VERSION};
-use crate::transport::{self, BindError, CloseCode, Offload, Purpose, Session, Tally, Terms};
+use crate::error::ClientError;
 
 /// How long the ends of connections may take to leave when the client is closed. They are not waited for beyond it:
 /// nodes find out by themselves.
 const CLOSING: Duration = Duration::from_millis(20);
 
 /// Makes connections. Shared by all lines of one client.
-pub(super) struct Dialer {
+pub(crate) struct Dialer {
     credentials: Credentials,
     /// The runtime that drives the ports and the lines, whatever thread asks.
     runtime: Handle,
     endpoints: Mutex<Endpoints>,
-    pub(super) tally: Arc<Tally>,
+    pub(crate) tally: Arc<Tally>,
 }
 
 /// One UDP port for each kind of address, opened when it is first needed.
@@ -35,17 +35,17 @@ struct Endpoints {
 
 impl Dialer {
     /// Must be called on a tokio runtime.
-    pub(super) fn new(credentials: Credentials) -> Self {
+    pub(crate) fn new(credentials: Credentials) -> Self {
         let (endpoints, tally) = (Mutex::default(), Arc::default());
         Self { credentials, runtime: Handle::current(), endpoints, tally }
     }
 
-    pub(super) const fn runtime(&self) -> &Handle {
+    pub(crate) const fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
     /// The port from which this kind of address is reached.
-    pub(super) fn endpoint(&self, address: SocketAddr) -> Result<quinn::Endpoint, BindError> {
+    pub(crate) fn endpoint(&self, address: SocketAddr) -> Result<quinn::Endpoint, BindError> {
         let mut endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
         let (slot, any): (_, IpAddr) = match address {
             SocketAddr::V4(_) => (&mut endpoints.v4, Ipv4Addr::UNSPECIFIED.into()),
@@ -55,16 +55,16 @@ impl Dialer {
             return Ok(endpoint.clone());
         }
         let _entered = self.runtime.enter();
-        Ok(slot.insert(transport::bind((any, 0).into(), None, None)?).clone())
+        Ok(slot.insert(quorate_transport::bind((any, 0).into(), None, None)?).clone())
     }
 
-    pub(super) fn config(&self, expected: Expected, purpose: Purpose) -> Result<quinn::ClientConfig, TlsError> {
+    pub(crate) fn config(&self, expected: Expected, purpose: Purpose) -> Result<quinn::ClientConfig, TlsError> {
         let crypto = quic_client_config(&self.credentials, expected)?;
-        Ok(transport::client_config(crypto, purpose, Offload::On))
+        Ok(quorate_transport::client_config(crypto, purpose, Offload::On))
     }
 
     /// What a client says first.
-    pub(super) fn hello(&self) -> Hello {
+    pub(crate) fn hello(&self) -> Hello {
         Hello {
             version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
@@ -80,16 +80,16 @@ impl Dialer {
     }
 
     /// A session with the control endpoint at an address, whichever node of the cluster it is.
-    pub(super) async fn dial(&self, address: SocketAddr, deadline: Duration) -> Result<Session, ClientError> {
+    pub(crate) async fn dial(&self, address: SocketAddr, deadline: Duration) -> Result<Session, ClientError> {
         let endpoint = self.endpoint(address)?;
         let config = self.config(Expected::AnyNode, Purpose::Control)?;
         let terms = Terms { purpose: Purpose::Control, deadline };
-        let connected = transport::connect(&endpoint, config, address, None, &self.hello(), terms).await;
+        let connected = quorate_transport::connect(&endpoint, config, address, None, &self.hello(), terms).await;
         connected.map_err(|source| ClientError::Session { address, source })
     }
 
     /// Ends all connections and gives the news a moment to leave.
-    pub(super) async fn close(&self) {
+    pub(crate) async fn close(&self) {
         let endpoints = std::mem::take(&mut *self.endpoints.lock().unwrap_or_else(PoisonError::into_inner));
         let open = [endpoints.v4, endpoints.v6].into_iter().flatten();
         for endpoint in open {

@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::model::cells::CellError;
-use crate::model::records::RecordError;
-use crate::pki::TlsError;
-use crate::protocol::ring::{CharterError, LayoutError};
-use crate::protocol::types::limits::VALUE_BYTES_MAX;
-use crate::protocol::types::{ExpiryError, WriteId};
-use crate::protocol::version::Dot;
-use crate::protocol::wire::{CursorError, Failure, FailureCode, WireError};
-use crate::transport::{BindError, SessionError};
+use quorate_model::records::RecordError;
+use quorate_model::row::CellError;
+use quorate_pki::TlsError;
+use quorate_protocol::ring::{CharterError, LayoutError};
+use quorate_protocol::types::limits::VALUE_BYTES_MAX;
+use quorate_protocol::types::{ExpiryError, WriteId};
+use quorate_protocol::version::Dot;
+use quorate_protocol::wire::{CursorError, Failure, FailureCode, WireError};
+use quorate_transport::{BindError, SessionError};
 
 /// Why a request did not succeed. The client has already retried what may be retried.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum ClientError {
     /// No UDP port to send from. Nothing was sent. Whose fault: this machine's.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// [`ClientOptions::nodes`](super::ClientOptions::nodes) is empty. Nothing was sent. Whose fault: the caller's.
+    /// [`ClientOptions::nodes`](crate::ClientOptions::nodes) is empty. Nothing was sent. Whose fault: the caller's.
     #[error("there is no node to connect to; name the control address of at least one")]
     NoNodes,
     /// None of the given nodes told the view of its cluster. Nothing changed; retry when one of them runs.

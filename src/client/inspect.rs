@@ -6,19 +6,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_protocol::ring::{KeyHash, PreferenceList};
+use quorate_protocol::types::{Address, NodeId, PartitionId};
+use quorate_protocol::version::{ConflictPolicy, Dot, Head, Siblings};
+use quorate_protocol::wire::{InspectReply, InspectRequest, Inspected, Kind};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::error::ClientError;
-use super::handle::Client;
-use super::line::Line;
-use super::map::Map;
-use super::node::Node;
-use crate::protocol::ring::{KeyHash, PreferenceList};
-use crate::protocol::types::{Address, NodeId, PartitionId};
-use crate::protocol::version::{ConflictPolicy, Dot, Head, Siblings};
-use crate::protocol::wire::{InspectReply, InspectRequest, Inspected, Kind};
+use crate::client::Client;
+use crate::cluster_map::Map;
+use crate::connection::Line;
+use crate::error::ClientError;
+use crate::node::Node;
 
 /// Fallbacks that are asked, the first of the list: they are who stands in for owners.
 pub const FALLBACKS_ASKED: usize = 8;
@@ -228,10 +228,10 @@ async fn up(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use quorate_protocol::types::{ActorId, Expiry, Hlc, WriteId};
+    use quorate_protocol::version::{Context, Version};
 
     use super::*;
-    use crate::protocol::types::{ActorId, Expiry, Hlc, WriteId};
-    use crate::protocol::version::{Context, Version};
 
     fn dot(counter: u64) -> Dot {
         Dot::new(ActorId::new(7), counter)

@@ -6,13 +6,13 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use quorate_protocol::replica::KeysCursor;
+use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::wire::CursorError;
 use tokio::task::JoinHandle;
 
-use super::error::ClientError;
-use super::handle::Client;
-use crate::protocol::replica::KeysCursor;
-use crate::protocol::types::{Address, TableName};
-use crate::protocol::wire::CursorError;
+use crate::client::Client;
+use crate::error::ClientError;
 
 /// Keys that are looked at at once.
 const AT_ONCE: usize = 32;

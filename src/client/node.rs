@@ -8,26 +8,26 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use quorate_protocol::ring::Member;
+use quorate_protocol::types::{NodeId, PartitionId};
+use quorate_transport::Purpose;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::dialer::Dialer;
-use super::line::{Line, LineTerms};
-use crate::protocol::ring::Member;
-use crate::protocol::types::{NodeId, PartitionId};
-use crate::transport::Purpose;
+use crate::connection::{Line, LineTerms};
+use crate::dialer::Dialer;
 
 /// Most shards that a node may announce: more threads than any machine has.
 const SHARDS_MAX: usize = 1024;
 
 /// How long a node may take to be connected before another one is asked instead: a few handshakes on a slow day.
-pub(super) const PATIENCE: Duration = Duration::from_millis(50);
+pub(crate) const PATIENCE: Duration = Duration::from_millis(50);
 
 /// A node of the map.
-pub(super) struct Node {
-    pub(super) id: NodeId,
-    pub(super) name: String,
-    pub(super) address: SocketAddr,
+pub(crate) struct Node {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+    pub(crate) address: SocketAddr,
     dialer: Arc<Dialer>,
     changed: Arc<Notify>,
     /// When the control line was asked for; the hot path looks no further.
@@ -36,7 +36,7 @@ pub(super) struct Node {
 }
 
 /// Whether a node can be asked.
-pub(super) enum Reach {
+pub(crate) enum Reach {
     /// Over this line.
     Up(Arc<Line>),
     /// It was asked for so lately that it may still come.
@@ -55,7 +55,7 @@ struct Lines {
 }
 
 impl Node {
-    pub(super) fn new(member: &Member, dialer: Arc<Dialer>, changed: Arc<Notify>) -> Arc<Self> {
+    pub(crate) fn new(member: &Member, dialer: Arc<Dialer>, changed: Arc<Notify>) -> Arc<Self> {
         Arc::new(Self {
             id: member.id,
             name: member.name.clone(),
@@ -73,12 +73,12 @@ impl Node {
     }
 
     /// Opens the control line, unless it is.
-    pub(super) fn open(self: &Arc<Self>) {
+    pub(crate) fn open(self: &Arc<Self>) {
         if self.opened.set(Instant::now()).is_err() {
             return;
         }
         let node = Arc::downgrade(self);
-        let on_up = Box::new(move |hello: &crate::protocol::wire::Hello| {
+        let on_up = Box::new(move |hello: &quorate_protocol::wire::Hello| {
             if let Some(node) = node.upgrade() {
                 node.learn(&hello.shard_ports);
             }
@@ -94,7 +94,7 @@ impl Node {
     }
 
     /// Takes over the shards' ports. Lines to ports that are no more end.
-    pub(super) fn learn(&self, ports: &[u16]) {
+    pub(crate) fn learn(&self, ports: &[u16]) {
         let ports = ports.get(..SHARDS_MAX).unwrap_or(ports);
         let mut lines = self.lock();
         if lines.shards.iter().map(|(port, _)| port).eq(ports) {
@@ -110,7 +110,7 @@ impl Node {
     }
 
     /// The line to the shard of a partition, as soon as its port is known. Opens what is not open.
-    pub(super) fn line(self: &Arc<Self>, partition: PartitionId) -> Option<Arc<Line>> {
+    pub(crate) fn line(self: &Arc<Self>, partition: PartitionId) -> Option<Arc<Line>> {
         if self.opened.get().is_none() {
             self.open();
         }
@@ -134,7 +134,7 @@ impl Node {
     }
 
     /// The line to the shard of a partition, if it is up, or may be in a moment. Opens what is not open.
-    pub(super) fn reach(self: &Arc<Self>, partition: PartitionId) -> Reach {
+    pub(crate) fn reach(self: &Arc<Self>, partition: PartitionId) -> Reach {
         match self.line(partition) {
             Some(line) if line.is_up() => Reach::Up(line),
             Some(line) if line.is_young(PATIENCE) => Reach::Soon,
@@ -144,19 +144,19 @@ impl Node {
     }
 
     /// Whether the node is connected to.
-    pub(super) fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         self.lock().control.as_ref().is_some_and(Line::is_up)
     }
 
     /// Does not wait for the back-off of any line.
-    pub(super) fn retry_now(&self) {
+    pub(crate) fn retry_now(&self) {
         let lines = self.lock();
         lines.control.iter().for_each(Line::retry_now);
         lines.shards.iter().filter_map(|(_, line)| line.as_ref()).for_each(|line| line.retry_now());
     }
 
     /// Why the node cannot be asked.
-    pub(super) fn reason(&self, partition: PartitionId) -> String {
+    pub(crate) fn reason(&self, partition: PartitionId) -> String {
         let lines = self.lock();
         let shard = partition.as_index().checked_rem(lines.shards.len());
         let line = shard.and_then(|shard| lines.shards.get(shard)?.1.as_ref());

@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::pki::Credentials;
-use crate::protocol::types::Strictness;
+use quorate_pki::Credentials;
+use quorate_protocol::types::Strictness;
 
 /// Time for one request with its retries, unless it says otherwise.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time to find the first node that answers.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What [`Client::connect`](super::Client::connect) needs.
+/// What [`Client::connect`](crate::Client::connect) needs.
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
     /// Control addresses of some nodes. One that answers is enough; the roster has the rest.

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::item_store::{ItemsPage, Terms, read_page};
+use quorate_protocol::types::{Address, Strictness};
+use quorate_protocol::wire::{Cursor, RangeRequest};
 
-use super::error::ClientError;
-use super::items::ClientItems;
-use super::request::take_unchecked;
-use super::shared::Shared;
-use super::versions::Versions;
-use crate::model::items::{ItemsPage, Terms, read_page};
-use crate::protocol::types::{Address, Strictness};
-use crate::protocol::wire::{Cursor, RangeRequest};
+use crate::error::ClientError;
+use crate::item_store::ClientItems;
+use crate::request::take_unchecked;
+use crate::shared::Shared;
+use crate::versions::Versions;
 
 /// A range that is not read yet: by default the first 100 items, from the sort key that was named on.
 #[must_use = "a request does nothing until it is sent"]
@@ -42,7 +42,7 @@ pub struct Page {
 }
 
 impl<'a> Range<'a> {
-    pub(super) fn new(shared: &'a Arc<Shared>, first: Address) -> Self {
+    pub(crate) fn new(shared: &'a Arc<Shared>, first: Address) -> Self {
         let Terms { r, strictness, .. } = shared.terms();
         let request = RangeRequest { r, strictness, ..RangeRequest::from(first) };
         Self { shared, request, after: None, timeout: shared.timeouts.request }

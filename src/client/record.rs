@@ -4,19 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::item_store::{Items as _, Terms};
+use quorate_model::records::{Attributes, Changes};
+use quorate_protocol::types::{Address, Strictness};
 
-use super::error::ClientError;
-use super::items::ClientItems;
-use super::shared::Shared;
-use super::versions::Written;
-use crate::model::items::{Items as _, Terms};
-use crate::model::records::{Attributes, Changes};
-use crate::protocol::types::{Address, Strictness};
+use crate::error::ClientError;
+use crate::item_store::ClientItems;
+use crate::shared::Shared;
+use crate::versions::Written;
 
 /// A record, and what is to be done with it.
 ///
 /// ```no_run
-/// # async fn example(client: &quorate::client::Client, cart: quorate::protocol::types::Address)
+/// # async fn example(client: &quorate_client::Client, cart: quorate_protocol::types::Address)
 /// #     -> Result<(), Box<dyn std::error::Error>> {
 /// client.record(cart.clone()).set("bread", "2").remove("milk").send().await?;
 /// if let Some(attributes) = client.record(cart).get().await? {
@@ -40,7 +40,7 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    pub(super) fn new(shared: &'a Arc<Shared>, address: Address) -> Self {
+    pub(crate) fn new(shared: &'a Arc<Shared>, address: Address) -> Self {
         let (terms, timeout) = (shared.terms(), shared.timeouts.request);
         Self { shared, address, changes: Changes::default(), terms, ttl: None, timeout }
     }

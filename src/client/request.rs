@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
+use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WallTime, WriteId};
+use quorate_protocol::version::{Version, checksum};
+use quorate_protocol::wire::{Body, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, Want};
 
-use super::errand::{Errand, Message, Useless};
-use super::error::ClientError;
-use super::line::Asked;
-use super::shared::Shared;
-use super::versions::{Context, Value, Versions, Written};
-use super::wall::wall_now;
-use crate::protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
-use crate::protocol::types::{Address, Expiry, ExpiryError, Strictness, WallTime, WriteId};
-use crate::protocol::version::{Version, checksum};
-use crate::protocol::wire::{Body, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, Want};
+use crate::clock::wall_now;
+use crate::connection::Asked;
+use crate::error::ClientError;
+use crate::retry::{Errand, Message, Useless};
+use crate::shared::Shared;
+use crate::versions::{Context, Value, Versions, Written};
 
 /// A read that is not sent yet.
 #[must_use = "a request does nothing until it is sent"]
@@ -25,7 +25,7 @@ pub struct Get<'a> {
 }
 
 impl<'a> Get<'a> {
-    pub(super) fn new(shared: &'a Arc<Shared>, address: Address) -> Self {
+    pub(crate) fn new(shared: &'a Arc<Shared>, address: Address) -> Self {
         let quorums = shared.quorums;
         let request = GetRequest { address, r: quorums.read.unwrap_or(0), strictness: quorums.strictness };
         Self { shared, request, timeout: shared.timeouts.request }
@@ -70,7 +70,7 @@ impl<'a> Get<'a> {
 }
 
 /// Takes versions that are checked, or have no values to be checked.
-pub(super) fn take_unchecked(reply: GetReply) -> Versions {
+pub(crate) fn take_unchecked(reply: GetReply) -> Versions {
     let value = |Version { dot, hlc, write_id, value, expires_at, .. }| Value {
         bytes: value,
         dot,
@@ -83,12 +83,12 @@ pub(super) fn take_unchecked(reply: GetReply) -> Versions {
 }
 
 /// Checks every version end to end.
-pub(super) fn take(reply: GetReply, address: &Address) -> Result<Versions, Useless> {
+pub(crate) fn take(reply: GetReply, address: &Address) -> Result<Versions, Useless> {
     checked(reply, address).map(take_unchecked)
 }
 
 /// The reply, when every version is what was once written.
-pub(super) fn checked(reply: GetReply, address: &Address) -> Result<GetReply, Useless> {
+pub(crate) fn checked(reply: GetReply, address: &Address) -> Result<GetReply, Useless> {
     match reply.versions.iter().find(|version| !version.is_intact(address)) {
         Some(damaged) => Err(Useless::Corrupt(damaged.dot)),
         None => Ok(reply),
@@ -136,7 +136,7 @@ impl Lives {
 }
 
 impl<'a> Put<'a> {
-    pub(super) fn new(shared: &'a Arc<Shared>, address: Address, want: Want, value: Bytes) -> Self {
+    pub(crate) fn new(shared: &'a Arc<Shared>, address: Address, want: Want, value: Bytes) -> Self {
         let quorums = shared.quorums;
         Self {
             shared,
@@ -252,7 +252,7 @@ impl<'a> Put<'a> {
 }
 
 /// Carries a write out. `by_model` as in [`Put::as_model`].
-pub(super) async fn write(
+pub(crate) async fn write(
     shared: &Arc<Shared>,
     request: &PutRequest,
     by_model: bool,

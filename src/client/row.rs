@@ -3,15 +3,15 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use quorate_model::item_store::Terms;
+use quorate_model::row::{Cell, Cells as CellsOf, Family, Row as Columns, Selection, Timestamp};
+use quorate_protocol::types::{Address, AddressError, Strictness};
+use quorate_protocol::wire::Cursor;
 
-use super::error::ClientError;
-use super::handle::Client;
-use super::items::ClientItems;
-use super::versions::Written;
-use crate::model::cells::{Cell, Cells as CellsOf, Family, Row as Columns, Selection, Timestamp};
-use crate::model::items::Terms;
-use crate::protocol::types::{Address, AddressError, Strictness};
-use crate::protocol::wire::Cursor;
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::item_store::ClientItems;
+use crate::versions::Written;
 
 /// Columns of a page when nothing is said.
 const COLUMNS: usize = 1_000;
@@ -19,8 +19,8 @@ const COLUMNS: usize = 1_000;
 /// A row: a key whose items are cells.
 ///
 /// ```no_run
-/// # async fn example(client: &quorate::client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use quorate::client::{Family, Selection};
+/// # async fn example(client: &quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use quorate_client::{Family, Selection};
 ///
 /// let sensor = client.row("sensors".into(), "roof".into())?;
 /// let (about, heat) = (Family::new("about", 1)?, Family::new("heat", 3)?);

@@ -10,13 +10,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::replica::{Listable, Listing};
+use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::wire::{Kind, ScanReply};
 
-use super::errand::{Errand, Message};
-use super::error::ClientError;
-use super::shared::Shared;
-use crate::protocol::replica::{Listable, Listing};
-use crate::protocol::types::{Address, TableName};
-use crate::protocol::wire::{Kind, ScanReply};
+use crate::error::ClientError;
+use crate::retry::{Errand, Message};
+use crate::shared::Shared;
 
 /// A scan in progress. Ask for [`next`](Scan::next) until it is `None`.
 pub struct Scan {
@@ -25,7 +25,7 @@ pub struct Scan {
 }
 
 impl Scan {
-    pub(super) fn new(shared: Arc<Shared>, table: Option<&TableName>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, table: Option<&TableName>) -> Self {
         let listing = Listing::new(shared.map().ring(), table);
         Self { shared, listing }
     }
@@ -45,7 +45,7 @@ impl Scan {
     }
 
     /// Goes on behind all items of a key.
-    pub(super) fn skip_key(&mut self, last: &Address) {
+    pub(crate) fn skip_key(&mut self, last: &Address) {
         self.listing.skip_key(last);
     }
 

@@ -5,19 +5,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use quorate_model::item_store::Terms;
+use quorate_protocol::ring::Layout;
+use quorate_protocol::types::WriteId;
+use quorate_protocol::wire::ViewReply;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::control::Control;
-use super::dialer::Dialer;
-use super::error::ClientError;
-use super::line::fresh_seed;
-use super::map::Map;
-use super::options::{ClientOptions, Quorums, Timeouts};
-use crate::model::items::Terms;
-use crate::protocol::ring::Layout;
-use crate::protocol::types::WriteId;
-use crate::protocol::wire::ViewReply;
+use crate::admin::Control;
+use crate::cluster_map::Map;
+use crate::connection::fresh_seed;
+use crate::dialer::Dialer;
+use crate::error::ClientError;
+use crate::options::{ClientOptions, Quorums, Timeouts};
 
 /// How long a node may be silent before the next one is tried as well.
 const STAGGER: Duration = Duration::from_millis(250);
@@ -26,14 +26,14 @@ const STAGGER: Duration = Duration::from_millis(250);
 const REFRESH_PAUSE: Duration = Duration::from_secs(1);
 
 /// What the clones share.
-pub(super) struct Shared {
-    pub(super) dialer: Arc<Dialer>,
+pub(crate) struct Shared {
+    pub(crate) dialer: Arc<Dialer>,
     first_contacts: Vec<SocketAddr>,
-    pub(super) timeouts: Timeouts,
-    pub(super) quorums: Quorums,
+    pub(crate) timeouts: Timeouts,
+    pub(crate) quorums: Quorums,
     map: RwLock<Arc<Map>>,
     /// A line came up, or a node told its ports.
-    pub(super) changed: Arc<Notify>,
+    pub(crate) changed: Arc<Notify>,
     /// One refresh at a time.
     refreshing: tokio::sync::Mutex<()>,
     /// A refresh that answers asked for is under way, or was a moment ago.
@@ -43,7 +43,7 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Learns the view from the first of the given nodes that answers.
-    pub(super) async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
+    pub(crate) async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
         let dialer = Arc::new(Dialer::new(options.credentials));
         let changed = Arc::new(Notify::new());
         let contact = first_view(&dialer, &options.nodes, options.timeouts.connect).await?;
@@ -65,23 +65,23 @@ impl Shared {
         })
     }
 
-    pub(super) fn map(&self) -> Arc<Map> {
+    pub(crate) fn map(&self) -> Arc<Map> {
         self.map.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// What is asked for when a request does not say.
-    pub(super) fn terms(&self) -> Terms {
+    pub(crate) fn terms(&self) -> Terms {
         let quorums = self.quorums;
         Terms { r: quorums.read.unwrap_or(0), w: quorums.write.unwrap_or(0), strictness: quorums.strictness }
     }
 
-    pub(super) fn next_write_id(&self) -> WriteId {
+    pub(crate) fn next_write_id(&self) -> WriteId {
         let low = self.write_ids.low.fetch_add(1, Ordering::Relaxed);
         WriteId::new(u128::from(self.write_ids.high) << 64 | u128::from(low))
     }
 
     /// Learns the view anew; waits for a refresh that is under way instead of beginning another.
-    pub(super) async fn refresh(&self) -> Result<(), ClientError> {
+    pub(crate) async fn refresh(&self) -> Result<(), ClientError> {
         let seen = self.map();
         let _one = self.refreshing.lock().await;
         let map = self.map();
@@ -105,7 +105,7 @@ impl Shared {
     }
 
     /// Refreshes soon, without anybody waiting for it.
-    pub(super) fn refresh_later(self: &Arc<Self>) {
+    pub(crate) fn refresh_later(self: &Arc<Self>) {
         if self.refresh_pending.swap(true, Ordering::Relaxed) {
             return;
         }

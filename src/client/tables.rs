@@ -10,16 +10,16 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
+use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::wire::{FailureCode, TableChange};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::control::Control;
-use super::error::ClientError;
-use super::handle::Client;
-use super::range::RangeItem;
-use crate::protocol::ring::{TableEntry, TableSettings, Tables};
-use crate::protocol::types::{Address, TableName};
-use crate::protocol::wire::{FailureCode, TableChange};
+use crate::admin::Control;
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::range::RangeItem;
 
 /// Keys that are worked at at once.
 const KEYS_AT_ONCE: usize = 16;

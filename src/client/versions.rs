@@ -4,11 +4,11 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
-
-use crate::model::{Entry, Stamp};
-use crate::protocol::types::{Hlc, WallTime, WriteId};
-use crate::protocol::version::{self, ContextError, Dot};
-use crate::protocol::wire::{PutReply, Stored};
+use quorate_model::{Entry, Stamp};
+use quorate_protocol::types::{Hlc, WallTime, WriteId};
+use quorate_protocol::version;
+use quorate_protocol::version::{ContextError, Dot};
+use quorate_protocol::wire::{PutReply, Stored};
 
 /// What a client has seen of one item: hand it back with the next write. Opaque, and bound to the item's address.
 ///
@@ -135,7 +135,7 @@ pub struct Written {
 
 impl Written {
     /// What a node said of it.
-    pub(super) fn of(reply: PutReply) -> Self {
+    pub(crate) fn of(reply: PutReply) -> Self {
         let PutReply { dot, write_id, versions, token, stored } = reply;
         Self { dot, write_id, versions, context: Context::from_token(token), stored }
     }

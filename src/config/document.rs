@@ -13,10 +13,10 @@ use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::choice::nearest;
-use super::environment::Environment;
+use crate::environment::Environment;
+use crate::suggest::nearest;
 
-pub use super::error::ConfigError;
+pub use crate::error::ConfigError;
 
 /// 1 MiB: a configuration is a page; a wrong path may be a disk image.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -29,7 +29,7 @@ const FOUND_CHARACTERS_MAX: usize = 64;
 /// A place is a range of bytes. Those after the file's end are in the environment's text, which is parsed behind as
 /// much white space as the file is long: so a value carries its origin with it, whichever of the two it came from.
 #[derive(Debug, Clone)]
-pub(super) struct Document {
+pub(crate) struct Document {
     path: PathBuf,
     text: String,
     over: String,
@@ -38,7 +38,7 @@ pub(super) struct Document {
 
 impl Document {
     /// Reads a file.
-    pub(super) fn read(path: &Path) -> Result<Self, ConfigError> {
+    pub(crate) fn read(path: &Path) -> Result<Self, ConfigError> {
         let unreadable = |source: io::Error| match source.kind() {
             io::ErrorKind::NotFound => ConfigError::Missing(path.to_owned()),
             _ => ConfigError::Unreadable { path: path.to_owned(), source },
@@ -55,12 +55,12 @@ impl Document {
     }
 
     /// A text that did not come from the disk, under this name.
-    pub(super) fn new(path: &Path, text: String) -> Self {
+    pub(crate) fn new(path: &Path, text: String) -> Self {
         Self { path: path.to_owned(), text, over: String::new(), variables: Vec::new() }
     }
 
     /// The same, with the environment over it.
-    pub(super) fn under(mut self, environment: Environment) -> Self {
+    pub(crate) fn under(mut self, environment: Environment) -> Self {
         // One byte more than the file has: an error at the file's very end is the file's.
         let shift = self.text.len() + 1;
         self.over = " ".repeat(shift) + &environment.text;
@@ -70,12 +70,12 @@ impl Document {
     }
 
     /// The path as seen from the file's directory.
-    pub(super) fn resolve(&self, path: &str) -> PathBuf {
+    pub(crate) fn resolve(&self, path: &str) -> PathBuf {
         self.path.parent().unwrap_or(Path::new("")).join(path)
     }
 
     /// Reads the document as a `T`.
-    pub(super) fn parse<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         let table = DeTable::parse(&self.text).map_err(|e| ConfigError::Syntax {
             path: self.path.clone(),
             line: self.line(e.span().unwrap_or(0..0).start),
@@ -85,7 +85,7 @@ impl Document {
     }
 
     /// Reads what the environment says as a `T`.
-    pub(super) fn parse_environment<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
+    pub(crate) fn parse_environment<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         toml::from_str(&self.over).map_err(|error| {
             let span = error.span().unwrap_or(0..0);
             self.refuse(span, plain_words(error.message()))
@@ -93,7 +93,7 @@ impl Document {
     }
 
     /// An error about the value at this place.
-    pub(super) fn refuse(&self, span: Range<usize>, reason: impl Into<String>) -> ConfigError {
+    pub(crate) fn refuse(&self, span: Range<usize>, reason: impl Into<String>) -> ConfigError {
         if let Some((_, variable)) = self.variables.iter().find(|(place, _)| place.contains(&span.start)) {
             let (variable, found) = (variable.clone(), self.found(&span));
             return ConfigError::Variable { variable, found, reason: reason.into() };
@@ -109,7 +109,7 @@ impl Document {
     }
 
     /// The value, or an error that says which line to add.
-    pub(super) fn require<T>(
+    pub(crate) fn require<T>(
         &self,
         value: Option<T>,
         field: &'static str,
@@ -119,7 +119,7 @@ impl Document {
     }
 
     /// A number within its limits, or its default.
-    pub(super) fn within<T: TryFrom<i64> + PartialOrd + std::fmt::Display>(
+    pub(crate) fn within<T: TryFrom<i64> + PartialOrd + std::fmt::Display>(
         &self,
         value: Option<&Spanned<i64>>,
         default: T,

@@ -11,9 +11,9 @@ use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::ops::Range;
 
-use super::choice::nearest;
-use super::error::ConfigError;
-use super::field::{Field, Kind, Section, VARIABLE_PREFIX};
+use crate::error::ConfigError;
+use crate::field::{Field, Kind, Section, VARIABLE_PREFIX};
+use crate::suggest::nearest;
 
 /// The environment variable that names a profile.
 pub const PROFILE_VARIABLE: &str = "QUORATE_PROFILE";
@@ -23,17 +23,17 @@ const OTHERS: [&str; 3] = [PROFILE_VARIABLE, "QUORATE_CACHE", "QUORATE_CACHE_USE
 
 /// What the environment says, as a TOML text.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Environment {
-    pub(super) text: String,
+pub(crate) struct Environment {
+    pub(crate) text: String,
     /// Which variable made which bytes of it.
-    pub(super) places: Vec<(Range<usize>, String)>,
+    pub(crate) places: Vec<(Range<usize>, String)>,
     /// Variables that look like ours and are not.
-    pub(super) ignored: Vec<String>,
+    pub(crate) ignored: Vec<String>,
 }
 
 impl Environment {
     /// Takes what these sections know out of the environment.
-    pub(super) fn of(
+    pub(crate) fn of(
         sections: &[Section],
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, ConfigError> {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 /// How a field's value is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// A text in quotes.
     Text,
     /// A whole number.
@@ -19,7 +19,7 @@ pub(super) enum Kind {
 
 /// What the reference shows of a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shown {
+pub(crate) enum Shown {
     /// A value that everybody has to choose: the line stands.
     Required,
     /// The default: the line is commented out, and means nothing else when it is not.
@@ -30,31 +30,31 @@ pub(super) enum Shown {
 
 /// A field of a configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Field {
+pub(crate) struct Field {
     /// The section it stands in, such as `http.data`; empty at the top.
-    pub(super) section: &'static str,
+    pub(crate) section: &'static str,
     /// Its name there.
-    pub(super) name: &'static str,
-    pub(super) kind: Kind,
+    pub(crate) name: &'static str,
+    pub(crate) kind: Kind,
     /// What it means, what more and less of it cost; line by line, as rustdoc hands it over.
-    pub(super) help: &'static [&'static str],
-    pub(super) shown: Shown,
+    pub(crate) help: &'static [&'static str],
+    pub(crate) shown: Shown,
     /// The value shown, as TOML.
-    pub(super) value: &'static str,
+    pub(crate) value: &'static str,
 }
 
 /// One section with its fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Section {
+pub(crate) struct Section {
     /// As in its header; empty at the top.
-    pub(super) path: &'static str,
-    pub(super) head: &'static [&'static str],
-    pub(super) fields: &'static [Field],
+    pub(crate) path: &'static str,
+    pub(crate) head: &'static [&'static str],
+    pub(crate) fields: &'static [Field],
 }
 
 impl Field {
     /// Its name with its sections: `http.data.mode`.
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         match self.section {
             "" => self.name.to_owned(),
             section => format!("{section}.{}", self.name),
@@ -62,16 +62,16 @@ impl Field {
     }
 
     /// The environment variable that overrides it: `QUORATE_HTTP_DATA_MODE`.
-    pub(super) fn variable(&self) -> String {
+    pub(crate) fn variable(&self) -> String {
         format!("{VARIABLE_PREFIX}{}", self.path().replace('.', "_").to_uppercase())
     }
 }
 
 /// What the names of our environment variables begin with.
-pub(super) const VARIABLE_PREFIX: &str = "QUORATE_";
+pub(crate) const VARIABLE_PREFIX: &str = "QUORATE_";
 
 /// The sections as a file with comments that one can start from.
-pub(super) fn reference(sections: &[Section]) -> String {
+pub(crate) fn reference(sections: &[Section]) -> String {
     let mut text = String::new();
     for section in sections {
         if !section.path.is_empty() {

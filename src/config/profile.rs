@@ -19,16 +19,16 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_pki::CredentialFiles;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use super::document::Document;
-use super::error::ConfigError;
-use super::quantity::Period;
-use super::server::{replicas_max, request_timeout};
-use crate::pki::CredentialFiles;
+use crate::document::Document;
+use crate::error::ConfigError;
+use crate::server::{replicas_max, request_timeout};
+use crate::units::Period;
 
-pub use super::environment::PROFILE_VARIABLE;
+pub use crate::environment::PROFILE_VARIABLE;
 
 /// Where `quorate dev` writes its profile, seen from the current directory.
 pub const PROFILE_PATH: &str = ".quorate/client.toml";

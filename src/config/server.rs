@@ -18,11 +18,12 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use super::document::Document;
-use super::environment::Environment;
-use super::error::ConfigError;
-use super::field;
 use checked::shard_port;
+
+use crate::document::Document;
+use crate::environment::Environment;
+use crate::error::ConfigError;
+use crate::field;
 
 pub use checked::{
     BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HOSTS_ALWAYS, HttpConfig, HttpData, INTERVAL_MAX, LABEL_BYTES_MAX, LogConfig,

@@ -25,12 +25,12 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes};
+use quorate_protocol::types::{ActorId, Hlc, WallTime};
+use quorate_protocol::version::Dot;
 use serde_json::{Map, Value};
 
-use super::notation;
-use super::stamp::{Entry, Stamp};
-use crate::protocol::types::{ActorId, Hlc, WallTime};
-use crate::protocol::version::Dot;
+use crate::json;
+use crate::timestamp::{Entry, Stamp};
 
 /// Attributes of a record, removed ones that it remembers included.
 pub const ATTRIBUTES_MAX: usize = 1_024;
@@ -221,7 +221,7 @@ impl Attributes {
     /// `{"colour": "red", "photo": {"base64": "/wA="}}`.
     #[must_use]
     pub fn to_json(&self) -> Map<String, Value> {
-        self.iter().map(|(name, value)| (name.to_owned(), notation::to_json(value))).collect()
+        self.iter().map(|(name, value)| (name.to_owned(), json::to_json(value))).collect()
     }
 
     /// The latest stamp in it.
@@ -285,6 +285,6 @@ fn take(from: &mut Bytes, len: usize) -> Option<Bytes> {
     (len <= from.len()).then(|| from.split_to(len))
 }
 
-mod changing;
 #[cfg(test)]
 mod tests;
+mod update;

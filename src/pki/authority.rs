@@ -11,19 +11,20 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_protocol::types::{ClusterId, NodeId};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use super::identity::{
+use crate::identity::{
     Identity, IdentityError, Role, authority_uri, check_name, cluster_of_authority, parse_certificate,
 };
-use super::moment::{Moment, Validity};
-use super::pem::{self, PemError};
-use super::provider::{KeyMismatch, certified_key};
-use crate::protocol::types::{ClusterId, NodeId};
+use crate::pem;
+use crate::pem::PemError;
+use crate::provider::{KeyMismatch, certified_key};
+use crate::time::{Moment, Validity};
 
 /// File name of an authority's certificate.
 pub const CERTIFICATE_FILE: &str = "ca.crt";
@@ -260,7 +261,7 @@ impl Authority {
         self.validity
     }
 
-    pub(super) const fn issuer(&self) -> &Issuer<'static, KeyPair> {
+    pub(crate) const fn issuer(&self) -> &Issuer<'static, KeyPair> {
         &self.issuer
     }
 }

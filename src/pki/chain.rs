@@ -8,11 +8,11 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 
-use super::provider::provider;
+use crate::provider::provider;
 
 /// What a certificate is used for in a handshake, hence the extended key usage that it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     /// It opens the connection.
     Client,
     /// It accepts the connection.
@@ -21,7 +21,7 @@ pub(super) enum Purpose {
 
 /// The roots that a chain must lead to, and what is needed to follow it. Made once, used in every handshake.
 #[derive(Debug)]
-pub(super) struct Chains {
+pub(crate) struct Chains {
     roots: Arc<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
     clients: Arc<dyn ClientCertVerifier>,
@@ -30,7 +30,7 @@ pub(super) struct Chains {
 
 impl Chains {
     /// Chains to these roots, none of whose leaves is on one of these lists.
-    pub(super) fn to(roots: RootCertStore, revoked: Vec<CertificateRevocationListDer<'static>>) -> Result<Self, Error> {
+    pub(crate) fn to(roots: RootCertStore, revoked: Vec<CertificateRevocationListDer<'static>>) -> Result<Self, Error> {
         let (roots, provider) = (Arc::new(roots), provider());
         let algorithms = provider.signature_verification_algorithms;
         let mut clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider);
@@ -45,7 +45,7 @@ impl Chains {
     }
 
     /// Checks the signatures up to a root, the dates and the purpose.
-    pub(super) fn check(
+    pub(crate) fn check(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -69,12 +69,12 @@ impl Chains {
     }
 
     /// The authorities that are trusted.
-    pub(super) const fn roots(&self) -> &Arc<RootCertStore> {
+    pub(crate) const fn roots(&self) -> &Arc<RootCertStore> {
         &self.roots
     }
 
     /// How signatures of a handshake are verified.
-    pub(super) const fn algorithms(&self) -> &WebPkiSupportedAlgorithms {
+    pub(crate) const fn algorithms(&self) -> &WebPkiSupportedAlgorithms {
         &self.algorithms
     }
 }

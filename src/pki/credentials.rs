@@ -12,21 +12,21 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate_protocol::types::ClusterId;
 use rustls::RootCertStore;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
-use super::authority::{Authority, CERTIFICATE_FILE, Leaf};
-use super::chain::{Chains, Purpose};
-use super::identity::{Identity, IdentityError, Role, cluster_of_authority};
-use super::moment::{Moment, Validity};
-use super::pem::{self, PemError};
-use super::provider::{KeyMismatch, certified_key};
-use super::revocation;
-use super::verifier::{self, PeerError, Trust};
-use crate::protocol::types::ClusterId;
+use crate::authority::{Authority, CERTIFICATE_FILE, Leaf};
+use crate::chain::{Chains, Purpose};
+use crate::identity::{Identity, IdentityError, Role, cluster_of_authority};
+use crate::pem::PemError;
+use crate::provider::{KeyMismatch, certified_key};
+use crate::time::{Moment, Validity};
+use crate::verifier::{PeerError, Trust};
+use crate::{pem, revocation, verifier};
 
-pub use super::credentials_error::CredentialsError;
+pub use crate::credentials_error::CredentialsError;
 
 /// Where credentials come from: PEM files. The first three are needed, for there is no unencrypted mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -134,7 +134,7 @@ impl Credentials {
     }
 
     /// What peers are judged by.
-    pub(super) fn trust(&self) -> Trust {
+    pub(crate) fn trust(&self) -> Trust {
         Trust { chains: self.chains.clone(), cluster: self.cluster() }
     }
 

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
-use super::identity::{IdentityError, Role};
-use super::moment::Moment;
-use super::pem::PemError;
-use crate::protocol::types::ClusterId;
+use quorate_protocol::types::ClusterId;
+
+use crate::identity::{IdentityError, Role};
+use crate::pem::PemError;
+use crate::time::Moment;
 
 /// Why credentials were not loaded. Nothing changed: a process that reloads keeps the old ones. Whose fault: the
 /// operator's.

@@ -11,11 +11,10 @@
 use std::fmt;
 use std::str::FromStr;
 
+use quorate_protocol::types::{ClusterId, NodeId};
 use rustls_pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::X509Certificate;
-
-use crate::protocol::types::{ClusterId, NodeId};
 
 /// Longest name of a client or an administrator, bytes: it fits a common name (RFC 5280, ub-common-name).
 pub const NAME_BYTES_MAX: usize = 64;
@@ -198,7 +197,7 @@ fn is_lower_case(text: &str) -> bool {
 }
 
 /// The one URI of the subject alternative name.
-pub(super) fn uri_of(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
+pub(crate) fn uri_of(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
     let parsed = parse_certificate(certificate)?;
     let names = parsed.subject_alternative_name().map_err(|e| IdentityError::Certificate(e.to_string()))?;
     let names = names.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
@@ -214,7 +213,7 @@ pub(super) fn uri_of(certificate: &CertificateDer<'_>) -> Result<String, Identit
 }
 
 /// Parses the whole of a certificate: bytes after it are an error.
-pub(super) fn parse_certificate<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, IdentityError> {
+pub(crate) fn parse_certificate<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, IdentityError> {
     match x509_parser::parse_x509_certificate(certificate.as_ref()) {
         Ok(([], parsed)) => Ok(parsed),
         Ok((rest, _)) => Err(IdentityError::Certificate(format!("{} bytes follow it", rest.len()))),

@@ -22,11 +22,11 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::prelude::{CertificateRevocationList, FromDer};
 use x509_parser::revocation_list::RevokedCertificate;
 
-use super::authority::{Authority, AuthorityError};
-use super::credentials_error::CredentialsError;
-use super::identity::{Identity, IdentityError, parse_certificate};
-use super::moment::Moment;
-use super::pem;
+use crate::authority::{Authority, AuthorityError};
+use crate::credentials_error::CredentialsError;
+use crate::identity::{Identity, IdentityError, parse_certificate};
+use crate::pem;
+use crate::time::Moment;
 
 /// File name of an authority's list of revoked certificates.
 pub const LIST_FILE: &str = "ca.crl";
@@ -36,9 +36,9 @@ const NEXT_UPDATE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// One entry of a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
-    pub(super) serial: Vec<u8>,
-    pub(super) since: Moment,
+pub(crate) struct Entry {
+    pub(crate) serial: Vec<u8>,
+    pub(crate) since: Moment,
 }
 
 /// What revoking came to.
@@ -127,7 +127,7 @@ fn newer<'a>(
     }
 }
 
-pub(super) fn entries(list: &CertificateRevocationList<'_>) -> Vec<Entry> {
+pub(crate) fn entries(list: &CertificateRevocationList<'_>) -> Vec<Entry> {
     let entry = |revoked: &RevokedCertificate<'_>| Entry {
         serial: revoked.raw_serial().to_vec(),
         since: Moment::from_unix(revoked.revocation_date.timestamp()),
@@ -136,7 +136,7 @@ pub(super) fn entries(list: &CertificateRevocationList<'_>) -> Vec<Entry> {
 }
 
 /// The list's number; of one that has none, or one beyond any of ours, 0.
-pub(super) fn number(list: &CertificateRevocationList<'_>) -> u64 {
+pub(crate) fn number(list: &CertificateRevocationList<'_>) -> u64 {
     let digits = list.crl_number().map(x509_parser::num_bigint::BigUint::to_u64_digits);
     match digits.as_deref() {
         Some([number]) => *number,
@@ -144,7 +144,7 @@ pub(super) fn number(list: &CertificateRevocationList<'_>) -> u64 {
     }
 }
 
-pub(super) fn parse<'a>(list: &'a CertificateRevocationListDer<'_>) -> Result<CertificateRevocationList<'a>, String> {
+pub(crate) fn parse<'a>(list: &'a CertificateRevocationListDer<'_>) -> Result<CertificateRevocationList<'a>, String> {
     match CertificateRevocationList::from_der(list.as_ref()) {
         Ok(([], list)) => Ok(list),
         Ok((rest, _)) => Err(format!("{} bytes follow it", rest.len())),
@@ -172,7 +172,7 @@ fn sign(authority: &Authority, entries: &[Entry], number: u64, now: Moment) -> R
 }
 
 /// The lists that count: of each authority the newest. All have to be of authorities that are trusted.
-pub(super) fn in_force(
+pub(crate) fn in_force(
     lists: &[CertificateRevocationListDer<'static>],
     authorities: &[CertificateDer<'_>],
     path: &Path,

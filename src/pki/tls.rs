@@ -27,11 +27,11 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::CertificateDer;
 
-use super::credentials::Credentials;
-use super::identity::{Identity, Role};
-use super::pem::{PemError, read_certificates, read_key};
-use super::provider::provider;
-use super::verifier::{Expected, NodeVerifier, PeerError, RoleVerifier};
+use crate::credentials::Credentials;
+use crate::identity::{Identity, Role};
+use crate::pem::{PemError, read_certificates, read_key};
+use crate::provider::provider;
+use crate::verifier::{Expected, NodeVerifier, PeerError, RoleVerifier};
 
 /// The protocol name on QUIC. A new major version of the frames gets a new name.
 pub const ALPN_QUIC: &[u8] = b"quorate/1";

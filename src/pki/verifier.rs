@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use quorate_protocol::types::{ClusterId, NodeId};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::verify_tls13_signature;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -20,10 +21,9 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::chain::{Chains, Purpose};
-use super::identity::{Identity, IdentityError, Role};
-use super::moment::Moment;
-use crate::protocol::types::{ClusterId, NodeId};
+use crate::chain::{Chains, Purpose};
+use crate::identity::{Identity, IdentityError, Role};
+use crate::time::Moment;
 
 /// Whom a client expects at an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,9 +86,9 @@ impl From<PeerError> for Error {
 
 /// Our side of every judgement.
 #[derive(Debug)]
-pub(super) struct Trust {
-    pub(super) chains: Arc<Chains>,
-    pub(super) cluster: ClusterId,
+pub(crate) struct Trust {
+    pub(crate) chains: Arc<Chains>,
+    pub(crate) cluster: ClusterId,
 }
 
 impl Trust {
@@ -113,7 +113,7 @@ impl Trust {
 }
 
 /// Who showed this chain, if it is believed.
-pub(super) fn judge(
+pub(crate) fn judge(
     trust: &Trust,
     chain: &[CertificateDer<'_>],
     purpose: Purpose,
@@ -151,13 +151,13 @@ fn explain_chain(identity: Identity, purpose: Purpose, error: Error) -> PeerErro
 
 /// The client's judge of a server.
 #[derive(Debug)]
-pub(super) struct NodeVerifier {
+pub(crate) struct NodeVerifier {
     trust: Trust,
     expected: Expected,
 }
 
 impl NodeVerifier {
-    pub(super) fn new(trust: Trust, expected: Expected) -> Self {
+    pub(crate) fn new(trust: Trust, expected: Expected) -> Self {
         Self { trust, expected }
     }
 }
@@ -206,12 +206,12 @@ impl ServerCertVerifier for NodeVerifier {
 
 /// The server's judge of whoever connects.
 #[derive(Debug)]
-pub(super) struct RoleVerifier {
+pub(crate) struct RoleVerifier {
     trust: Trust,
 }
 
 impl RoleVerifier {
-    pub(super) fn new(trust: Trust) -> Self {
+    pub(crate) fn new(trust: Trust) -> Self {
         Self { trust }
     }
 }

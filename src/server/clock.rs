@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::protocol::shard::Now;
-use crate::protocol::types::{Instant, WallTime};
+use quorate_protocol::types::{Instant, WallTime};
+use quorate_shard::Now;
 
 /// A stopwatch that all threads of a node share, and the wall.
 #[derive(Debug, Clone, Copy)]

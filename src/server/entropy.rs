@@ -1,6 +1,6 @@
 //! The operating system's entropy, for seeds, ids and keys.
 
-use crate::protocol::types::DiskId;
+use quorate_protocol::types::DiskId;
 
 /// Fills an array.
 ///

@@ -7,35 +7,38 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
-
-use super::admission::{ANSWER_BYTES_MAX, Admission, BEGUN_BYTES_MAX, Ticket};
-use super::clock::Clock;
-use super::http::{HttpTally, Visitor};
-use super::inbox::{Inbox, Input, ReplyTo};
-use super::member_walls::MemberWalls;
-use super::object_tally::ObjectTally;
-use super::process::ProcessSample;
-use super::reach::Reach;
-use super::renewal::Renewal;
-use super::report::ShardReport;
-use super::space::DiskSpace;
-use super::standings::{Gossip, name_of};
-use crate::config::ServerConfig;
-use crate::protocol::lives::Verification;
-use crate::protocol::ring::{Charter, KeyHash, LayoutId, Part, partition_of};
-use crate::protocol::shard::{Room, View};
-use crate::protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId};
-use crate::protocol::wire::{
+use quorate_config::ServerConfig;
+use quorate_http::{HttpTally, Visitor};
+use quorate_protocol::epoch::Verification;
+use quorate_protocol::ring::{Charter, KeyHash, LayoutId, Part, partition_of};
+use quorate_protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId};
+use quorate_protocol::view::View;
+use quorate_protocol::wire::{
     AccessKeys, Failure, FailureCode, Frame, GetRequest, Header, Hello, Kind, NodeCounts, NodeMoves, NodeStatus,
     PROTOCOL_VERSION, PartitionCopy, PeerStatus, PutRequest, RangeRequest, ScanRequest,
 };
-use crate::storage::Published;
-use crate::transport::{Link, Peer, Purse, Purses};
+use quorate_shard::Room;
+use quorate_storage::Published;
+use quorate_transport::{Link, Peer, Purse, Purses};
+use tokio::sync::oneshot;
+
+use crate::clock::Clock;
+use crate::cluster::membership::{Gossip, name_of};
+use crate::cluster::peer_clocks::MemberWalls;
+use crate::limits::admission::{ANSWER_BYTES_MAX, Admission, BEGUN_BYTES_MAX, Ticket};
+use crate::metrics::objects::ObjectTally;
+use crate::metrics::process::ProcessSample;
+use crate::node::cert_reload::Renewal;
+use crate::node::disk_space::DiskSpace;
+use crate::shard::inbox::{Inbox, Input, ReplyTo};
+use crate::shard::reachability::Reach;
+use crate::shard::status::ShardReport;
 
 /// Shared by the threads of one node.
 #[derive(Debug)]
 pub(crate) struct NodeShared {
+    /// The commit that the binary was built from.
+    pub(crate) commit: &'static str,
     pub(crate) config: ServerConfig,
     pub(crate) node: NodeId,
     pub(crate) cluster: ClusterId,
@@ -84,10 +87,12 @@ impl NodeShared {
         (node, cluster): (NodeId, ClusterId),
         (generation, disk, life): (BootGeneration, DiskId, u64),
         clock: Clock,
+        commit: &'static str,
     ) -> Self {
         let inboxes = (0..config.shards).map(|_| Arc::new(Inbox::default())).collect();
         let space = DiskSpace::new(&config.data_dir, config.storage.disk_reserve);
         Self {
+            commit,
             config,
             node,
             cluster,
@@ -414,7 +419,7 @@ impl NodeShared {
     fn peers(&self, view: &View) -> Vec<PeerStatus> {
         let links = self.links();
         let others = view.roster.members().iter().filter(|member| member.id != self.node);
-        let status = |member: &crate::protocol::ring::Member| {
+        let status = |member: &quorate_protocol::ring::Member| {
             let link = links.get(&member.id).map(Link::status);
             let controlled = link.as_ref().is_some_and(|link| link.up);
             let connected = controlled && self.reach.is_whole(member.id, self.inboxes.len());

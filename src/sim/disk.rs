@@ -18,20 +18,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::ops::Bound;
 
 use bytes::Bytes;
-
-use super::draw::Draw;
-use super::input::Input;
-use super::mutation::Mutation as Broken;
-use super::papers::Papers;
-use crate::protocol::merkle::{Listed, Tree, TreeStamp, item_hash, leaf_of};
-use crate::protocol::replica::{
+use quorate_protocol::merkle::{Listed, Tree, TreeStamp, item_hash, leaf_of};
+use quorate_protocol::replica::{
     Batch, Digest, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation,
     PartitionImage, RANGE_ROWS_MAX, RangePage, ReadError, ReadId, ScanPage, ScanRange, Storage, change_sequence,
     hint_prefix, holding_key, intact_head, lies_with_hints,
 };
-use crate::protocol::ring::{Crew, Holding, Layout};
-use crate::protocol::types::{BootGeneration, NodeId, PartitionId};
-use crate::protocol::version::{Siblings, Version, checksum, first_expiry, is_reapable, shows_nothing};
+use quorate_protocol::ring::{Crew, Holding, Layout};
+use quorate_protocol::types::{BootGeneration, NodeId, PartitionId};
+use quorate_protocol::version::{Siblings, Version, checksum, first_expiry, is_reapable, shows_nothing};
+
+use crate::boot_record::Papers;
+use crate::input::Input;
+use crate::mutation::Mutation as Broken;
+use crate::rng::Draw;
 
 /// Entries of a change log that are deleted together.
 const TRIMMED_TOGETHER: u64 = 16;
@@ -41,7 +41,7 @@ type Partitions = BTreeMap<PartitionId, BTreeMap<Bytes, Bytes>>;
 
 /// A copy of all that a disk holds.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Image {
+pub(crate) struct Image {
     partitions: Partitions,
     places: BTreeSet<PartitionId>,
     boot: u64,
@@ -50,7 +50,7 @@ pub(super) struct Image {
 
 /// The disk of one node, shared by its shards.
 #[derive(Debug, Default)]
-pub(super) struct Disk {
+pub(crate) struct Disk {
     committed: Partitions,
     durable: Partitions,
     /// The partitions that have a place here. Made and given back at once, and durably.
@@ -58,32 +58,32 @@ pub(super) struct Disk {
     /// How often a process was started on it. It is raised, and fsynced, before that process says a word.
     boot: u64,
     /// What lies beside the data, for the next process to judge by.
-    pub(super) papers: Papers,
+    pub(crate) papers: Papers,
     pending: VecDeque<(u64, Vec<Mutation>)>,
     /// What the running process may have in memory of items that the disk holds otherwise.
     remembered: BTreeMap<Bytes, Bytes>,
     /// The newest committed batch.
-    pub(super) sequence: u64,
+    pub(crate) sequence: u64,
     /// Said to be committed, and not committed yet: a mutation's.
-    pub(super) limbo: Option<Batch>,
+    pub(crate) limbo: Option<Batch>,
     /// The newest batch that somebody wants to be durable.
-    pub(super) asked: u64,
+    pub(crate) asked: u64,
     /// Everything up to this batch is durable.
-    pub(super) durable_to: u64,
+    pub(crate) durable_to: u64,
     /// An fsync is under way.
-    pub(super) syncing: bool,
+    pub(crate) syncing: bool,
     /// Commits fail.
-    pub(super) full: bool,
+    pub(crate) full: bool,
     /// The next fsync fails.
-    pub(super) fail_sync: bool,
+    pub(crate) fail_sync: bool,
     /// Chance that a lookup fails, in a million.
-    pub(super) read_errors: u32,
+    pub(crate) read_errors: u32,
     /// Lookups and fsyncs take so many times as long.
-    pub(super) slowness: u64,
+    pub(crate) slowness: u64,
     /// What a backup holds, once one was taken.
-    pub(super) backup: Option<Image>,
+    pub(crate) backup: Option<Image>,
     /// The other copy of a cloned disk.
-    pub(super) shelf: Option<Image>,
+    pub(crate) shelf: Option<Image>,
 }
 
 /// Chance that an answer that comes later tells what the disk held when it was asked, in a million. The others tell
@@ -95,7 +95,7 @@ const HEAD_AT_HAND: u32 = 400_000;
 
 /// A lookup or a scan that is answered later.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(crate) struct Asked {
     what: Ask,
     /// What the disk said at once.
     seen: Option<Input>,
@@ -118,7 +118,7 @@ enum Ask {
 
 impl Asked {
     /// The answer, now that it is due.
-    pub(super) fn answer(self, disk: &Disk, draw: &mut Draw, broken: Option<Broken>) -> Input {
+    pub(crate) fn answer(self, disk: &Disk, draw: &mut Draw, broken: Option<Broken>) -> Input {
         self.seen.unwrap_or_else(|| self.what.look(disk, draw, broken))
     }
 }
@@ -138,12 +138,12 @@ impl Ask {
 }
 
 impl Disk {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { slowness: 1, ..Self::default() }
     }
 
     /// Commits a batch as one. `None` when the disk is full.
-    pub(super) fn commit(&mut self, batch: Batch) -> Option<u64> {
+    pub(crate) fn commit(&mut self, batch: Batch) -> Option<u64> {
         if self.full {
             return None;
         }
@@ -171,17 +171,17 @@ impl Disk {
     }
 
     /// The memory goes on having a record, whatever the disk holds.
-    pub(super) fn remember(&mut self, key: Bytes, record: Bytes) {
+    pub(crate) fn remember(&mut self, key: Bytes, record: Bytes) {
         self.remembered.entry(key).or_insert(record);
     }
 
     /// The newest batch that a shard was told of.
-    pub(super) fn promised(&self) -> u64 {
+    pub(crate) fn promised(&self) -> u64 {
         self.sequence + u64::from(self.limbo.is_some())
     }
 
     /// Everything committed up to a batch is durable now.
-    pub(super) fn make_durable(&mut self, to: u64) {
+    pub(crate) fn make_durable(&mut self, to: u64) {
         while self.pending.front().is_some_and(|(at, _)| *at <= to) {
             let Some((at, mutations)) = self.pending.pop_front() else { break };
             apply(&mut self.durable, &mutations);
@@ -190,13 +190,13 @@ impl Disk {
     }
 
     /// An fsync failed, and the system marked its pages clean: they never reach the platter.
-    pub(super) fn forget_pending(&mut self, to: u64) {
+    pub(crate) fn forget_pending(&mut self, to: u64) {
         self.pending.retain(|(at, _)| *at > to);
         self.durable_to = to;
     }
 
     /// The power goes: of the pending batches at most so many survive, from the oldest on.
-    pub(super) fn lose_power(&mut self, survive: usize) {
+    pub(crate) fn lose_power(&mut self, survive: usize) {
         for (_, mutations) in self.pending.drain(..).take(survive) {
             apply(&mut self.durable, &mutations);
         }
@@ -205,12 +205,12 @@ impl Disk {
     }
 
     /// How many batches a power loss can take.
-    pub(super) fn pending(&self) -> usize {
+    pub(crate) fn pending(&self) -> usize {
         self.pending.len()
     }
 
     /// A process opens the store: what its log holds is made durable. Says which boot it is.
-    pub(super) fn open(&mut self) -> BootGeneration {
+    pub(crate) fn open(&mut self) -> BootGeneration {
         self.boot += 1;
         self.remembered.clear();
         self.make_durable(self.sequence);
@@ -221,18 +221,18 @@ impl Disk {
     }
 
     /// What the disk holds, to be put aside.
-    pub(super) fn image(&self) -> Image {
+    pub(crate) fn image(&self) -> Image {
         let (partitions, places) = (self.durable.clone(), self.places.clone());
         Image { partitions, places, boot: self.boot, papers: self.papers.clone() }
     }
 
     /// What the operating system would show of the disk now, to be cloned.
-    pub(super) fn committed_image(&self) -> Image {
+    pub(crate) fn committed_image(&self) -> Image {
         Image { partitions: self.committed.clone(), ..self.image() }
     }
 
     /// Replaces what the disk holds, and hands back what it held.
-    pub(super) fn replace(&mut self, image: Image) -> Image {
+    pub(crate) fn replace(&mut self, image: Image) -> Image {
         self.pending.clear();
         self.remembered.clear();
         self.committed = image.partitions.clone();
@@ -244,7 +244,7 @@ impl Disk {
     }
 
     /// What a founding member writes down before it says a word: who owns what, with places for what it owns itself.
-    pub(super) fn found(&mut self, layout: &Layout, me: NodeId) {
+    pub(crate) fn found(&mut self, layout: &Layout, me: NodeId) {
         self.places = layout.owned_by(me).collect();
         for partition in layout.partitions() {
             let record: Bytes = Holding::new(Crew::of(layout, partition)).to_record().into();
@@ -255,17 +255,17 @@ impl Disk {
     }
 
     /// Makes places for partitions that have none.
-    pub(super) fn make_places(&mut self, partitions: impl IntoIterator<Item = PartitionId>) {
+    pub(crate) fn make_places(&mut self, partitions: impl IntoIterator<Item = PartitionId>) {
         self.places.extend(partitions);
     }
 
     /// Whether a partition has a place here.
-    pub(super) fn has_place(&self, partition: PartitionId) -> bool {
+    pub(crate) fn has_place(&self, partition: PartitionId) -> bool {
         self.places.contains(&partition)
     }
 
     /// Gives the place of a partition back, with all that lies there.
-    pub(super) fn give_back(&mut self, partition: PartitionId) {
+    pub(crate) fn give_back(&mut self, partition: PartitionId) {
         self.places.remove(&partition);
         self.remembered.clear();
         self.keep_only(partition, |key| lies_with_hints(key));
@@ -284,17 +284,17 @@ impl Disk {
     }
 
     /// The stored copy of an item, without faults: for checkers.
-    pub(super) fn held(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
+    pub(crate) fn held(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
         self.committed.get(&partition)?.get(key)
     }
 
     /// The copy that would survive a power loss now: for checkers.
-    pub(super) fn held_durably(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
+    pub(crate) fn held_durably(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
         self.durable.get(&partition)?.get(key)
     }
 
     /// Looks an item up for a shard.
-    pub(super) fn lookup(
+    pub(crate) fn lookup(
         &self,
         draw: &mut Draw,
         broken: Option<Broken>,
@@ -311,7 +311,7 @@ impl Disk {
     }
 
     /// Lists keys for a shard.
-    pub(super) fn scan(&self, partition: PartitionId, range: &ScanRange) -> ScanPage {
+    pub(crate) fn scan(&self, partition: PartitionId, range: &ScanRange) -> ScanPage {
         let Some(map) = self.committed.get(&partition) else { return ScanPage::default() };
         let from = range.after.as_ref().map_or_else(
             || Bytes::from_static(&[KeyKind::Item as u8]),
@@ -331,7 +331,7 @@ impl Disk {
     }
 
     /// Lists hints for a shard. Here they lie among the items of their partition.
-    pub(super) fn hints(&self, range: &HintRange) -> HintPage {
+    pub(crate) fn hints(&self, range: &HintRange) -> HintPage {
         let Some(map) = self.committed.get(&range.partition) else { return HintPage::default() };
         let prefix: Bytes = hint_prefix(range.home, range.partition).into();
         let from = range.after.as_ref().map_or_else(|| prefix.clone(), |key| key.as_bytes().clone());
@@ -343,7 +343,7 @@ impl Disk {
     }
 
     /// Lists items and their hashes for a shard.
-    pub(super) fn items(&self, broken: Option<Broken>, range: &ItemRange) -> ItemPage {
+    pub(crate) fn items(&self, broken: Option<Broken>, range: &ItemRange) -> ItemPage {
         let Some(map) = self.committed.get(&range.partition) else { return ItemPage::default() };
         let end = Bytes::from_static(&[KeyKind::Item as u8 + 1]);
         let until = range.until.clone().map_or(end.clone(), |until| until.min(end));
@@ -377,7 +377,7 @@ impl Disk {
     }
 
     /// Reads items of one key for a shard.
-    pub(super) fn range(&self, range: &KeyRange) -> RangePage {
+    pub(crate) fn range(&self, range: &KeyRange) -> RangePage {
         let Some(map) = self.committed.get(&range.partition).filter(|_| range.from < range.until) else {
             return RangePage::default();
         };
@@ -397,12 +397,12 @@ impl Disk {
     }
 
     /// The hints that are stored: for checkers.
-    pub(super) fn stored_hints(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+    pub(crate) fn stored_hints(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.committed.values().flat_map(|map| of_kind(map, KeyKind::Hint))
     }
 
     /// Damages one stored item below the checksums' eyes: a value changes, or the record is cut short.
-    pub(super) fn rot(&mut self, draw: &mut Draw, broken: Option<Broken>) -> Option<(PartitionId, Bytes)> {
+    pub(crate) fn rot(&mut self, draw: &mut Draw, broken: Option<Broken>) -> Option<(PartitionId, Bytes)> {
         let (partition, key) = self.any_item(draw)?;
         let record = self.held(partition, &key)?.clone();
         let damaged = damage(draw, &key, &record, broken)?;
@@ -411,7 +411,7 @@ impl Disk {
     }
 
     /// Flips a bit of one stored item's causal header: of a vector, a dot, a stamp, a length, or of a checksum.
-    pub(super) fn rot_header(&mut self, draw: &mut Draw) -> bool {
+    pub(crate) fn rot_header(&mut self, draw: &mut Draw) -> bool {
         let Some((partition, key)) = self.any_item(draw) else { return false };
         let Some(record) = self.held(partition, &key).cloned() else { return false };
         let Ok(item) = Siblings::decode(&record) else { return false };
@@ -425,7 +425,7 @@ impl Disk {
 
     /// Damages what a partition has besides items, or a hint. Of a clock or a log that cannot be read the next process
     /// has neither, nor a tree: the store rebuilds the column family from its items before a shard sees it.
-    pub(super) fn rot_state(&mut self, draw: &mut Draw) -> bool {
+    pub(crate) fn rot_state(&mut self, draw: &mut Draw) -> bool {
         let kinds = [KeyKind::Clock, KeyKind::Change, KeyKind::Tree, KeyKind::Hint].map(|kind| kind as u8);
         let of = |key: &&Bytes| key.first().is_some_and(|kind| kinds.contains(kind));
         let rows = self.committed.iter().flat_map(|(at, map)| map.keys().filter(of).map(|key| (*at, key.clone())));
@@ -509,14 +509,14 @@ fn apply(image: &mut Partitions, mutations: &[Mutation]) {
 }
 
 /// A node's disk as one of its shards sees it during a turn.
-pub(super) struct Desk<'a> {
-    pub(super) disk: &'a mut Disk,
-    pub(super) draw: &'a mut Draw,
+pub(crate) struct Desk<'a> {
+    pub(crate) disk: &'a mut Disk,
+    pub(crate) draw: &'a mut Draw,
     /// What is to be answered later.
-    pub(super) asks: &'a mut Vec<Asked>,
+    pub(crate) asks: &'a mut Vec<Asked>,
     /// Chance that a lookup is answered later, in a million.
-    pub(super) pending: u32,
-    pub(super) broken: Option<Broken>,
+    pub(crate) pending: u32,
+    pub(crate) broken: Option<Broken>,
 }
 
 impl Desk<'_> {

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::ring::Charter;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::disk::Asked;
-use super::input::SeatId;
-use super::network::{Flight, Letter, Route};
-use crate::protocol::ring::Charter;
+use crate::disk::Asked;
+use crate::input::SeatId;
+use crate::network::{Flight, Letter, Route};
 
 /// A millisecond; the time of the world is in nanoseconds.
-pub(super) const MS: u64 = 1_000_000;
+pub(crate) const MS: u64 = 1_000_000;
 
 /// Something that happens at a time.
 #[derive(Debug)]
-pub(super) enum Event {
+pub(crate) enum Event {
     /// A shard's turn.
     Turn { seat: SeatId, life: u32 },
     /// A frame arrives.
@@ -58,7 +58,7 @@ pub(super) enum Event {
 
 /// How a fault is mended.
 #[derive(Debug, Clone)]
-pub(super) enum Undo {
+pub(crate) enum Undo {
     /// These directions are cut no longer.
     Cuts(Vec<(u16, u16)>),
     Clog(u16, u16),
@@ -74,7 +74,7 @@ pub(super) enum Undo {
 
 impl Event {
     /// The hash of a run with this event, which happens now.
-    pub(super) fn hashed(&self, now: u64, hash: u64) -> u64 {
+    pub(crate) fn hashed(&self, now: u64, hash: u64) -> u64 {
         let (kind, a, b, bytes): (u8, u64, u64, &[u8]) = match self {
             Self::Turn { seat, life } => (1, u64::from(seat.node) << 16 | u64::from(seat.shard), u64::from(*life), &[]),
             Self::Deliver(flight) => (2, u64::from(flight.from) << 16 | u64::from(flight.to), 0, &flight.bytes),

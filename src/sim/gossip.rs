@@ -20,21 +20,22 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::membership::{DATAGRAM_BYTES_MAX, GossipOutput, Matter, MemberIds, Membership, Standing};
+use quorate_protocol::ring::Charter;
+use quorate_protocol::types::{BootGeneration, Instant, NodeId};
+use quorate_protocol::wire::{Frame, Header, Kind};
 
-use super::event::Event;
-use super::finding::Checker;
-use super::heap::Alarm;
-use super::input::Input;
-use super::lives::{self, Heard};
-use super::mutation::Mutation;
-use super::network::{Letter, Route, frame_of};
-use super::node::{Gossip, News};
-use super::report::Tally;
-use super::world::World;
-use crate::protocol::membership::{DATAGRAM_BYTES_MAX, GossipOutput, Matter, MemberIds, Membership, Standing};
-use crate::protocol::ring::Charter;
-use crate::protocol::types::{BootGeneration, Instant, NodeId};
-use crate::protocol::wire::{Frame, Header, Kind};
+use crate::checkers::violation::Checker;
+use crate::cluster::World;
+use crate::epoch;
+use crate::epoch::Heard;
+use crate::event::Event;
+use crate::event_queue::Alarm;
+use crate::input::Input;
+use crate::mutation::Mutation;
+use crate::network::{Letter, Route, frame_of};
+use crate::node::{Gossip, News};
+use crate::report::Tally;
 
 /// With the server's figures: the longest wait between two pings to an unreachable member, 30 s; the time in which the
 /// last verdicts fall, 24 s for ten members; the patience before differing tables are fetched, 30 s.
@@ -53,7 +54,7 @@ const DATAGRAMS_MAX: u64 = 20;
 const FETCHED_MS_MAX: u64 = 100;
 
 /// This node knows something new of the cluster: its messages name that from now on.
-pub(super) fn tell_of_charter(world: &mut World, number: u16) {
+pub(crate) fn tell_of_charter(world: &mut World, number: u16) {
     let now = Instant::from_nanos(world.now);
     let node = &mut world.nodes[usize::from(number)];
     let (roster, layout) = node.charter.digests();
@@ -67,11 +68,11 @@ pub(super) fn tell_of_charter(world: &mut World, number: u16) {
     if let Some(lives) = &mut node.lives {
         lives.set_others(now, members.ids().iter().copied().filter(|id| *id != node.view.me));
     }
-    lives::carry_out(world, number);
+    epoch::carry_out(world, number);
 }
 
 /// A process starts: so does its detector.
-pub(super) fn begin(world: &mut World, number: u16, generation: BootGeneration) {
+pub(crate) fn begin(world: &mut World, number: u16, generation: BootGeneration) {
     let seed = world.gossip.seed();
     let node = &mut world.nodes[usize::from(number)];
     let roster = members_of(&node.charter);
@@ -86,7 +87,7 @@ pub(super) fn begin(world: &mut World, number: u16, generation: BootGeneration) 
 }
 
 /// Something arrives on a control connection.
-pub(super) fn receive(world: &mut World, letter: Letter) {
+pub(crate) fn receive(world: &mut World, letter: Letter) {
     let (asker, answerer) = if letter.answer { (letter.to, letter.from) } else { (letter.from, letter.to) };
     let link = *world.network.link(Route::control(asker, answerer));
     if !link.alive || link.epoch != letter.epoch {
@@ -102,7 +103,7 @@ pub(super) fn receive(world: &mut World, letter: Letter) {
 }
 
 /// A detector's turn: what came, what is due, and what it says.
-pub(super) fn take_turn(world: &mut World, number: u16) {
+pub(crate) fn take_turn(world: &mut World, number: u16) {
     let node = &mut world.nodes[usize::from(number)];
     let until = node.paused_until;
     let now = Instant::from_nanos(world.now);
@@ -156,7 +157,7 @@ pub(super) fn take_turn(world: &mut World, number: u16) {
     for output in outputs {
         say(world, number, output);
     }
-    lives::take_turn(world, number, heard);
+    epoch::take_turn(world, number, heard);
 }
 
 fn say(world: &mut World, number: u16, output: GossipOutput) {
@@ -224,7 +225,7 @@ fn standing(world: &World, number: u16, of: NodeId) -> Option<Standing> {
 }
 
 /// Checker 11: of nodes that all run and can all be reached, what somebody still believes otherwise, in words.
-pub(super) fn misjudged(world: &World) -> Option<String> {
+pub(crate) fn misjudged(world: &World) -> Option<String> {
     let machines = || (1..).zip(&world.nodes).filter_map(|(at, node)| Some((at, &node.gossip.as_ref()?.machine)));
     for (at, machine) in machines() {
         if let Some((of, standing)) = machine.members().find(|(_, standing)| *standing != Standing::Alive) {
@@ -241,7 +242,7 @@ pub(super) fn misjudged(world: &World) -> Option<String> {
 }
 
 /// Checker 11: nobody who is well stays misjudged, so long after everything was mended and links had time to come.
-pub(super) fn check_detectors(world: &mut World, calm: u64) {
+pub(crate) fn check_detectors(world: &mut World, calm: u64) {
     let most = MISJUDGED_NS_MAX / u64::from(world.options.gossip.speed);
     // A member that leaves answers no more, and who has not heard of it finds it unreachable.
     if calm.min(world.now - world.changed_at) < most {
@@ -253,7 +254,7 @@ pub(super) fn check_detectors(world: &mut World, calm: u64) {
 }
 
 /// Checker 11: gossip keeps to its pace in a calm second.
-pub(super) fn check_calm_pace(world: &mut World, before: &Tally) {
+pub(crate) fn check_calm_pace(world: &mut World, before: &Tally) {
     let sent = world.tally.datagrams - before.datagrams;
     let most = gossip_pace(world) * CALM_DATAGRAMS_MAX;
     if sent > most {
@@ -263,7 +264,7 @@ pub(super) fn check_calm_pace(world: &mut World, before: &Tally) {
 }
 
 /// Checker 11: gossip keeps to its pace from the beginning, whatever happens. Lost ones count.
-pub(super) fn check_pace(world: &mut World) {
+pub(crate) fn check_pace(world: &mut World) {
     let (sent, ms) = (world.tally.datagrams, world.now / 1_000_000);
     let most = gossip_pace(world) * DATAGRAMS_MAX * (ms / 1_000 + 1) + world.tally.starts * DATAGRAMS_MAX;
     if sent > most {

@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use crate::protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage};
-use crate::protocol::shard::View;
-use crate::protocol::types::{Instant, PartitionId};
-use crate::protocol::wire::Frame;
+use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage};
+use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::view::View;
+use quorate_protocol::wire::Frame;
 
 /// Which shard of which node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct SeatId {
-    pub(super) node: u16,
-    pub(super) shard: u16,
+pub(crate) struct SeatId {
+    pub(crate) node: u16,
+    pub(crate) shard: u16,
 }
 
 /// Who asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Asker {
+pub(crate) enum Asker {
     /// A client's operation, and which attempt of it.
     Client { operation: u64, attempt: u32 },
     /// A shard of a peer, in one epoch of its link.
@@ -25,7 +25,7 @@ pub(super) enum Asker {
 
 /// Something for a shard's next turn.
 #[derive(Debug)]
-pub(super) enum Input {
+pub(crate) enum Input {
     Request {
         asker: Asker,
         frame: Frame,

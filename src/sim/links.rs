@@ -1,20 +1,20 @@
 //! Frames and links of the world: sending, arriving, breaking, reaching out again.
 
 use bytes::Bytes;
+use quorate_protocol::types::limits::FRAME_BYTES_MAX;
+use quorate_protocol::types::{ActorId, Durability, Instant, PartitionId};
+use quorate_protocol::version::{Dot, Siblings, VersionVector};
+use quorate_protocol::view::PeerIndex;
+use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, Refused, decode_any};
 
-use super::event::{Event, MS};
-use super::finding::Checker;
-use super::input::{Asker, Input, SeatId};
-use super::mutation::Mutation;
-use super::network::{CLIENT_LATENCY_NS_MAX, Fate, Flight, NOTICE_NS_MAX, Purpose, Route, frame_of};
-use super::node::{News, id_of};
-use super::trace;
-use super::world::{Phase, World};
-use crate::protocol::shard::PeerIndex;
-use crate::protocol::types::limits::FRAME_BYTES_MAX;
-use crate::protocol::types::{ActorId, Durability, Instant, PartitionId};
-use crate::protocol::version::{Dot, Siblings, VersionVector};
-use crate::protocol::wire::{Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, Refused, decode_any};
+use crate::checkers::violation::Checker;
+use crate::cluster::{Phase, World};
+use crate::event::{Event, MS};
+use crate::input::{Asker, Input, SeatId};
+use crate::mutation::Mutation;
+use crate::network::{CLIENT_LATENCY_NS_MAX, Fate, Flight, NOTICE_NS_MAX, Purpose, Route, frame_of};
+use crate::node::{News, id_of};
+use crate::trace;
 
 /// A node answers a client.
 fn answer_client(world: &mut World, operation: u64, attempt: u32, bytes: Bytes) {
@@ -35,7 +35,7 @@ fn are_members(world: &World, route: Route) -> bool {
 }
 
 /// Sends a request to the shard of a peer that has a partition. False when the lane refuses it.
-pub(super) fn send(world: &mut World, seat: SeatId, peer: PeerIndex, partition: PartitionId, bytes: Bytes) -> bool {
+pub(crate) fn send(world: &mut World, seat: SeatId, peer: PeerIndex, partition: PartitionId, bytes: Bytes) -> bool {
     if world.network.refuses() {
         return false;
     }
@@ -56,7 +56,7 @@ pub(super) fn send(world: &mut World, seat: SeatId, peer: PeerIndex, partition: 
 }
 
 /// Answers a client or a peer.
-pub(super) fn answer(world: &mut World, seat: SeatId, asker: Asker, bytes: Bytes) {
+pub(crate) fn answer(world: &mut World, seat: SeatId, asker: Asker, bytes: Bytes) {
     match asker {
         Asker::Client { operation, attempt } => answer_client(world, operation, attempt, bytes),
         Asker::Peer { node, shard, epoch } => fly(
@@ -100,7 +100,7 @@ fn fly(world: &mut World, flight: &Flight) {
 }
 
 /// A frame arrives, in pieces, at the shard that it was sent to.
-pub(super) fn deliver(world: &mut World, flight: &Flight) {
+pub(crate) fn deliver(world: &mut World, flight: &Flight) {
     let (asker, answerer) = if flight.answer { (flight.to, flight.from) } else { (flight.from, flight.to) };
     let route = Route::data(asker, answerer);
     let link = *world.network.link(route);
@@ -138,7 +138,7 @@ fn decode_pieces((first, rest): (&[u8], &[u8])) -> Option<Frame> {
 }
 
 /// A connection breaks; its asker notices after a while.
-pub(super) fn break_link(world: &mut World, route: Route, notice: u64) {
+pub(crate) fn break_link(world: &mut World, route: Route, notice: u64) {
     let link = world.network.link(route);
     if !link.alive {
         return;
@@ -150,7 +150,7 @@ pub(super) fn break_link(world: &mut World, route: Route, notice: u64) {
 }
 
 /// The asker notices that its connection broke.
-pub(super) fn notice_break(world: &mut World, route: Route, epoch: u32) {
+pub(crate) fn notice_break(world: &mut World, route: Route, epoch: u32) {
     let link = world.network.link(route);
     if link.alive || !link.told || link.epoch != epoch {
         return;
@@ -162,7 +162,7 @@ pub(super) fn notice_break(world: &mut World, route: Route, epoch: u32) {
 }
 
 /// The asker reaches out. When it cannot, whatever mends the way lets it try again.
-pub(super) fn dial(world: &mut World, route: Route) {
+pub(crate) fn dial(world: &mut World, route: Route) {
     let Route { asker, answerer, .. } = route;
     let running = |number: u16| world.nodes.get(usize::from(number)).is_some_and(|node| node.running);
     // Nobody dials a twin: the roster has one address of a node.
@@ -186,7 +186,7 @@ pub(super) fn dial(world: &mut World, route: Route) {
 }
 
 /// A cut has lasted for as long as a connection lives without hearing anything.
-pub(super) fn time_out(world: &mut World, route: Route, epoch: u32) {
+pub(crate) fn time_out(world: &mut World, route: Route, epoch: u32) {
     let open = world.network.open(route.asker, route.answerer);
     let link = *world.network.link(route);
     if !open && link.alive && link.epoch == epoch {
@@ -203,7 +203,7 @@ fn tell_link(world: &mut World, route: Route, up: bool) {
 }
 
 /// A process ended: its connections are gone, and its peers notice sooner or later.
-pub(super) fn break_all_of(world: &mut World, number: u16) {
+pub(crate) fn break_all_of(world: &mut World, number: u16) {
     for other in (0..world.options.nodes).filter(|other| *other != number) {
         for own in Route::both(number, other) {
             world.network.take_stranded(own);
@@ -220,7 +220,7 @@ pub(super) fn break_all_of(world: &mut World, number: u16) {
 }
 
 /// A process started: it reaches out, and the others reach it.
-pub(super) fn dial_all_of(world: &mut World, number: u16) {
+pub(crate) fn dial_all_of(world: &mut World, number: u16) {
     for other in (0..world.options.nodes).filter(|other| *other != number) {
         for route in Route::both(number, other).into_iter().chain(Route::both(other, number)) {
             let after = world.network.delay(MS, 20 * MS);
@@ -230,7 +230,7 @@ pub(super) fn dial_all_of(world: &mut World, number: u16) {
 }
 
 /// Cuts one direction, or mends it.
-pub(super) fn cut(world: &mut World, from: u16, to: u16, add: bool) {
+pub(crate) fn cut(world: &mut World, from: u16, to: u16, add: bool) {
     world.network.cut(from, to, add);
     for route in Route::both(from, to).into_iter().chain(Route::both(to, from)) {
         let link = *world.network.link(route);

@@ -3,11 +3,11 @@
 //! Each mutation lives in the world's own shims (the network, the disk, the start of a process): what is tested is the
 //! program as it ships. Some cannot be had from outside, and have a hook in the rules ([`Broken`],
 //! `Layout::with_two_copies_on_one_node`).
-//! `tests/sim.rs` runs each and asserts that a checker finds it.
+//! `src/sim/tests/main.rs` runs each and asserts that a checker finds it.
 
 use core::fmt;
 
-use crate::protocol::shard::Broken;
+use quorate_shard::Broken;
 
 /// A rule that the world breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,7 +121,7 @@ impl Mutation {
     }
 
     /// The rule that the shards themselves break.
-    pub(super) const fn rule(self) -> Option<Broken> {
+    pub(crate) const fn rule(self) -> Option<Broken> {
         if let Self::Shard(rule) = self { Some(rule) } else { None }
     }
 }

@@ -3,19 +3,22 @@
 //! What costs data is bounded by what the program promises: of each partition's owners at most
 //! `Options::damaged_owners_max` may lose what they held. Everything else may happen to everybody at once.
 
-use super::changes::{self, Administrators};
-use super::event::{Event, MS, Undo};
-use super::input::SeatId;
-use super::network::Route;
-use super::options::Fault;
-use super::world::{Phase, World};
-use super::{links, process, stores, twin};
-use crate::protocol::lives::LIVES_MAX;
-use crate::protocol::shard::{Room, Space};
-use crate::protocol::types::Durability;
+use quorate_protocol::epoch::LIVES_MAX;
+use quorate_protocol::types::Durability;
+use quorate_shard::{Room, Space};
+
+use crate::checkers::disk_state;
+use crate::cluster::{Phase, World};
+use crate::event::{Event, MS, Undo};
+use crate::input::SeatId;
+use crate::network::Route;
+use crate::options::Fault;
+use crate::workload::layout_changes;
+use crate::workload::layout_changes::Administrators;
+use crate::{cloned_node, links, process};
 
 /// Breaks one thing, and comes again.
-pub(super) fn strike(world: &mut World, administrators: &mut Administrators) {
+pub(crate) fn strike(world: &mut World, administrators: &mut Administrators) {
     if world.phase != Phase::Load {
         return;
     }
@@ -24,7 +27,7 @@ pub(super) fn strike(world: &mut World, administrators: &mut Administrators) {
     if options.kinds.is_empty() {
         return;
     }
-    stores::check_hint_stocks(world);
+    disk_state::check_hint_stocks(world);
     let kind = world.nemesis.pick(&world.options.nemesis.kinds);
     let number = u16::try_from(world.nemesis.below(u64::from(world.options.nodes))).expect("at most 50");
     let lasts = world.nemesis.between(1, duration) * MS;
@@ -75,7 +78,7 @@ fn inflict(world: &mut World, administrators: &mut Administrators, kind: Fault, 
             undo(world, lasts, Undo::Slow(number));
         }
         Fault::LoseDisk => {
-            change_disk(world, number, lasts, |disk| drop(disk.replace(super::disk::Image::default())));
+            change_disk(world, number, lasts, |disk| drop(disk.replace(crate::disk::Image::default())));
         }
         Fault::RestoreBackup => {
             if world.nodes[at].disk.backup.is_none() {
@@ -94,7 +97,7 @@ fn inflict(world: &mut World, administrators: &mut Administrators, kind: Fault, 
         }),
         Fault::Change => administrators.change_layout(world, number),
         Fault::Table => administrators.change_table(world, number),
-        Fault::Twin => twin::begin(world, number, lasts),
+        Fault::Twin => cloned_node::begin(world, number, lasts),
         Fault::HeaderRot | Fault::StateRot | Fault::BitRot => let_rot(world, kind, number),
         Fault::ReadErrors => {
             world.nodes[at].disk.read_errors = world.nemesis.pick(&[10_000, 200_000, 1_000_000]);
@@ -148,7 +151,7 @@ fn undo(world: &mut World, after: u64, undo: Undo) {
 }
 
 /// Mends what was broken for a time.
-pub(super) fn mend(world: &mut World, undo: Undo) {
+pub(crate) fn mend(world: &mut World, undo: Undo) {
     match undo {
         Undo::Cuts(cuts) => cuts.into_iter().for_each(|(from, to)| links::cut(world, from, to, false)),
         Undo::Clog(from, to) => world.network.clog(from, to, 0),
@@ -158,7 +161,7 @@ pub(super) fn mend(world: &mut World, undo: Undo) {
             world.nodes[usize::from(number)].disk.full = false;
             set_room(world, number, Room::Plenty);
         }
-        Undo::Twin { keep } => twin::end(world, keep),
+        Undo::Twin { keep } => cloned_node::end(world, keep),
         Undo::SlowDisk(number) => world.nodes[usize::from(number)].disk.slowness = 1,
     }
 }
@@ -188,7 +191,7 @@ fn cut_for(world: &mut World, cuts: Vec<(u16, u16)>, lasts: u64) {
 }
 
 /// Takes a node down and hands its disk over to be changed.
-fn change_disk(world: &mut World, number: u16, lasts: u64, change: impl FnOnce(&mut super::disk::Disk)) {
+fn change_disk(world: &mut World, number: u16, lasts: u64, change: impl FnOnce(&mut crate::disk::Disk)) {
     if !world.may_damage(number) {
         return;
     }
@@ -216,11 +219,11 @@ fn lose_power(world: &mut World, number: u16, lasts: u64) {
 }
 
 /// Mends everything.
-pub(super) fn heal(world: &mut World) {
+pub(crate) fn heal(world: &mut World) {
     world.log(|| "all faults are mended".to_owned());
     world.network.calm();
-    twin::end(world, false);
-    changes::spread_charters(world);
+    cloned_node::end(world, false);
+    layout_changes::spread_charters(world);
     for number in 0..world.options.nodes {
         let now = world.now;
         let node = &mut world.nodes[usize::from(number)];
@@ -248,7 +251,7 @@ pub(super) fn heal(world: &mut World) {
 }
 
 /// The power of all nodes goes at once, and comes back.
-pub(super) fn lose_all_power(world: &mut World) {
+pub(crate) fn lose_all_power(world: &mut World) {
     world.log(|| "the power of all nodes goes".to_owned());
     for number in 0..world.options.nodes {
         lose_power(world, number, MS);

@@ -11,25 +11,25 @@
 //! lost, late or overtaken at any time.
 
 use bytes::Bytes;
+use quorate_protocol::ring::LayoutId;
+use quorate_protocol::wire::{Frame, HEADER_BYTES, Header, Kind};
 
-use super::draw::Draw;
-use super::options::{GossipOptions, NetworkOptions};
-use crate::protocol::ring::LayoutId;
-use crate::protocol::wire::{Frame, HEADER_BYTES, Header, Kind};
+use crate::options::{GossipOptions, NetworkOptions};
+use crate::rng::Draw;
 
 /// A frame on its way.
 #[derive(Debug, Clone)]
-pub(super) struct Flight {
-    pub(super) from: u16,
-    pub(super) to: u16,
-    pub(super) from_shard: u16,
-    pub(super) to_shard: u16,
+pub(crate) struct Flight {
+    pub(crate) from: u16,
+    pub(crate) to: u16,
+    pub(crate) from_shard: u16,
+    pub(crate) to_shard: u16,
     /// It answers a request; the link is then the receiver's.
-    pub(super) answer: bool,
-    pub(super) epoch: u32,
-    pub(super) bytes: Bytes,
+    pub(crate) answer: bool,
+    pub(crate) epoch: u32,
+    pub(crate) bytes: Bytes,
     /// It makes no sense, and nobody need understand it.
-    pub(super) garbage: bool,
+    pub(crate) garbage: bool,
 }
 
 impl Flight {
@@ -42,19 +42,19 @@ impl Flight {
 
 /// A datagram, or a frame of a control connection, on its way.
 #[derive(Debug, Clone)]
-pub(super) struct Letter {
-    pub(super) from: u16,
-    pub(super) to: u16,
+pub(crate) struct Letter {
+    pub(crate) from: u16,
+    pub(crate) to: u16,
     /// It answers a frame; the connection is then the receiver's.
-    pub(super) answer: bool,
-    pub(super) datagram: bool,
-    pub(super) epoch: u32,
-    pub(super) bytes: Bytes,
+    pub(crate) answer: bool,
+    pub(crate) datagram: bool,
+    pub(crate) epoch: u32,
+    pub(crate) bytes: Bytes,
 }
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     /// Requests between shards. One connection stands for those to all shards of a peer.
     Data,
     /// Datagrams of gossip, and the tables that are fetched.
@@ -63,35 +63,35 @@ pub(super) enum Purpose {
 
 /// Which connection: who reaches out, to whom, what for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Route {
-    pub(super) asker: u16,
-    pub(super) answerer: u16,
-    pub(super) purpose: Purpose,
+pub(crate) struct Route {
+    pub(crate) asker: u16,
+    pub(crate) answerer: u16,
+    pub(crate) purpose: Purpose,
 }
 
 impl Route {
-    pub(super) fn data(asker: u16, answerer: u16) -> Self {
+    pub(crate) fn data(asker: u16, answerer: u16) -> Self {
         Self { asker, answerer, purpose: Purpose::Data }
     }
 
-    pub(super) fn control(asker: u16, answerer: u16) -> Self {
+    pub(crate) fn control(asker: u16, answerer: u16) -> Self {
         Self { asker, answerer, purpose: Purpose::Control }
     }
 
     /// Both connections of one node to another.
-    pub(super) fn both(asker: u16, answerer: u16) -> [Self; 2] {
+    pub(crate) fn both(asker: u16, answerer: u16) -> [Self; 2] {
         [Self::data(asker, answerer), Self::control(asker, answerer)]
     }
 }
 
 /// A connection from one node to another, as the asker has it.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Link {
+pub(crate) struct Link {
     /// Frames get through.
-    pub(super) alive: bool,
+    pub(crate) alive: bool,
     /// The asker's shards, or its detector, believe so.
-    pub(super) told: bool,
-    pub(super) epoch: u32,
+    pub(crate) told: bool,
+    pub(crate) epoch: u32,
 }
 
 /// One direction between two nodes.
@@ -104,7 +104,7 @@ struct Way {
 
 /// All ways and links.
 #[derive(Debug)]
-pub(super) struct Network {
+pub(crate) struct Network {
     nodes: usize,
     options: NetworkOptions,
     gossip: GossipOptions,
@@ -121,7 +121,7 @@ pub(super) struct Network {
 
 /// What becomes of a frame that was handed over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(crate) enum Fate {
     /// It arrives then.
     Arrives(u64),
     /// It arrives then, and once more.
@@ -131,9 +131,9 @@ pub(super) enum Fate {
 }
 
 /// Longest way from a client to a node.
-pub(super) const CLIENT_LATENCY_NS_MAX: u64 = 300_000;
+pub(crate) const CLIENT_LATENCY_NS_MAX: u64 = 300_000;
 /// Longest time that an asker takes to notice the end of the process that it is connected to.
-pub(super) const NOTICE_NS_MAX: u64 = 1_500_000_000;
+pub(crate) const NOTICE_NS_MAX: u64 = 1_500_000_000;
 /// Longest time by which a frame straggles.
 const STRAGGLES_NS_MAX: u64 = 4_000_000_000;
 const SHARDS_MAX: usize = 4;
@@ -141,7 +141,7 @@ const LANES_PER_PAIR: usize = SHARDS_MAX * SHARDS_MAX * 4;
 const US: u64 = 1_000;
 
 impl Network {
-    pub(super) fn new(nodes: u16, options: NetworkOptions, gossip: GossipOptions, seed: u64) -> Self {
+    pub(crate) fn new(nodes: u16, options: NetworkOptions, gossip: GossipOptions, seed: u64) -> Self {
         let mut draw = Draw::new(seed, "network");
         let nodes = usize::from(nodes);
         let mut way = || {
@@ -166,31 +166,31 @@ impl Network {
         usize::from(from) * self.nodes + usize::from(to)
     }
 
-    pub(super) fn link(&mut self, route: Route) -> &mut Link {
+    pub(crate) fn link(&mut self, route: Route) -> &mut Link {
         let at = self.at(route.asker, route.answerer) * 2 + usize::from(route.purpose == Purpose::Control);
         &mut self.links[at]
     }
 
     /// Adds a cut of one direction, or takes one away.
-    pub(super) fn cut(&mut self, from: u16, to: u16, add: bool) {
+    pub(crate) fn cut(&mut self, from: u16, to: u16, add: bool) {
         let at = self.at(from, to);
         let cuts = &mut self.ways[at].cuts;
         *cuts = if add { *cuts + 1 } else { cuts.saturating_sub(1) };
     }
 
     /// Delays everything in one direction.
-    pub(super) fn clog(&mut self, from: u16, to: u16, nanos: u64) {
+    pub(crate) fn clog(&mut self, from: u16, to: u16, nanos: u64) {
         let at = self.at(from, to);
         self.ways[at].clog = nanos;
     }
 
     /// Whether two nodes can talk: a connection needs both directions.
-    pub(super) fn open(&self, a: u16, b: u16) -> bool {
+    pub(crate) fn open(&self, a: u16, b: u16) -> bool {
         self.ways[self.at(a, b)].cuts == 0 && self.ways[self.at(b, a)].cuts == 0
     }
 
     /// No faults from here on.
-    pub(super) fn calm(&mut self) {
+    pub(crate) fn calm(&mut self) {
         for way in &mut self.ways {
             (way.cuts, way.clog) = (0, 0);
         }
@@ -202,7 +202,7 @@ impl Network {
     }
 
     /// A frame's connection broke while it was on its way.
-    pub(super) fn strand(&mut self, flight: &Flight) {
+    pub(crate) fn strand(&mut self, flight: &Flight) {
         // Whose link is not told to be down yet is still the process that asked.
         let link = *self.link(Route::data(flight.from, flight.to));
         if !flight.answer
@@ -216,17 +216,17 @@ impl Network {
     }
 
     /// Takes what waits for a connection.
-    pub(super) fn take_stranded(&mut self, route: Route) -> Vec<Flight> {
+    pub(crate) fn take_stranded(&mut self, route: Route) -> Vec<Flight> {
         self.stranded.extract_if(.., |flight| Route::data(flight.from, flight.to) == route).collect()
     }
 
     /// Whether a lane refuses a frame.
-    pub(super) fn refuses(&mut self) -> bool {
+    pub(crate) fn refuses(&mut self) -> bool {
         self.draw.chance(self.options.lane_full)
     }
 
     /// Whether garbage follows a frame: what it is.
-    pub(super) fn garbage(&mut self, bytes: &Bytes) -> Option<Bytes> {
+    pub(crate) fn garbage(&mut self, bytes: &Bytes) -> Option<Bytes> {
         if !self.draw.chance(self.options.garbage) {
             return None;
         }
@@ -242,7 +242,7 @@ impl Network {
     }
 
     /// When a frame arrives, if it does.
-    pub(super) fn fate(&mut self, now: u64, flight: &Flight) -> Fate {
+    pub(crate) fn fate(&mut self, now: u64, flight: &Flight) -> Fate {
         let (from, to) = (flight.from, flight.to);
         let way = self.ways[self.at(from, to)];
         let (asker, answerer) = if flight.answer { (to, from) } else { (from, to) };
@@ -265,7 +265,7 @@ impl Network {
         if self.draw.chance(self.options.straggle) {
             return Fate::Arrives(arrival + self.draw.below(STRAGGLES_NS_MAX));
         }
-        let bulk = flight.bytes.len() > crate::protocol::types::limits::BULK_FRAME_BYTES;
+        let bulk = flight.bytes.len() > quorate_protocol::types::limits::BULK_FRAME_BYTES;
         let shards = usize::from(flight.from_shard) * SHARDS_MAX + usize::from(flight.to_shard);
         let lane = (self.at(from, to) * SHARDS_MAX * SHARDS_MAX + shards) * 4
             + usize::from(flight.answer) * 2
@@ -279,7 +279,7 @@ impl Network {
     }
 
     /// When a letter arrives, if it does. Datagrams have no order.
-    pub(super) fn letter_fate(&mut self, now: u64, letter: &Letter) -> Fate {
+    pub(crate) fn letter_fate(&mut self, now: u64, letter: &Letter) -> Fate {
         let (from, to) = (letter.from, letter.to);
         let way = self.ways[self.at(from, to)];
         let (asker, answerer) = if letter.answer { (to, from) } else { (from, to) };
@@ -306,7 +306,7 @@ impl Network {
     }
 
     /// A datagram that makes no sense, to follow one that does.
-    pub(super) fn noise(&mut self, bytes: &Bytes) -> Option<Bytes> {
+    pub(crate) fn noise(&mut self, bytes: &Bytes) -> Option<Bytes> {
         let draw = &mut self.datagrams;
         if !draw.chance(self.options.garbage) {
             return None;
@@ -318,12 +318,12 @@ impl Network {
     }
 
     /// Between two bounds, nanoseconds.
-    pub(super) fn delay(&mut self, low: u64, high: u64) -> u64 {
+    pub(crate) fn delay(&mut self, low: u64, high: u64) -> u64 {
         self.draw.between(low, high)
     }
 
     /// The place at which a receiver's buffer ends for the moment: frames arrive in pieces.
-    pub(super) fn piece(&mut self, length: usize) -> usize {
+    pub(crate) fn piece(&mut self, length: usize) -> usize {
         if self.draw.chance(100_000) { self.draw.index(length + 1) } else { length }
     }
 }
@@ -336,6 +336,6 @@ fn frame_of_noise(draw: &mut Draw, body: &[u8]) -> Bytes {
 }
 
 /// A frame as its sender made it.
-pub(super) fn frame_of(bytes: &Bytes) -> Frame {
+pub(crate) fn frame_of(bytes: &Bytes) -> Frame {
     Frame::from_own(bytes.clone())
 }

@@ -4,45 +4,46 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::epoch::{Lives, Verification};
+use quorate_protocol::membership::Membership;
+use quorate_protocol::ring::{Charter, Layout};
+use quorate_protocol::types::{Instant, NodeId, PartitionId, WallTime};
+use quorate_protocol::view::View;
+use quorate_shard::{Now, Shard};
 
-use super::disk::Disk;
-use super::draw::Draw;
-use super::heap::Alarm;
-use super::input::{Asker, Input};
-use super::network::Letter;
-use crate::protocol::lives::{Lives, Verification};
-use crate::protocol::membership::Membership;
-use crate::protocol::ring::{Charter, Layout};
-use crate::protocol::shard::{Now, Shard, View};
-use crate::protocol::types::{Instant, NodeId, PartitionId, WallTime};
+use crate::disk::Disk;
+use crate::event_queue::Alarm;
+use crate::input::{Asker, Input};
+use crate::network::Letter;
+use crate::rng::Draw;
 
 /// A shard, its inbox, and who waits for it.
 #[derive(Debug)]
-pub(super) struct Seat {
-    pub(super) shard: Option<Shard>,
-    pub(super) inbox: VecDeque<Input>,
-    pub(super) alarm: Alarm,
+pub(crate) struct Seat {
+    pub(crate) shard: Option<Shard>,
+    pub(crate) inbox: VecDeque<Input>,
+    pub(crate) alarm: Alarm,
     /// Who waits, and when the answer is due; `u64::MAX` for a peer's lookups and merges, which wait for the disk.
-    pub(super) waiting: BTreeMap<u64, (Asker, u64)>,
-    pub(super) due: BTreeSet<(u64, u64)>,
-    pub(super) sources: u64,
+    pub(crate) waiting: BTreeMap<u64, (Asker, u64)>,
+    pub(crate) due: BTreeSet<(u64, u64)>,
+    pub(crate) sources: u64,
     /// How often its shard had joined a clock by its last commit.
-    pub(super) clocks_joined: u64,
+    pub(crate) clocks_joined: u64,
 }
 
 /// A node's detector, and what waits for its turn.
 #[derive(Debug)]
-pub(super) struct Gossip {
-    pub(super) machine: Membership,
-    pub(super) inbox: VecDeque<News>,
-    pub(super) alarm: Alarm,
+pub(crate) struct Gossip {
+    pub(crate) machine: Membership,
+    pub(crate) inbox: VecDeque<News>,
+    pub(crate) alarm: Alarm,
     /// Turns in a row that ended with the wish for one at once.
-    pub(super) restless: u32,
+    pub(crate) restless: u32,
 }
 
 /// Something for a detector's next turn.
 #[derive(Debug)]
-pub(super) enum News {
+pub(crate) enum News {
     Link { peer: u16, up: bool },
     Datagram { from: NodeId, bytes: Bytes },
     Frame { letter: Letter },
@@ -51,45 +52,45 @@ pub(super) enum News {
 /// A node.
 #[expect(clippy::struct_excessive_bools, reason = "facts about a process and its disk that do not exclude each other")]
 #[derive(Debug)]
-pub(super) struct Node {
+pub(crate) struct Node {
     /// Which process it is; what was meant for an earlier one is lost.
-    pub(super) life: u32,
-    pub(super) running: bool,
-    pub(super) seats: Vec<Seat>,
+    pub(crate) life: u32,
+    pub(crate) running: bool,
+    pub(crate) seats: Vec<Seat>,
     /// Which members answer, as this process sees it.
-    pub(super) gossip: Option<Gossip>,
-    pub(super) disk: Disk,
+    pub(crate) gossip: Option<Gossip>,
+    pub(crate) disk: Disk,
     /// When its last process ended.
-    pub(super) ended_at: u64,
-    pub(super) paused_until: u64,
+    pub(crate) ended_at: u64,
+    pub(crate) paused_until: u64,
     /// Turns take so many times as long.
-    pub(super) slowness: u64,
-    pub(super) wall_offset_ms: i64,
-    pub(super) drift_ppm: i64,
+    pub(crate) slowness: u64,
+    pub(crate) wall_offset_ms: i64,
+    pub(crate) drift_ppm: i64,
     /// Whether its answers count; while a process runs.
-    pub(super) lives: Option<Lives>,
+    pub(crate) lives: Option<Lives>,
     /// How often its machine has lost its power.
-    pub(super) kernel: u32,
+    pub(crate) kernel: u32,
     /// It lost, or may have lost, something that it held.
-    pub(super) damaged: bool,
+    pub(crate) damaged: bool,
     /// Bytes of its disk changed without a write, on this disk or on the one that it was copied from.
-    pub(super) rotten: bool,
+    pub(crate) rotten: bool,
     /// It has forgotten what a clock covered.
-    pub(super) forgetful: bool,
+    pub(crate) forgetful: bool,
     /// Two processes ran under its name: a copy that it confirmed is on one of two disks.
-    pub(super) split: bool,
+    pub(crate) split: bool,
     /// It has left the cluster, or was given up: no process of it ever runs again.
-    pub(super) gone: bool,
-    pub(super) view: Arc<View>,
+    pub(crate) gone: bool,
+    pub(crate) view: Arc<View>,
     /// What it knows of the cluster.
-    pub(super) charter: Charter,
+    pub(crate) charter: Charter,
 }
 
 /// The wall clock at the start of every run, milliseconds.
-pub(super) const WALL_START_MS: i64 = 1_700_000_000_000;
+pub(crate) const WALL_START_MS: i64 = 1_700_000_000_000;
 
 impl Node {
-    pub(super) fn new((view, charter): (Arc<View>, Charter), shards: u16, draw: &mut Draw, wall_ms_max: u64) -> Self {
+    pub(crate) fn new((view, charter): (Arc<View>, Charter), shards: u16, draw: &mut Draw, wall_ms_max: u64) -> Self {
         let seat = |_| Seat {
             shard: None,
             inbox: VecDeque::new(),
@@ -126,18 +127,18 @@ impl Node {
     }
 
     /// Whether its answers do not count toward R. A process that has ended answers nothing.
-    pub(super) fn is_unverified(&self) -> bool {
+    pub(crate) fn is_unverified(&self) -> bool {
         self.lives.as_ref().is_none_or(|lives| lives.verification() != Verification::Verified)
     }
 
     /// Whether it goes by a holding in which it has all that there is of a partition.
-    pub(super) fn is_settled(&self, partition: PartitionId) -> bool {
+    pub(crate) fn is_settled(&self, partition: PartitionId) -> bool {
         shard_of(self, partition)
             .is_some_and(|shard| shard.holding(partition).settled().owners().contains(&self.view.me))
     }
 
     /// The node's clocks at a moment of the world.
-    pub(super) fn clocks(&self, now: u64) -> Now {
+    pub(crate) fn clocks(&self, now: u64) -> Now {
         let ms = i64::try_from(now / 1_000_000).unwrap_or_default();
         let wall = WALL_START_MS + ms + self.wall_offset_ms + ms * self.drift_ppm / 1_000_000;
         Now { instant: Instant::from_nanos(now), wall: WallTime::from_millis(u64::try_from(wall).unwrap_or_default()) }
@@ -145,16 +146,16 @@ impl Node {
 }
 
 /// The shard of a running node that has a partition.
-pub(super) fn shard_of(node: &Node, partition: PartitionId) -> Option<&Shard> {
+pub(crate) fn shard_of(node: &Node, partition: PartitionId) -> Option<&Shard> {
     node.seats.get(partition.as_index() % node.seats.len())?.shard.as_ref()
 }
 
-pub(super) fn id_of(number: u16) -> NodeId {
+pub(crate) fn id_of(number: u16) -> NodeId {
     NodeId::new(u128::from(number) + 1)
 }
 
 /// The owners of a partition, by the numbers that nodes have here.
-pub(super) fn owners_of(layout: &Layout, partition: PartitionId) -> Vec<u16> {
+pub(crate) fn owners_of(layout: &Layout, partition: PartitionId) -> Vec<u16> {
     let number = |node: NodeId| u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
     layout.owners(partition).map(number).collect()
 }

@@ -6,11 +6,12 @@
 use core::fmt;
 use std::str::FromStr;
 
-use super::draw::{Draw, MILLION};
-use super::mutation::Mutation;
-use crate::protocol::membership::Config;
-use crate::protocol::replica::{LOG_BYTES_MAX, RETRY_WINDOW_MS};
-use crate::protocol::types::Durability;
+use quorate_protocol::membership::Config;
+use quorate_protocol::replica::{LOG_BYTES_MAX, RETRY_WINDOW_MS};
+use quorate_protocol::types::Durability;
+
+use crate::mutation::Mutation;
+use crate::rng::{Draw, MILLION};
 
 /// What a person may fix; the rest is drawn.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -176,12 +177,12 @@ pub struct GossipOptions {
 
 impl GossipOptions {
     /// No faults from here on.
-    pub(super) fn calm(&mut self) {
+    pub(crate) fn calm(&mut self) {
         (self.loss, self.late, self.duplicate) = (0, 0, 0);
     }
 
     /// The server's configuration, faster.
-    pub(super) fn config(&self) -> Config {
+    pub(crate) fn config(&self) -> Config {
         let mut config = Config::default();
         let times = [
             &mut config.probe_interval,
@@ -463,7 +464,7 @@ impl Options {
     /// Whether R owners always answer a strict read that is not over, and together remember every write that was
     /// confirmed: nothing breaks, and no log is trimmed within the run. Frames may still be late, or lost.
     #[must_use]
-    pub(super) fn quorums_remember(&self) -> bool {
+    pub(crate) fn quorums_remember(&self) -> bool {
         let trimmed = self.log_bytes_max < LOG_BYTES_MAX || 2 * self.nemesis.wall_ms_max >= RETRY_WINDOW_MS;
         let fails = self.network.lane_full > 0 || self.network.garbage > 0 || !self.nemesis.kinds.is_empty();
         let accused = self.gossip.loss > 0 || self.gossip.late > 0;
@@ -477,7 +478,7 @@ impl Options {
     }
 
     /// Whether nothing else happens: every member can be reached all the time.
-    pub(super) fn only_moves(&self) -> bool {
+    pub(crate) fn only_moves(&self) -> bool {
         let NetworkOptions { tail, loss, reorder, lane_full, garbage, straggle, .. } = self.network;
         let chances = [tail, loss, reorder, lane_full, garbage, straggle, self.gossip.loss, self.gossip.late];
         self.nemesis.kinds == [Fault::Change] && chances == [0; 8]
@@ -497,7 +498,7 @@ impl Options {
     }
 
     /// Without faults.
-    pub(super) fn calm(&mut self) {
+    pub(crate) fn calm(&mut self) {
         self.nemesis.kinds.clear();
         self.nemesis.power_loss_at_end = false;
         self.load.answer_loss = 0;

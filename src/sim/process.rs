@@ -4,36 +4,38 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::replica::{Batch, KeyKind};
+use quorate_protocol::types::limits::BUDGET_MS_MAX;
+use quorate_protocol::types::{Durability, Instant, PartitionId};
+use quorate_protocol::view::PeerIndex;
+use quorate_protocol::wire::{Frame, Kind};
+use quorate_shard::{Now, Output, Shard, ShardConfig, Source, SourceId};
 
-use super::crowd::VALUE_BYTES_TAKEN;
-use super::disk::{Asked, Desk};
-use super::event::Event;
-use super::finding::{Checker, Finding};
-use super::heap::Alarm;
-use super::input::{Asker, Input, SeatId};
-use super::mutation::Mutation;
-use super::network::frame_of;
-use super::node::{Node, Seat};
-use super::world::{Phase, World};
-use super::{deletes, gossip, links, lives, stores, trace};
-use crate::protocol::replica::{Batch, KeyKind};
-use crate::protocol::shard::{Now, Output, PeerIndex, Shard, ShardConfig, Source, SourceId};
-use crate::protocol::types::limits::BUDGET_MS_MAX;
-use crate::protocol::types::{Durability, Instant, PartitionId};
-use crate::protocol::wire::{Frame, Kind};
+use crate::checkers::violation::{Checker, Finding};
+use crate::checkers::{deletes, disk_state};
+use crate::cluster::{Phase, World};
+use crate::disk::{Asked, Desk};
+use crate::event::Event;
+use crate::event_queue::Alarm;
+use crate::input::{Asker, Input, SeatId};
+use crate::mutation::Mutation;
+use crate::network::frame_of;
+use crate::node::{Node, Seat};
+use crate::workload::sessions::VALUE_BYTES_TAKEN;
+use crate::{epoch, gossip, links, trace};
 
 /// Inputs of one turn at most, as in the driver.
 const INPUTS_PER_TURN: usize = 512;
 
 /// A lookup or a scan that went to the disk is over.
-pub(super) fn looked(world: &mut World, seat: SeatId, ask: Asked) {
+pub(crate) fn looked(world: &mut World, seat: SeatId, ask: Asked) {
     let disk = &world.nodes[usize::from(seat.node)].disk;
     let input = ask.answer(disk, &mut world.disks, world.options.mutation);
     world.hand(seat, input);
 }
 
 /// Starts a node's process on what its disk holds.
-pub(super) fn start(world: &mut World, number: u16) {
+pub(crate) fn start(world: &mut World, number: u16) {
     let at = usize::from(number);
     if world.nodes[at].running || world.nodes[at].gone {
         return;
@@ -47,7 +49,7 @@ pub(super) fn start(world: &mut World, number: u16) {
     let node = &mut world.nodes[at];
     node.life += 1;
     node.running = true;
-    lives::begin(world, number);
+    epoch::begin(world, number);
     let node = &mut world.nodes[at];
     let unverified = node.is_unverified() && !trust;
     let generation = node.disk.open();
@@ -102,14 +104,14 @@ pub(super) fn start(world: &mut World, number: u16) {
         let after = world.options.disk.interval_ms * 1_000_000;
         world.heap.push(world.now + after, Event::SyncTick { node: number, life });
     }
-    stores::check_loaded_clock(world, number);
+    disk_state::check_loaded_clock(world, number);
     world.compare_walls();
     gossip::begin(world, number, generation);
     links::dial_all_of(world, number);
 }
 
 /// A process that was told to end commits its hash trees last, as the driver does.
-pub(super) fn leave_trees(world: &mut World, number: u16) {
+pub(crate) fn leave_trees(world: &mut World, number: u16) {
     if !world.nodes[usize::from(number)].running {
         return;
     }
@@ -136,7 +138,7 @@ pub(super) fn leave_trees(world: &mut World, number: u16) {
 }
 
 /// Ends a node's process; what the operating system has stays.
-pub(super) fn stop(world: &mut World, number: u16, why: &str) {
+pub(crate) fn stop(world: &mut World, number: u16, why: &str) {
     let at = usize::from(number);
     if !world.nodes[at].running {
         return;
@@ -161,7 +163,7 @@ pub(super) fn stop(world: &mut World, number: u16, why: &str) {
 }
 
 /// Runs a turn: inputs, timers, then commits and outputs until nothing is left to say. Whether it took place.
-pub(super) fn take_turn(world: &mut World, seat: SeatId) -> bool {
+pub(crate) fn take_turn(world: &mut World, seat: SeatId) -> bool {
     let index = usize::from(seat.node);
     let node = &mut world.nodes[index];
     let place = &mut node.seats[usize::from(seat.shard)];
@@ -199,7 +201,7 @@ pub(super) fn take_turn(world: &mut World, seat: SeatId) -> bool {
         };
         // What is kept back on purpose is for other checkers to miss.
         if has_joined && broken.is_none_or(|broken| broken.rule().is_some()) {
-            stores::check_joined_clocks(world, seat.node, &joined);
+            disk_state::check_joined_clocks(world, seat.node, &joined);
         }
         let Node { seats, disk, .. } = &mut world.nodes[index];
         let Some(shard) = &mut seats[usize::from(seat.shard)].shard else { return false };
@@ -281,7 +283,7 @@ fn commit(world: &mut World, number: u16, mut batch: Batch) -> Option<u64> {
     let mut forgotten = None;
     match world.options.mutation {
         Some(Mutation::BelieveStaleTree) => {
-            let outdates = |at: &crate::protocol::replica::Mutation| {
+            let outdates = |at: &quorate_protocol::replica::Mutation| {
                 at.value.is_none() && at.key.first() == Some(&(KeyKind::Tree as u8))
             };
             batch.mutations.retain(|mutation| !outdates(mutation));
@@ -295,7 +297,7 @@ fn commit(world: &mut World, number: u16, mut batch: Batch) -> Option<u64> {
             let partitions = u16::try_from(world.options.partitions).unwrap_or(u16::MAX);
             for mutation in &mut batch.mutations {
                 let next = (mutation.partition.as_u16() + 1) % partitions;
-                mutation.partition = crate::protocol::types::PartitionId::new(next);
+                mutation.partition = quorate_protocol::types::PartitionId::new(next);
             }
         }
         Some(Mutation::AcknowledgeBeforeCommit) => match disk.limbo.replace(batch) {
@@ -315,13 +317,13 @@ fn commit(world: &mut World, number: u16, mut batch: Batch) -> Option<u64> {
 fn commit_now(world: &mut World, number: u16, batch: Batch) -> Option<()> {
     for mutation in &batch.mutations {
         deletes::check_heir(world, number, mutation);
-        stores::note_outrun(world, number, mutation);
+        disk_state::note_outrun(world, number, mutation);
         world.trace(|| Some(format!("n{} writes {}", number + 1, trace::of_write(mutation)?)));
     }
     let named = world.identity(number);
     let disk = &mut world.nodes[usize::from(number)].disk;
     let kinds = [KeyKind::Item as u8, KeyKind::Hint as u8];
-    let item = |at: &&crate::protocol::replica::Mutation| at.key.first().is_some_and(|kind| kinds.contains(kind));
+    let item = |at: &&quorate_protocol::replica::Mutation| at.key.first().is_some_and(|kind| kinds.contains(kind));
     let shown: Vec<_> = batch.mutations.iter().filter(item).cloned().collect();
     let mut before: BTreeMap<Bytes, Option<Bytes>> = BTreeMap::new();
     for mutation in &shown {
@@ -356,7 +358,7 @@ fn ask_sync(world: &mut World, seat: SeatId, sequence: u64) {
 }
 
 /// The sync thread: one fsync at a time, for everything that was committed before it began.
-pub(super) fn begin_sync(world: &mut World, number: u16) {
+pub(crate) fn begin_sync(world: &mut World, number: u16) {
     if let Some(late) = world.nodes[usize::from(number)].disk.limbo.take() {
         // A full disk loses it; the next turn's commit will say so.
         commit_now(world, number, late).unwrap_or_default();
@@ -374,7 +376,7 @@ pub(super) fn begin_sync(world: &mut World, number: u16) {
 }
 
 /// An fsync is over.
-pub(super) fn synced(world: &mut World, number: u16, to: u64, fails: bool) {
+pub(crate) fn synced(world: &mut World, number: u16, to: u64, fails: bool) {
     let disk = &mut world.nodes[usize::from(number)].disk;
     disk.syncing = false;
     if fails && world.options.mutation == Some(Mutation::RetrySync) {
@@ -413,7 +415,7 @@ fn take_asks(world: &mut World, seat: SeatId, asks: Vec<Asked>) {
 
 /// After a turn: whatever is due was answered; the next turn is planned.
 fn look_after(world: &mut World, seat: SeatId) {
-    lives::look_at_doubts(world, seat.node);
+    epoch::look_at_doubts(world, seat.node);
     let node = &mut world.nodes[usize::from(seat.node)];
     let (rotten, slowness) = (node.rotten, node.slowness);
     let Some(place) = node.seats.get_mut(usize::from(seat.shard)) else { return };
@@ -471,7 +473,7 @@ fn carry_out(world: &mut World, seat: SeatId) -> Vec<(PeerIndex, u64)> {
                 }
                 let Some(asker) = answered(world, seat, source) else { continue };
                 if let Asker::Client { operation, .. } = asker {
-                    stores::check_named_disks(world, seat.node, operation, &frame_of(&bytes));
+                    disk_state::check_named_disks(world, seat.node, operation, &frame_of(&bytes));
                 }
                 links::answer(world, seat, asker, bytes);
             }
@@ -508,7 +510,7 @@ fn answered(world: &mut World, seat: SeatId, source: Source) -> Option<Asker> {
 }
 
 /// What a disk holds after its machine lost its power.
-pub(super) fn power_lost(world: &mut World, number: u16) {
+pub(crate) fn power_lost(world: &mut World, number: u16) {
     let disk = &mut world.nodes[usize::from(number)].disk;
     let survive = world.disks.index(disk.pending() + 1);
     disk.lose_power(survive);

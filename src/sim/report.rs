@@ -2,14 +2,8 @@
 
 use std::fmt::Write as _;
 
-use super::finding::Finding;
-use super::options::{Options, Overrides};
-
-/// The commit that this program is made from; `src/build.rs` asks git. A seed replays on the commit it was run on.
-pub const COMMIT: &str = match option_env!("QUORATE_COMMIT") {
-    Some(commit) => commit,
-    None => "unknown",
-};
+use crate::checkers::violation::Finding;
+use crate::options::{Options, Overrides};
 
 /// Counts of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -189,7 +183,7 @@ impl Report {
     /// A failure as a person is told of it: what was drawn, what happened last, and at the end what was found, where,
     /// and how to see it again. Empty for a run that found nothing.
     #[must_use]
-    pub fn failure(&self) -> String {
+    pub fn failure(&self, commit: &str) -> String {
         let Some(finding) = &self.finding else { return String::new() };
         let (seed, checker) = (self.options.seed, finding.checker);
         let mut text = format!("seed {seed} FAILED: checker {} ({checker:?})\n\n{}", checker.number(), self.drawn());
@@ -201,7 +195,7 @@ impl Report {
         line(format!("\npromise  {}: {}", checker.number(), checker.promise()));
         line(format!("broken   {}", finding.text));
         line(format!("seed     {seed}, after {} events, hash {:016x}", self.tally.events, self.hash));
-        line(format!("commit   {COMMIT}"));
+        line(format!("commit   {commit}"));
         line(format!("again    {}\n", self.again()));
         text
     }

@@ -7,14 +7,16 @@
 //!   check   every item is read through several nodes; then the stores themselves are looked into
 //! ```
 
-use super::changes::{self, Administrators, HEARD_MS_MAX};
-use super::convergence::{self, CONVERGENCE_NS_MAX};
-use super::event::{Event, MS};
-use super::objects::{self, Keepers};
-use super::options::Options;
-use super::report::Tally;
-use super::world::{Phase, World};
-use super::{answers, gossip, links, nemesis, process, stores, talk};
+use crate::checkers::convergence::CONVERGENCE_NS_MAX;
+use crate::checkers::{convergence, disk_state};
+use crate::cluster::{Phase, World};
+use crate::event::{Event, MS};
+use crate::options::Options;
+use crate::report::Tally;
+use crate::workload::layout_changes::{Administrators, HEARD_MS_MAX};
+use crate::workload::objects::Keepers;
+use crate::workload::{layout_changes, objects, requests, responses};
+use crate::{gossip, links, nemesis, process};
 
 /// A load that is not over by then is cut off: slow networks, long pauses.
 const LOAD_NS_MAX: u64 = 300_000 * MS;
@@ -29,12 +31,12 @@ const AUDITS_PER_ITEM: usize = 2;
 
 /// A world, and those who act on it with a memory of their own.
 #[derive(Debug)]
-pub(super) struct Run {
-    pub(super) world: World,
-    pub(super) administrators: Administrators,
+pub(crate) struct Run {
+    pub(crate) world: World,
+    pub(crate) administrators: Administrators,
     keepers: Keepers,
     /// Of everything that happened, in order.
-    pub(super) hash: u64,
+    pub(crate) hash: u64,
     /// The counts when everybody had become equal.
     settled: Tally,
     /// Deleted items that were still to be reaped then, when clocks have passed their stamps.
@@ -43,7 +45,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    pub(super) fn new(options: Options) -> Self {
+    pub(crate) fn new(options: Options) -> Self {
         Self {
             administrators: Administrators::new(&options),
             keepers: Keepers::new(options.seed),
@@ -56,8 +58,8 @@ impl Run {
     }
 
     /// Runs until all phases are over or something is found.
-    pub(super) fn play(&mut self) {
-        stores::check_owners(&mut self.world);
+    pub(crate) fn play(&mut self) {
+        disk_state::check_owners(&mut self.world);
         (0..self.world.options.nodes).for_each(|number| process::start(&mut self.world, number));
         for session in 0..self.world.crowd.sessions.len() {
             self.world.heap.push(50 * MS, Event::Act { session });
@@ -71,7 +73,7 @@ impl Run {
     }
 
     /// Lets the next thing happen. False when there is none.
-    pub(super) fn step(&mut self) -> bool {
+    pub(crate) fn step(&mut self) -> bool {
         let Some((at, event)) = self.world.heap.pop() else { return false };
         assert!(at >= self.world.now, "time goes forward");
         self.world.now = at;
@@ -118,14 +120,14 @@ impl Run {
             Event::Act { session } if world.crowd.sessions[session].trade.has_objects() => {
                 self.keepers.attend(world, session);
             }
-            Event::Act { session } => talk::act(world, session),
+            Event::Act { session } => requests::act(world, session),
             Event::Request { node, operation, attempt, bytes } => {
-                talk::request(world, node, operation, attempt, &bytes);
+                requests::request(world, node, operation, attempt, &bytes);
             }
             Event::Answer { operation, attempt, bytes } => {
-                answers::hear(world, &self.keepers, operation, attempt, &bytes);
+                responses::hear(world, &self.keepers, operation, attempt, &bytes);
             }
-            Event::GiveUp { operation, attempt } => answers::give_up(world, &self.keepers, operation, attempt),
+            Event::GiveUp { operation, attempt } => responses::give_up(world, &self.keepers, operation, attempt),
             Event::Strike => nemesis::strike(world, &mut self.administrators),
             Event::Undo(undo) => nemesis::mend(world, undo),
             Event::Start { node } => {
@@ -136,7 +138,7 @@ impl Run {
             Event::Charter { from, node, charter } => {
                 // What a cut keeps back is left to gossip.
                 if world.network.open(from, node) {
-                    changes::hear_charter(world, node, &charter);
+                    layout_changes::hear_charter(world, node, &charter);
                 }
             }
             Event::Phase => self.next_phase(),
@@ -199,7 +201,7 @@ impl Run {
             }
             Phase::Check if is_audited(world) && !self.keepers.are_inspecting() => {
                 world.phase = Phase::Over;
-                stores::look_into_stores(world);
+                disk_state::look_into_stores(world);
                 return;
             }
             Phase::Check => 50 * MS,

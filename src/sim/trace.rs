@@ -3,15 +3,15 @@
 //! Each line names its nodes, and its partition and item where it has one, so that grep cuts out what matters. An
 //! answer has the number of its question.
 
-use crate::protocol::replica::{ItemKey, KeyKind, Mutation, PartitionClock};
-use crate::protocol::ring::{Crew, Holding};
-use crate::protocol::version::{Siblings, Version};
-use crate::protocol::wire::{
+use quorate_protocol::replica::{ItemKey, KeyKind, Mutation, PartitionClock};
+use quorate_protocol::ring::{Crew, Holding};
+use quorate_protocol::version::{Siblings, Version};
+use quorate_protocol::wire::{
     ConfirmReply, Failure, Frame, Kind, MergeReply, MergeRequest, ReadRequest, decode_control,
 };
 
 /// What a node writes, unless it only follows from other writes.
-pub(super) fn of_write(Mutation { partition, key, value }: &Mutation) -> Option<String> {
+pub(crate) fn of_write(Mutation { partition, key, value }: &Mutation) -> Option<String> {
     let record = value.clone().unwrap_or_default();
     let copy = || Siblings::decode(&record).map_or_else(|_| "nothing".to_owned(), |item| of_item(&item));
     let what = match *key.first()? {
@@ -34,7 +34,7 @@ pub(super) fn of_write(Mutation { partition, key, value }: &Mutation) -> Option<
 }
 
 /// What a frame says, in short.
-pub(super) fn of_frame(frame: &Frame) -> String {
+pub(crate) fn of_frame(frame: &Frame) -> String {
     let Some(kind) = frame.kind() else { return "garbage".to_owned() };
     let body = frame.body.clone();
     let what = match kind {

@@ -18,9 +18,11 @@
 use std::fs;
 use std::path::PathBuf;
 
-use super::database::Database;
-use super::meta::{self, DiskIdentity, Meta, MetaError};
-use crate::protocol::types::{BootGeneration, ClusterId, DiskId, Durability, NodeId};
+use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, Durability, NodeId};
+
+use crate::database::Database;
+use crate::meta;
+use crate::meta::{DiskIdentity, Meta, MetaError};
 
 /// How this process comes to its data directory.
 #[expect(clippy::struct_excessive_bools, reason = "things to find out, each of which may be so or not")]
@@ -70,23 +72,23 @@ pub enum BootError {
 
 /// Who wants the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Claim {
-    pub(super) node: NodeId,
-    pub(super) cluster: ClusterId,
+pub(crate) struct Claim {
+    pub(crate) node: NodeId,
+    pub(crate) cluster: ClusterId,
     /// The name that the directory gets when it has none.
-    pub(super) fresh_disk: DiskId,
+    pub(crate) fresh_disk: DiskId,
     /// The clean marker was there when the store was opened.
-    pub(super) clean: bool,
+    pub(crate) clean: bool,
     /// An fsync has failed.
-    pub(super) unsynced: bool,
+    pub(crate) unsynced: bool,
     /// What it will do before it acknowledges a write.
-    pub(super) durability: Durability,
+    pub(crate) durability: Durability,
     /// Where the directory is.
-    pub(super) place: Vec<u8>,
+    pub(crate) place: Vec<u8>,
 }
 
 /// Checks whose directory it is, and counts the boot.
-pub(super) fn begin(database: &Database, path: &std::path::Path, claim: Claim) -> Result<(Boot, Traces), BootError> {
+pub(crate) fn begin(database: &Database, path: &std::path::Path, claim: Claim) -> Result<(Boot, Traces), BootError> {
     let meta = Meta::new(database);
     let failed = |source| BootError::Meta { path: path.to_owned(), source };
     let found = meta.identity().map_err(failed)?;
@@ -137,10 +139,10 @@ pub(super) fn begin(database: &Database, path: &std::path::Path, claim: Claim) -
 /// What the next boot judges this one by. It takes the place of what this one has judged by, and so may be written only
 /// when that judgement is on the disk.
 #[derive(Debug)]
-pub(super) struct Traces([meta::Change; 3]);
+pub(crate) struct Traces([meta::Change; 3]);
 
 impl Traces {
-    pub(super) fn leave(&self, database: &Database, path: &std::path::Path) -> Result<(), BootError> {
+    pub(crate) fn leave(&self, database: &Database, path: &std::path::Path) -> Result<(), BootError> {
         Meta::new(database).apply(&self.0).map_err(|source| BootError::Meta { path: path.to_owned(), source })
     }
 }

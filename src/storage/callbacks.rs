@@ -4,9 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage};
-use crate::protocol::types::PartitionId;
+use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage};
+use quorate_protocol::types::PartitionId;
 
 /// How a shard hears of what other threads did for it. They run on those threads and must only pass the news on: a
 /// callback that waits holds up the reads or the fsyncs of all shards.

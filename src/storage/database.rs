@@ -20,24 +20,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
+use quorate_protocol::replica::ReadError;
+use quorate_protocol::types::PartitionId;
 use rocksdb::properties::PropName;
 use rocksdb::{
     AsColumnFamilyRef, BoundColumnFamily, DB, DBRawIterator, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 
-use super::board::Board;
-use super::directory::note_unsynced;
-use super::family::{FORMAT, FORMAT_KEY, Family, FamilyName};
-use super::published::Published;
-use super::tuning::FamilyOptions;
-use crate::protocol::replica::ReadError;
-use crate::protocol::types::PartitionId;
+use crate::column_family::{FORMAT, FORMAT_KEY, Family, FamilyName};
+use crate::directory::note_unsynced;
+use crate::stats::Published;
+use crate::sync_queue::Board;
+use crate::tuning::FamilyOptions;
 
 /// How the log is made durable: RocksDB's `SyncWAL`, or a test's idea of a broken disk.
-pub(super) type SyncFn = Arc<dyn Fn(&DB) -> Result<(), String> + Send + Sync>;
+pub(crate) type SyncFn = Arc<dyn Fn(&DB) -> Result<(), String> + Send + Sync>;
 
 /// The open database.
-pub(super) struct Database {
+pub(crate) struct Database {
     db: DB,
     families: RwLock<BTreeMap<FamilyName, Arc<Family>>>,
     family_options: FamilyOptions,
@@ -57,11 +57,11 @@ pub(super) struct Database {
 
 /// Why nothing is committed or synced any more.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Failed(pub(super) String);
+pub(crate) struct Failed(pub(crate) String);
 
 impl Database {
     /// The database that was opened with these column families.
-    pub(super) fn new(
+    pub(crate) fn new(
         db: DB,
         names: Vec<FamilyName>,
         family_options: FamilyOptions,
@@ -85,58 +85,58 @@ impl Database {
     }
 
     /// RocksDB itself.
-    pub(super) fn db(&self) -> &DB {
+    pub(crate) fn db(&self) -> &DB {
         &self.db
     }
 
     /// How the log is synced, for the database that is opened after this one.
-    pub(super) fn sync_fn(&self) -> SyncFn {
+    pub(crate) fn sync_fn(&self) -> SyncFn {
         Arc::clone(&self.sync)
     }
 
     /// How a column family is set up.
-    pub(super) fn family_options(&self, name: FamilyName) -> &Options {
+    pub(crate) fn family_options(&self, name: FamilyName) -> &Options {
         self.family_options.of(name)
     }
 
     /// Where requests to the syncer go.
-    pub(super) fn board(&self) -> &Board {
+    pub(crate) fn board(&self) -> &Board {
         &self.board
     }
 
     /// The handle of a column family, looked up by name: a lock, a search among strings and a reference count. For
     /// threads that touch the disk anyway; shards resolve theirs once.
-    pub(super) fn handle(&self, name: FamilyName) -> Option<Arc<BoundColumnFamily<'_>>> {
+    pub(crate) fn handle(&self, name: FamilyName) -> Option<Arc<BoundColumnFamily<'_>>> {
         let family = self.family(name)?;
         self.db.cf_handle(family.as_str())
     }
 
     /// Rows that have kind and hash in common with the first that is sought, in key order, and forwards only: see
     /// `range` for what is lost backwards.
-    pub(super) fn rows_of_key(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
+    pub(crate) fn rows_of_key(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
         options.set_prefix_same_as_start(true);
         self.db.raw_iterator_cf_opt(handle, options)
     }
 
     /// Rows of a column family in key order. The only way to get those of several keys: see `tuning` for what an
     /// iterator that did not ask for the total order would show of a partition.
-    pub(super) fn rows(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
+    pub(crate) fn rows(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
         options.set_total_order_seek(true);
         self.db.raw_iterator_cf_opt(handle, options)
     }
 
     /// What all writers of a column family share.
-    pub(super) fn family(&self, name: FamilyName) -> Option<Arc<Family>> {
+    pub(crate) fn family(&self, name: FamilyName) -> Option<Arc<Family>> {
         self.families.read().unwrap_or_else(PoisonError::into_inner).get(&name).cloned()
     }
 
     /// Every column family, in name order.
-    pub(super) fn families(&self) -> Vec<Arc<Family>> {
+    pub(crate) fn families(&self) -> Vec<Arc<Family>> {
         self.families.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
     /// The partitions that live here, in order.
-    pub(super) fn partitions(&self) -> Vec<PartitionId> {
+    pub(crate) fn partitions(&self) -> Vec<PartitionId> {
         let partition = |family: &Arc<Family>| match family.name() {
             FamilyName::Partition(partition) => Some(partition),
             FamilyName::Meta | FamilyName::Hints => None,
@@ -145,7 +145,7 @@ impl Database {
     }
 
     /// Adds one column family to the open database, format record and all, durably.
-    pub(super) fn create(&self, name: FamilyName) -> Result<(), Failed> {
+    pub(crate) fn create(&self, name: FamilyName) -> Result<(), Failed> {
         if self.family(name).is_some() {
             return Ok(());
         }
@@ -155,14 +155,14 @@ impl Database {
     }
 
     /// Adds one column family with nothing in it, not even its format.
-    pub(super) fn add(&self, name: FamilyName) -> Result<(), rocksdb::Error> {
+    pub(crate) fn add(&self, name: FamilyName) -> Result<(), rocksdb::Error> {
         self.db.create_cf(name.to_string(), self.family_options.of(name))?;
         self.families.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::new(Family::new(name)));
         Ok(())
     }
 
     /// Removes a column family with everything in it. Its files go with the last handle.
-    pub(super) fn remove(&self, name: FamilyName) -> Result<(), Failed> {
+    pub(crate) fn remove(&self, name: FamilyName) -> Result<(), Failed> {
         if self.families.write().unwrap_or_else(PoisonError::into_inner).remove(&name).is_none() {
             return Ok(());
         }
@@ -175,12 +175,12 @@ impl Database {
     }
 
     /// Writes a batch and gives it the next sequence number. See the head of this file for the order.
-    pub(super) fn write(&self, batch: WriteBatch, options: &WriteOptions) -> Result<u64, Failed> {
+    pub(crate) fn write(&self, batch: WriteBatch, options: &WriteOptions) -> Result<u64, Failed> {
         self.commit(|| self.db.write_opt(batch, options).map_err(rocksdb::Error::into_string))
     }
 
     /// The same with another way to write, as a test has one.
-    pub(super) fn commit(&self, write: impl FnOnce() -> Result<(), String>) -> Result<u64, Failed> {
+    pub(crate) fn commit(&self, write: impl FnOnce() -> Result<(), String>) -> Result<u64, Failed> {
         let _turn = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
         self.check()?;
         // Disk full and input/output errors leave the log in a state that only a restart sorts out.
@@ -189,12 +189,12 @@ impl Database {
     }
 
     /// The number of the last commit.
-    pub(super) fn committed(&self) -> u64 {
+    pub(crate) fn committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
 
     /// Makes everything durable that was committed when it began; the number of the last commit that is covered.
-    pub(super) fn sync(&self) -> Result<u64, Failed> {
+    pub(crate) fn sync(&self) -> Result<u64, Failed> {
         self.check()?;
         let covered = self.committed();
         let began = std::time::Instant::now();
@@ -210,7 +210,7 @@ impl Database {
     }
 
     /// The failure, once there is one.
-    pub(super) fn check(&self) -> Result<(), Failed> {
+    pub(crate) fn check(&self) -> Result<(), Failed> {
         match self.failure.get() {
             Some(message) => Err(Failed(message.clone())),
             None => Ok(()),
@@ -225,18 +225,18 @@ impl Database {
     }
 
     /// A number that RocksDB has for a column family; 0 for one that is gone.
-    pub(super) fn number(&self, name: FamilyName, property: &PropName) -> u64 {
+    pub(crate) fn number(&self, name: FamilyName, property: &PropName) -> u64 {
         let number = |handle| self.db.property_int_value_cf(&handle, property).ok().flatten();
         self.handle(name).and_then(number).unwrap_or_default()
     }
 
     /// The flusher's time.
-    pub(super) fn tick(&self) -> u32 {
+    pub(crate) fn tick(&self) -> u32 {
         self.tick.load(Ordering::Relaxed)
     }
 
     /// A read failed: notes the family if that is because a block of it is damaged. What the reader is told.
-    pub(super) fn unreadable(&self, name: FamilyName, error: rocksdb::Error) -> ReadError {
+    pub(crate) fn unreadable(&self, name: FamilyName, error: rocksdb::Error) -> ReadError {
         let is_damage = is_damage(&error);
         let message = error.into_string();
         if is_damage {
@@ -246,7 +246,7 @@ impl Database {
     }
 
     /// Notes that a family has a damaged block. The first time it is said aloud; the flusher does the rest.
-    pub(super) fn note_damage(&self, name: FamilyName, message: &str) {
+    pub(crate) fn note_damage(&self, name: FamilyName, message: &str) {
         let mut names = self.damaged.lock().unwrap_or_else(PoisonError::into_inner);
         let first = names.insert(name);
         self.published.damaged(names.len());
@@ -262,22 +262,22 @@ impl Database {
     }
 
     /// What operators are told.
-    pub(super) fn published(&self) -> &Arc<Published> {
+    pub(crate) fn published(&self) -> &Arc<Published> {
         &self.published
     }
 
     /// The damaged families.
-    pub(super) fn damaged(&self) -> BTreeSet<FamilyName> {
+    pub(crate) fn damaged(&self) -> BTreeSet<FamilyName> {
         self.damaged.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Moves the flusher's time on. At four a second it lasts for 34 years.
-    pub(super) fn advance_tick(&self) {
+    pub(crate) fn advance_tick(&self) {
         self.tick.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Says of new column families in which format they are.
-    pub(super) fn write_formats(&self, names: &[FamilyName]) -> Result<(), Failed> {
+    pub(crate) fn write_formats(&self, names: &[FamilyName]) -> Result<(), Failed> {
         let mut batch = WriteBatch::default();
         for name in names {
             let handle = self.handle(*name).ok_or_else(|| Failed(format!("column family {name} is gone")))?;
@@ -303,18 +303,18 @@ impl std::fmt::Debug for Database {
 }
 
 /// Syncs the log with the operating system and the disk.
-pub(super) fn sync_log(db: &DB) -> Result<(), String> {
+pub(crate) fn sync_log(db: &DB) -> Result<(), String> {
     db.flush_wal(true).map_err(rocksdb::Error::into_string)
 }
 
 /// Whether a read failed because of what lies on the disk. A table file that is gone is as damaged as one can be; other
 /// input/output errors may pass.
-pub(super) fn is_damage(error: &rocksdb::Error) -> bool {
+pub(crate) fn is_damage(error: &rocksdb::Error) -> bool {
     let kind = error.kind();
     kind == ErrorKind::Corruption || (kind == ErrorKind::IOError && error.to_string().contains("No such file"))
 }
 
 /// Whether a lookup in memory only gave up because the answer is on the disk.
-pub(super) fn is_cache_miss(error: &rocksdb::Error) -> bool {
+pub(crate) fn is_cache_miss(error: &rocksdb::Error) -> bool {
     error.kind() == ErrorKind::Incomplete
 }

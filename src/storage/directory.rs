@@ -37,7 +37,7 @@ pub enum DirectoryError {
 
 /// A data directory that this process has to itself.
 #[derive(Debug)]
-pub(super) struct DataDirectory {
+pub(crate) struct DataDirectory {
     path: PathBuf,
     /// Dropping it unlocks; a field for that only.
     _lock: File,
@@ -45,7 +45,7 @@ pub(super) struct DataDirectory {
 
 impl DataDirectory {
     /// Creates the directory when there is none, readable by its owner only (token keys are in it), and locks it.
-    pub(super) fn open(path: &Path) -> Result<Self, DirectoryError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, DirectoryError> {
         let failed = |source| DirectoryError::Unusable { path: path.to_owned(), source };
         let created = !path.exists();
         DirBuilder::new().recursive(true).mode(MODE).create(path).map_err(failed)?;
@@ -73,22 +73,22 @@ impl DataDirectory {
     }
 
     /// The data directory.
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// The file that is locked. It is made with the directory, and never again.
-    pub(super) fn lock(&self) -> PathBuf {
+    pub(crate) fn lock(&self) -> PathBuf {
         self.path.join(LOCK_FILE)
     }
 
     /// Whether an fsync failed here, and nobody has taken note of what that may have cost.
-    pub(super) fn is_unsynced(&self) -> bool {
+    pub(crate) fn is_unsynced(&self) -> bool {
         self.path.join(UNSYNCED_FILE).exists()
     }
 
     /// Somebody has taken note.
-    pub(super) fn forget_unsynced(&self) -> io::Result<()> {
+    pub(crate) fn forget_unsynced(&self) -> io::Result<()> {
         match fs::remove_file(self.path.join(UNSYNCED_FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => File::open(&self.path)?.sync_all(),
@@ -96,7 +96,7 @@ impl DataDirectory {
     }
 
     /// RocksDB's directory inside it.
-    pub(super) fn database(&self) -> PathBuf {
+    pub(crate) fn database(&self) -> PathBuf {
         self.path.join("rocksdb")
     }
 }
@@ -139,7 +139,7 @@ fn is_empty(path: &Path) -> io::Result<bool> {
 
 /// An fsync failed in the data directory. A file beside the database says so, for the database takes nothing more; a
 /// disk that does not take this either is doubted for other reasons soon.
-pub(super) fn note_unsynced(path: &Path) {
+pub(crate) fn note_unsynced(path: &Path) {
     if let Err(error) = File::create(path.join(UNSYNCED_FILE)).and_then(|file| file.sync_all()) {
         tracing::error!(%error, "it could not be noted that an fsync failed");
     }

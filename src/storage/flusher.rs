@@ -15,27 +15,27 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use quorate_protocol::types::PartitionId;
 use rocksdb::FlushOptions;
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
-use super::callbacks::{ReadCompletion, ShardCallbacks};
-use super::database::{Database, Failed};
-use super::family::{Family, FamilyName};
-use super::sampling::{log_files, sample};
-use super::tuning::MEMTABLES_MAX;
-use super::watch::Watch;
-use crate::protocol::types::PartitionId;
+use crate::callbacks::{ReadCompletion, ShardCallbacks};
+use crate::column_family::{Family, FamilyName};
+use crate::corruption_monitor::Watch;
+use crate::database::{Database, Failed};
+use crate::sampling::{log_files, sample};
+use crate::tuning::MEMTABLES_MAX;
 
 /// The flusher's thread.
 #[derive(Debug)]
-pub(super) struct Flusher {
+pub(crate) struct Flusher {
     errands: Sender<Errand>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// What the thread does between its ticks.
 #[derive(Debug)]
-pub(super) enum Errand {
+pub(crate) enum Errand {
     /// Makes a place for a partition, and says so.
     Place(PartitionId, Arc<ShardCallbacks>),
     /// Gives the place of a partition back. Nobody uses it any more.
@@ -61,7 +61,7 @@ impl Errand {
 }
 
 impl Flusher {
-    pub(super) fn spawn(database: Arc<Database>) -> Result<Self, std::io::Error> {
+    pub(crate) fn spawn(database: Arc<Database>) -> Result<Self, std::io::Error> {
         let (errands, asked) = mpsc::channel();
         let run = move || {
             let mut round = 0_u32;
@@ -92,12 +92,12 @@ impl Flusher {
     }
 
     /// Where to send errands.
-    pub(super) fn errands(&self) -> Sender<Errand> {
+    pub(crate) fn errands(&self) -> Sender<Errand> {
         self.errands.clone()
     }
 
     /// Ends the thread.
-    pub(super) fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         // A thread that has ended needs no telling.
         drop(self.errands.send(Errand::Stop));
         if let Some(thread) = self.thread.take() {
@@ -129,7 +129,7 @@ fn flush_round(database: &Database, round: u32) {
 }
 
 /// The families whose oldest unflushed write is at least `age` ticks old, oldest first.
-pub(super) fn oldest(database: &Database, now: u32, age: u32) -> Vec<Arc<Family>> {
+pub(crate) fn oldest(database: &Database, now: u32, age: u32) -> Vec<Arc<Family>> {
     let mut marked: Vec<_> =
         database.families().into_iter().filter_map(|family| Some((family.unflushed_since()?, family))).collect();
     marked.retain(|(since, _)| now.wrapping_sub(*since) >= age);
@@ -156,7 +156,7 @@ fn is_held_back(database: &Database, family: &Family) -> bool {
 }
 
 /// Begins to flush a family, and waits for the end if asked to.
-pub(super) fn flush(database: &Database, family: &Family, wait: bool) {
+pub(crate) fn flush(database: &Database, family: &Family, wait: bool) {
     let Some(handle) = database.handle(family.name()) else {
         return;
     };
@@ -176,7 +176,7 @@ pub(super) fn flush(database: &Database, family: &Family, wait: bool) {
 
 /// Flushes every family that has something to flush. On a disk that fails that has no end, so nobody waits for it
 /// longer than the log would take to read.
-pub(super) fn flush_all(database: &Database) {
+pub(crate) fn flush_all(database: &Database) {
     let unflushed = oldest(database, database.tick(), 0);
     for family in &unflushed {
         flush(database, family, false);

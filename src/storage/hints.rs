@@ -1,14 +1,14 @@
 //! Hints on the disk: one column family for all homes and partitions, in key order.
 
 use bytes::Bytes;
+use quorate_protocol::replica::{HintPage, HintRange, ItemKey, KeyKind, ReadError, hint_prefix};
 use rocksdb::{AsColumnFamilyRef, ReadOptions};
 
-use super::database::Database;
-use super::family::FamilyName;
-use crate::protocol::replica::{HintPage, HintRange, ItemKey, KeyKind, ReadError, hint_prefix};
+use crate::column_family::FamilyName;
+use crate::database::Database;
 
 /// Shows every hint's key and the bytes of its record.
-pub(super) fn all_hints(
+pub(crate) fn all_hints(
     database: &Database,
     handle: &impl AsColumnFamilyRef,
     visit: &mut dyn FnMut(&ItemKey, usize),
@@ -24,7 +24,7 @@ pub(super) fn all_hints(
 
 /// Reads a page: what lies before the first damaged block of its range, as long as there is something. Touches the
 /// disk.
-pub(super) fn page_of_hints(database: &Database, range: &HintRange) -> Result<HintPage, ReadError> {
+pub(crate) fn page_of_hints(database: &Database, range: &HintRange) -> Result<HintPage, ReadError> {
     let gone = || ReadError("the column family of hints is gone".to_owned());
     let handle = database.handle(FamilyName::Hints).ok_or_else(gone)?;
     let prefix = hint_prefix(range.home, range.partition);

@@ -21,11 +21,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use rocksdb::{WriteBatch, WriteOptions};
 
-use super::database::{Database, Failed};
-use super::family::FamilyName;
-use crate::protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
+use crate::column_family::FamilyName;
+use crate::database::{Database, Failed};
 
 /// A record could not be read or written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -64,7 +64,7 @@ pub struct Meta<'store> {
 pub struct MetaKeeper(Arc<Database>);
 
 impl MetaKeeper {
-    pub(super) fn new(database: Arc<Database>) -> Self {
+    pub(crate) fn new(database: Arc<Database>) -> Self {
         Self(database)
     }
 
@@ -85,10 +85,10 @@ fn opaque(name: &'static str, value: &[u8]) -> Change {
 }
 
 /// One change to `meta`: a record's name, and what it gets (`None` deletes it).
-pub(super) type Change = (&'static str, Option<Vec<u8>>);
+pub(crate) type Change = (&'static str, Option<Vec<u8>>);
 
 impl<'store> Meta<'store> {
-    pub(super) fn new(database: &'store Database) -> Self {
+    pub(crate) fn new(database: &'store Database) -> Self {
         Self { database }
     }
 
@@ -142,7 +142,7 @@ impl<'store> Meta<'store> {
     }
 
     /// Writes all of the changes or none, and syncs.
-    pub(super) fn apply(self, changes: &[Change]) -> Result<(), MetaError> {
+    pub(crate) fn apply(self, changes: &[Change]) -> Result<(), MetaError> {
         let Some((record, _)) = changes.first() else {
             return Ok(());
         };
@@ -167,7 +167,7 @@ impl<'store> Meta<'store> {
 }
 
 /// The bytes of an identity record.
-pub(super) fn encode_identity(identity: DiskIdentity) -> Vec<u8> {
+pub(crate) fn encode_identity(identity: DiskIdentity) -> Vec<u8> {
     let mut out = vec![IDENTITY_FORMAT];
     for id in [identity.disk.as_u128(), identity.node.as_u128(), identity.cluster.as_u128()] {
         out.extend_from_slice(&id.to_be_bytes());
@@ -187,14 +187,14 @@ fn parse_identity(record: &[u8]) -> Option<DiskIdentity> {
     })
 }
 
-pub(super) const IDENTITY: &str = "identity";
-pub(super) const GENERATION: &str = "generation";
-pub(super) const KERNEL_BOOT: &str = "kernel-boot";
-pub(super) const DURABILITY: &str = "durability";
-pub(super) const PLACE: &str = "place";
-pub(super) const CLEAN: &str = "clean";
-pub(super) const DAMAGED: &str = "damaged";
-pub(super) const REBUILT: &str = "rebuilt";
+pub(crate) const IDENTITY: &str = "identity";
+pub(crate) const GENERATION: &str = "generation";
+pub(crate) const KERNEL_BOOT: &str = "kernel-boot";
+pub(crate) const DURABILITY: &str = "durability";
+pub(crate) const PLACE: &str = "place";
+pub(crate) const CLEAN: &str = "clean";
+pub(crate) const DAMAGED: &str = "damaged";
+pub(crate) const REBUILT: &str = "rebuilt";
 const CREATION: &str = "creation";
 const IDENTITY_FORMAT: u8 = 1;
 const GONE: &str = "the meta column family is gone";

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::protocol::types::Durability;
+use quorate_protocol::types::Durability;
 
 /// Where a store is, and what it may use.
 #[derive(Debug, Clone, PartialEq, Eq)]

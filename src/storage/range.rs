@@ -12,16 +12,16 @@
 //!   until d, 2 items, reverse:   a b [c d]    a and b have passed through, c and d are kept, and turned round
 //! ```
 
+use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadError};
+use quorate_protocol::version::shows_nothing;
 use rocksdb::ReadOptions;
 
-use super::database::Database;
-use super::family::FamilyName;
-use super::scan::missing;
-use crate::protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadError};
-use crate::protocol::version::shows_nothing;
+use crate::column_family::FamilyName;
+use crate::database::Database;
+use crate::scan::missing;
 
 /// Reads a page. Touches the disk.
-pub(super) fn page_of_key(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
+pub(crate) fn page_of_key(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
     let name = FamilyName::Partition(range.partition);
     let handle = database.handle(name).ok_or_else(|| missing(range.partition))?;
     let mut rows = database.rows_of_key(&handle, bounds(range));

@@ -20,7 +20,7 @@
 //! A crash before the rename of 2 leaves the damaged family as it was; after it, the next open goes on at 4, as often
 //! as need be, because nothing writes to the family before the rename of 6. What is called `.part` is never swapped in.
 //! The record `rebuilt` stays until the caller has noted, on the disk, that these partitions are incomplete
-//! ([`super::Store::forget_rebuilt`]).
+//! ([`crate::Store::forget_rebuilt`]).
 //!
 //! Why not under running shards: they hold the family's handle, have reads in flight, and trust the partition clock in
 //! memory, which a rebuilt partition must not have. A restart of the node drops all of that by the one way that is
@@ -44,13 +44,14 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use quorate_protocol::replica::KeyKind;
+use quorate_protocol::types::PartitionId;
 use rocksdb::{DBRawIterator, IngestExternalFileOptions, ReadOptions, SstFileWriter};
 
-use super::database::Database;
-use super::family::{FORMAT, FORMAT_KEY, FamilyName};
-use super::meta::{self, Meta, MetaError};
-use crate::protocol::replica::KeyKind;
-use crate::protocol::types::PartitionId;
+use crate::column_family::{FORMAT, FORMAT_KEY, FamilyName};
+use crate::database::Database;
+use crate::meta;
+use crate::meta::{Meta, MetaError};
 
 /// What a rebuild kept of a family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +86,7 @@ impl From<rocksdb::Error> for RebuildError {
 }
 
 /// A family that can be rebuilt, and the places for it.
-pub(super) struct Rebuild<'a> {
+pub(crate) struct Rebuild<'a> {
     database: &'a Database,
     data: &'a Path,
 }
@@ -113,20 +114,20 @@ enum Way {
 
 /// What is to be found of a family.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(crate) struct Found {
     stretches: Vec<Stretch>,
     gaps: Vec<Gap>,
     errors: BTreeSet<String>,
 }
 
 impl<'a> Rebuild<'a> {
-    pub(super) fn new(database: &'a Database, data: &'a Path) -> Self {
+    pub(crate) fn new(database: &'a Database, data: &'a Path) -> Self {
         Self { database, data }
     }
 
     /// Finishes what an earlier open began, and rebuilds what was noted as damaged. `unreadable` are those that no
     /// shard could start with.
-    pub(super) fn run(&self, unreadable: &[FamilyName]) -> Result<(), RebuildError> {
+    pub(crate) fn run(&self, unreadable: &[FamilyName]) -> Result<(), RebuildError> {
         let meta = Meta::new(self.database);
         let mut damaged = parse_names(meta.record(meta::DAMAGED)?.as_deref().unwrap_or_default());
         damaged.extend(unreadable);
@@ -175,13 +176,13 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Steps 1 to 3.
-    pub(super) fn stage(&self, name: FamilyName) -> Result<Rebuilt, RebuildError> {
+    pub(crate) fn stage(&self, name: FamilyName) -> Result<Rebuilt, RebuildError> {
         self.stage_found(name, self.find(name)?)
     }
 
     /// Steps 2 and 3. What can no longer be read when it is copied is looked for again: else everything after it would
     /// be left out.
-    pub(super) fn stage_found(&self, name: FamilyName, mut found: Found) -> Result<Rebuilt, RebuildError> {
+    pub(crate) fn stage_found(&self, name: FamilyName, mut found: Found) -> Result<Rebuilt, RebuildError> {
         let part = self.part(name);
         let at = |path: &Path| {
             let path = path.to_owned();
@@ -231,7 +232,7 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Step 1: the stretches of keys that can be read.
-    pub(super) fn find(&self, name: FamilyName) -> Result<Found, RebuildError> {
+    pub(crate) fn find(&self, name: FamilyName) -> Result<Found, RebuildError> {
         let mut found = Found::default();
         // All but the format record, which is written anew.
         let all = Gap { from: vec![1], to: END.to_vec() };
@@ -375,7 +376,7 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Step 4. May be repeated.
-    pub(super) fn swap(&self, name: FamilyName) -> Result<(), RebuildError> {
+    pub(crate) fn swap(&self, name: FamilyName) -> Result<(), RebuildError> {
         let (db, text) = (self.database.db(), name.to_string());
         let place = self.data.join(REBUILD).join(&text);
         let entries = fs::read_dir(&place).map_err(|source| RebuildError::Io { path: place.clone(), source })?;
@@ -402,7 +403,7 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Step 5: says on the disk that it is done. May be repeated.
-    pub(super) fn record(&self, name: FamilyName, report: Rebuilt) -> Result<(), RebuildError> {
+    pub(crate) fn record(&self, name: FamilyName, report: Rebuilt) -> Result<(), RebuildError> {
         let meta = Meta::new(self.database);
         let mut damaged = parse_names(meta.record(meta::DAMAGED)?.as_deref().unwrap_or_default());
         damaged.remove(&name);
@@ -417,7 +418,7 @@ impl<'a> Rebuild<'a> {
 
     /// The end of a staged copy, at once and for good: after a power loss, too, it must not come back and replace what
     /// was written since. Where it is to be removed from.
-    pub(super) fn retire(&self, name: FamilyName) -> Result<PathBuf, RebuildError> {
+    pub(crate) fn retire(&self, name: FamilyName) -> Result<PathBuf, RebuildError> {
         let (place, part) = (self.data.join(REBUILD), self.part(name));
         let renamed = fs::rename(place.join(name.to_string()), &part).and_then(|()| sync(&place));
         renamed.map_err(|source| RebuildError::Io { path: place, source })?;
@@ -489,17 +490,17 @@ fn partition_of(name: FamilyName) -> Option<PartitionId> {
 }
 
 /// The names in a record, one a line. A line that is none belongs to another version and is left out.
-pub(super) fn parse_names(record: &[u8]) -> BTreeSet<FamilyName> {
+pub(crate) fn parse_names(record: &[u8]) -> BTreeSet<FamilyName> {
     String::from_utf8_lossy(record).lines().filter_map(FamilyName::parse).collect()
 }
 
 /// The record of some names.
-pub(super) fn encode_names(names: &BTreeSet<FamilyName>) -> Vec<u8> {
+pub(crate) fn encode_names(names: &BTreeSet<FamilyName>) -> Vec<u8> {
     names.iter().flat_map(|name| [name.to_string(), "\n".to_owned()]).collect::<String>().into_bytes()
 }
 
 /// The reports in the record of rebuilt families.
-pub(super) fn parse_reports(record: &[u8]) -> Vec<Rebuilt> {
+pub(crate) fn parse_reports(record: &[u8]) -> Vec<Rebuilt> {
     let report = |line: &str| {
         let mut words = line.split(' ');
         let name = FamilyName::parse(words.next()?)?;

@@ -11,12 +11,12 @@ use rocksdb::properties::{
     NUM_RUNNING_FLUSHES,
 };
 
-use super::database::Database;
-use super::family::FamilyName;
-use crate::metrics::{DiskNumbers, StorageNumbers};
+use crate::column_family::FamilyName;
+use crate::database::Database;
+use crate::{DiskNumbers, StorageNumbers};
 
 /// Asks the database. Not for a shard's thread.
-pub(super) fn sample(database: &Database) -> StorageNumbers {
+pub(crate) fn sample(database: &Database) -> StorageNumbers {
     let db = database.db();
     let whole = |name| db.property_int_value(name).ok().flatten().unwrap_or_default();
     let (log_files, log_bytes) = log_sizes(database);
@@ -67,7 +67,7 @@ fn parse_stalls(text: &str) -> (u64, u64) {
 }
 
 /// Log files on the disk, live or about to go.
-pub(super) fn log_files(database: &Database) -> usize {
+pub(crate) fn log_files(database: &Database) -> usize {
     log_entries(database).count()
 }
 

@@ -11,20 +11,20 @@
 //! scan for longer than a step.
 
 use bytes::Bytes;
+use quorate_protocol::merkle::{Listed, item_hash};
+use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError, ScanPage, ScanRange};
+use quorate_protocol::types::PartitionId;
+use quorate_protocol::version::{first_expiry, is_reapable};
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 use rocksdb::{DBRawIterator, ReadOptions};
 
-use super::database::Database;
-use super::family::FamilyName;
-use super::flusher;
-use crate::protocol::merkle::{Listed, item_hash};
-use crate::protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError, ScanPage, ScanRange};
-use crate::protocol::types::PartitionId;
-use crate::protocol::version::{first_expiry, is_reapable};
+use crate::column_family::FamilyName;
+use crate::database::Database;
+use crate::flusher;
 
 /// A scan that is under way.
 #[derive(Debug)]
-pub(super) struct Scan {
+pub(crate) struct Scan {
     partition: PartitionId,
     /// Table and its end mark; empty for all tables.
     table: Vec<u8>,
@@ -35,7 +35,7 @@ pub(super) struct Scan {
 
 /// What came of a step.
 #[derive(Debug)]
-pub(super) enum Step {
+pub(crate) enum Step {
     /// A page for the caller.
     Page(ScanPage),
     /// Nothing found yet; another step is to be taken from where this one stopped.
@@ -43,7 +43,7 @@ pub(super) enum Step {
 }
 
 impl Scan {
-    pub(super) fn new(partition: PartitionId, range: &ScanRange) -> Self {
+    pub(crate) fn new(partition: PartitionId, range: &ScanRange) -> Self {
         let mut table = range.table.to_vec();
         if !table.is_empty() {
             table.push(0);
@@ -53,7 +53,7 @@ impl Scan {
     }
 
     /// Takes a step. Touches the disk.
-    pub(super) fn step(mut self, database: &Database) -> Result<Step, ReadError> {
+    pub(crate) fn step(mut self, database: &Database) -> Result<Step, ReadError> {
         let mut options = ReadOptions::default();
         // Pages of a scan would push what is read often out of the cache.
         options.fill_cache(false);
@@ -92,7 +92,7 @@ impl Scan {
 }
 
 /// Keys and values whose key begins with `kind`, in key order, all of them.
-pub(super) fn rows_of_kind(
+pub(crate) fn rows_of_kind(
     database: &Database,
     name: FamilyName,
     handle: &impl rocksdb::AsColumnFamilyRef,
@@ -129,7 +129,7 @@ fn listing(database: &Database, partition: PartitionId, options: ReadOptions) ->
 }
 
 /// A page of items with the hashes of what is stored. Touches the disk.
-pub(super) fn page_of_items(database: &Database, range: &ItemRange) -> Result<ItemPage, ReadError> {
+pub(crate) fn page_of_items(database: &Database, range: &ItemRange) -> Result<ItemPage, ReadError> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     match &range.until {
@@ -168,16 +168,16 @@ pub(super) fn page_of_items(database: &Database, range: &ItemRange) -> Result<It
 
 /// What a memtable has at most when it is listed and stays: some 2,000 records, each with its part of the change log
 /// and of the clock. Their size does not matter, for it is pointers that are sorted.
-pub(super) const LISTED_ENTRIES_MAX: u64 = 4000;
+pub(crate) const LISTED_ENTRIES_MAX: u64 = 4000;
 /// Up to here it costs less to sort them than to go through the memtable's buckets, which no flush spares.
 const LISTED_ENTRIES_FREE: u64 = 100;
 /// Entries that listings sort in all before their memtable is flushed.
-pub(super) const SORTED_MAX: u64 = 3 * LISTED_ENTRIES_MAX;
+pub(crate) const SORTED_MAX: u64 = 3 * LISTED_ENTRIES_MAX;
 /// Bytes of records that one page of items reads, about: a few milliseconds of a disk.
 const ITEM_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// What a read of a partition without a column family says.
-pub(super) fn missing(partition: PartitionId) -> ReadError {
+pub(crate) fn missing(partition: PartitionId) -> ReadError {
     ReadError(format!("partition {partition} has no column family on this node"))
 }
 
@@ -192,6 +192,6 @@ fn after(key: &[u8]) -> Vec<u8> {
 /// Kind and hash are before the table.
 const TABLE_OFFSET: usize = 1 + 8;
 /// Foreign keys passed between two of ours, or before a step without any ends: a few milliseconds.
-pub(super) const SKIPPED_MAX: usize = 4096;
+pub(crate) const SKIPPED_MAX: usize = 4096;
 /// Keys of a page: at most 17 MiB of the longest ones.
-pub(super) const PAGE_KEYS_MAX: usize = 4096;
+pub(crate) const PAGE_KEYS_MAX: usize = 4096;

@@ -3,11 +3,11 @@
 //! **Handles.** RocksDB finds a column family by a handle, and the crate finds the handle by name: a lock, a search
 //! among strings and a reference count, for every lookup and every key of a batch. A shard resolves its handles once,
 //! into a table by partition. A handle borrows the database, so this table borrows it too: [`ShardSeat`] owns a share
-//! of the database and goes to the shard's thread, [`ShardStorage`] borrows the seat there. `cost.rs` among the tests
+//! of the database and goes to the shard's thread, [`ShardStorage`] borrows the seat there. `timing.rs` among the tests
 //! measures what that saves.
 //!
 //! ```no_run
-//! # use quorate::storage::{Store, ShardCallbacks};
+//! # use quorate_storage::{Store, ShardCallbacks};
 //! # fn shard(store: &Store, callbacks: ShardCallbacks) {
 //! let seat = store.shard_seat(callbacks);
 //! std::thread::spawn(move || {
@@ -26,23 +26,23 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
-use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
-
-use super::callbacks::{ReadCompletion, ShardCallbacks};
-use super::column::Column;
-use super::database::{Database, Failed, is_cache_miss};
-use super::family::FamilyName;
-use super::flusher::Errand;
-use super::hints::all_hints;
-use super::items::ItemCache;
-use super::pool::{Job, Queue, Task};
-use super::scan::{Scan, missing, rows_of_kind};
-use crate::metrics::ItemCacheNumbers;
-use crate::protocol::replica::{
+use quorate_protocol::replica::{
     Batch, Digest, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage, ReadError,
     ReadId, ScanRange, Storage, change_sequence, lies_with_hints,
 };
-use crate::protocol::types::PartitionId;
+use quorate_protocol::types::PartitionId;
+use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
+
+use crate::ItemCacheNumbers;
+use crate::callbacks::{ReadCompletion, ShardCallbacks};
+use crate::cf_writer::Column;
+use crate::column_family::FamilyName;
+use crate::database::{Database, Failed, is_cache_miss};
+use crate::flusher::Errand;
+use crate::hints::all_hints;
+use crate::item_cache::ItemCache;
+use crate::read_pool::{Job, Queue, Task};
+use crate::scan::{Scan, missing, rows_of_kind};
 
 /// A turn was not committed. Nothing of it is in the database for certain, and a restart shows whether any of it is;
 /// no reply that depends on it may leave. Never retry.
@@ -90,7 +90,7 @@ pub struct ShardStorage<'seat> {
 }
 
 impl ShardSeat {
-    pub(super) fn new(
+    pub(crate) fn new(
         database: Arc<Database>,
         (queue, errands): (Arc<Queue>, Sender<Errand>),
         callbacks: ShardCallbacks,

@@ -11,26 +11,27 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use quorate_protocol::replica::holding_key;
+use quorate_protocol::types::{ClusterId, DiskId, NodeId, PartitionId};
 use rocksdb::{WriteBatch, WriteOptions};
 
-use super::boot::{self, Boot, BootError, Claim, Traces};
-use super::callbacks::ShardCallbacks;
-use super::database::{Database, Failed, SyncFn, sync_log};
-use super::directory::DataDirectory;
-use super::family::FamilyName;
-use super::flusher::{self, Flusher};
-use super::meta::{self, Meta, MetaError, MetaKeeper};
-use super::opening::{OpenError, open_database};
-use super::options::StoreOptions;
-use super::place::place_of;
-use super::pool::ReadPool;
-use super::published::Published;
-use super::rebuild::{Rebuilt, parse_reports};
-use super::shard::ShardSeat;
-use super::syncer::Syncer;
-use super::tuning::Tuning;
-use crate::protocol::replica::holding_key;
-use crate::protocol::types::{ClusterId, DiskId, NodeId, PartitionId};
+use crate::boot::{Boot, BootError, Claim, Traces};
+use crate::callbacks::ShardCallbacks;
+use crate::column_family::FamilyName;
+use crate::database::{Database, Failed, SyncFn, sync_log};
+use crate::dir_identity::place_of;
+use crate::directory::DataDirectory;
+use crate::flusher::Flusher;
+use crate::meta::{Meta, MetaError, MetaKeeper};
+use crate::open::{OpenError, open_database};
+use crate::options::StoreOptions;
+use crate::read_pool::ReadPool;
+use crate::rebuild::{Rebuilt, parse_reports};
+use crate::shard::ShardSeat;
+use crate::stats::Published;
+use crate::syncer::Syncer;
+use crate::tuning::Tuning;
+use crate::{boot, flusher, meta};
 
 /// The store was not closed cleanly; the next boot will say so. What was durable stays durable.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +52,7 @@ pub struct Store {
     pool: ReadPool,
     syncer: Syncer,
     flusher: Flusher,
-    pub(super) database: Arc<Database>,
+    pub(crate) database: Arc<Database>,
     options: StoreOptions,
     /// The clean marker was there at open.
     found_clean: bool,
@@ -71,7 +72,7 @@ impl Store {
     }
 
     /// Opens with another way to sync the log.
-    pub(super) fn open_with(options: StoreOptions, sync: SyncFn) -> Result<Self, OpenError> {
+    pub(crate) fn open_with(options: StoreOptions, sync: SyncFn) -> Result<Self, OpenError> {
         let directory = DataDirectory::open(&options.path)?;
         let mut store = Self::start(directory, options, &[], sync, Arc::default())?;
         store.found_clean = store.take_clean_marker()?;

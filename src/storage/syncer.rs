@@ -18,19 +18,20 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use super::board::Duty;
-use super::database::Database;
-use crate::protocol::types::Durability;
+use quorate_protocol::types::Durability;
+
+use crate::database::Database;
+use crate::sync_queue::Duty;
 
 /// The syncer's thread.
 #[derive(Debug)]
-pub(super) struct Syncer {
+pub(crate) struct Syncer {
     database: Arc<Database>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Syncer {
-    pub(super) fn spawn(
+    pub(crate) fn spawn(
         database: Arc<Database>,
         durability: Durability,
         interval: Duration,
@@ -43,7 +44,7 @@ impl Syncer {
     }
 
     /// Ends the thread, after the fsync that is under way.
-    pub(super) fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.database.board().stop();
         if let Some(thread) = self.thread.take() {
             thread.join().expect("the syncer does not panic");

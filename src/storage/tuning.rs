@@ -14,18 +14,18 @@ use rocksdb::{
     WriteBufferManager,
 };
 
-use super::family::FamilyName;
-use super::options::StoreOptions;
+use crate::column_family::FamilyName;
+use crate::options::StoreOptions;
 
 /// Settings of the column families of one database.
-pub(super) struct FamilyOptions {
+pub(crate) struct FamilyOptions {
     partitions: Options,
     others: Options,
 }
 
 impl FamilyOptions {
     /// Those of one column family.
-    pub(super) fn of(&self, name: FamilyName) -> &Options {
+    pub(crate) fn of(&self, name: FamilyName) -> &Options {
         match name {
             FamilyName::Partition(_) => &self.partitions,
             FamilyName::Meta | FamilyName::Hints => &self.others,
@@ -34,7 +34,7 @@ impl FamilyOptions {
 }
 
 /// What the column families of one database share.
-pub(super) struct Tuning {
+pub(crate) struct Tuning {
     cache: Cache,
     buffers: WriteBufferManager,
     write_buffer_bytes: usize,
@@ -42,7 +42,7 @@ pub(super) struct Tuning {
 }
 
 impl Tuning {
-    pub(super) fn new(options: &StoreOptions) -> Self {
+    pub(crate) fn new(options: &StoreOptions) -> Self {
         Self {
             // HyperClock has no mutex, and shards and read pool meet in it; 0 lets it size its table by itself.
             cache: Cache::new_hyper_clock_cache(options.block_cache_bytes, 0),
@@ -54,7 +54,7 @@ impl Tuning {
     }
 
     /// Settings of the database as a whole.
-    pub(super) fn database(&self) -> Options {
+    pub(crate) fn database(&self) -> Options {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
@@ -80,7 +80,7 @@ impl Tuning {
     }
 
     /// Settings of the column families.
-    pub(super) fn families(&self) -> FamilyOptions {
+    pub(crate) fn families(&self) -> FamilyOptions {
         let others = self.family(Options::default());
         let mut partitions = self.family(hashed(self.memtable_bytes()));
         // With RocksDB's four, 64 MiB of new objects rewrite the whole last level. Eight full memtables are the 128 MiB
@@ -137,7 +137,7 @@ impl Tuning {
 /// processor has when 64 memtables share it: two thirds of the time of a commit. A bucket is one or two such places,
 /// and one that grows (a key with many sort keys) becomes a skip list by itself. The price is paid by who wants keys in
 /// order: an iterator copies and sorts the memtable first. So a listing has a large memtable flushed (`scan`), and all
-/// iterators come through [`super::database::Database::rows`]: one that does not ask for the total order would see one
+/// iterators come through [`crate::database::Database::rows`]: one that does not ask for the total order would see one
 /// bucket only, in silence.
 fn hashed(memtable_bytes: usize) -> Options {
     // As text, for only so it can be told not to make a histogram of its buckets and write that to the text log, for
@@ -186,7 +186,7 @@ fn set_files(options: &mut Options, table_files_max: Option<usize>) {
 
 const MIB: u64 = 1024 * 1024;
 /// Memtables of a column family, the one that is written to included.
-pub(super) const MEMTABLES_MAX: u8 = 4;
+pub(crate) const MEMTABLES_MAX: u8 = 4;
 const MEMTABLE_BYTES_MIN: usize = 1024 * 1024;
 /// A bucket, of eight bytes, for so many bytes of a memtable at its cap, which few reach: a list of one or two then.
 /// Each idle partition pays for its buckets, 64 of them for 4 MiB.

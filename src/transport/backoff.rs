@@ -2,31 +2,30 @@
 
 use std::time::Duration;
 
+use quorate_protocol::types::backoff;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-use crate::protocol::types::backoff;
-
 /// The first wait, before jitter.
-pub(super) const WAIT_MIN: Duration = Duration::from_millis(100);
+pub(crate) const WAIT_MIN: Duration = Duration::from_millis(100);
 /// The longest wait: a node that comes back is used again within this time.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The waits of one link.
 #[derive(Debug)]
-pub(super) struct Backoff {
+pub(crate) struct Backoff {
     random: Xoshiro256PlusPlus,
     failures: u32,
 }
 
 impl Backoff {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self { random: Xoshiro256PlusPlus::seed_from_u64(seed), failures: 0 }
     }
 
     /// The wait after one more failure: 100 ms, doubled each time up to 5 s, of which a random half to whole is taken.
     /// After a node's restart its peers must not all come back in the same millisecond.
-    pub(super) fn next(&mut self) -> Duration {
+    pub(crate) fn next(&mut self) -> Duration {
         let whole = backoff(WAIT_MIN, self.failures, WAIT_MAX);
         self.failures = self.failures.saturating_add(1);
         let half = whole / 2;
@@ -35,12 +34,12 @@ impl Backoff {
     }
 
     /// A random number, for jitter elsewhere.
-    pub(super) fn jitter(&mut self) -> u64 {
+    pub(crate) fn jitter(&mut self) -> u64 {
         self.random.next_u64()
     }
 
     /// A session lasted: the next failure is a first one.
-    pub(super) fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.failures = 0;
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 /// The parts that are not finished.
-pub(super) struct Bundle<F> {
+pub(crate) struct Bundle<F> {
     parts: Vec<Part<F>>,
     /// The task that polls the bundle, once it has.
     task: Option<Waker>,
@@ -42,18 +42,18 @@ impl Wake for Bell {
 }
 
 impl<F: Future> Bundle<F> {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self { parts: Vec::new(), task: None }
     }
 
     /// Adds a part; it is polled for the first time when the bundle is polled next.
-    pub(super) fn add(&mut self, future: F) {
+    pub(crate) fn add(&mut self, future: F) {
         let task = self.task.clone().unwrap_or_else(|| Waker::noop().clone());
         self.parts.push(Part::new(Box::pin(future), task));
     }
 
     /// What the next part to finish returns. An empty bundle never finishes.
-    pub(super) async fn next(&mut self) -> F::Output {
+    pub(crate) async fn next(&mut self) -> F::Output {
         poll_fn(|context| self.poll_next(context)).await
     }
 

@@ -21,8 +21,8 @@ use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::crypto::tls13::{Hkdf, OkmBlock};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::port::Port;
-use super::settings::UDP_PAYLOAD_BYTES_MAX;
+use crate::settings::UDP_PAYLOAD_BYTES_MAX;
+use crate::udp_socket::Port;
 
 /// Bytes of a socket's buffer in each direction: 600 packets of the largest size, or what 10 Gbit/s brings in 3 ms.
 pub const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;

@@ -27,20 +27,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_pki::Renewals;
+use quorate_protocol::types::NodeId;
+use quorate_protocol::wire::{Frame, Hello, ProcessId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::backoff::{Backoff, WAIT_MAX};
-use super::conversation::{Conversation, Lanes, Listener};
-use super::gate::Gate;
-use super::greeting::connect;
-use super::lane::{Class, LaneError};
-use super::session::{Peer, Terms};
-use super::session_error::SessionError;
-use super::tally::{Event, Tally};
-use crate::pki::Renewals;
-use crate::protocol::types::NodeId;
-use crate::protocol::wire::{Frame, Hello, ProcessId};
+use crate::backoff::{Backoff, WAIT_MAX};
+use crate::backpressure::Gate;
+use crate::client_session::{Conversation, Lanes, Listener};
+use crate::frame_stream::{Class, LaneError};
+use crate::handshake::connect;
+use crate::session::{Peer, Terms};
+use crate::session_error::SessionError;
+use crate::stats::{Event, Tally};
 
 /// What an attempt connects with. Asked for anew each time, so that renewed certificates and layouts are used.
 #[derive(Debug, Clone)]
@@ -159,7 +159,7 @@ impl Link {
         }
     }
 
-    /// Sends a datagram of at most [`super::session::DATAGRAM_BYTES_MAX`]; it may be lost. Only on control links.
+    /// Sends a datagram of at most [`crate::session::DATAGRAM_BYTES_MAX`]; it may be lost. Only on control links.
     pub fn send_datagram(&self, datagram: Bytes) -> Result<(), LaneError> {
         self.peer().ok_or(LaneError::Closed)?.send_datagram(datagram)
     }

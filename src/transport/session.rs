@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_pki::tls::peer_chain;
+use quorate_pki::{Identity, Moment, PeerError, Renewals, Role, Validity};
+use quorate_protocol::types::NodeId;
+use quorate_protocol::types::limits::{CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, FRAME_BYTES_MAX};
+use quorate_protocol::wire::{Hello, Sender};
 use rustls_pki_types::CertificateDer;
 
-use super::closing::{CloseCode, close, explain};
-use super::lane::LaneError;
-use super::purse::{Allowance, Purse};
-use super::settings::{Purpose, widen};
-use crate::pki::tls::peer_chain;
-use crate::pki::{Identity, Moment, PeerError, Renewals, Role, Validity};
-use crate::protocol::types::NodeId;
-use crate::protocol::types::limits::{CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, FRAME_BYTES_MAX};
-use crate::protocol::wire::{Hello, Sender};
+use crate::close_code::{CloseCode, close, explain};
+use crate::frame_stream::LaneError;
+use crate::memory_budget::{Allowance, Purse};
+use crate::settings::{Purpose, widen};
 
-pub use super::session_error::SessionError;
+pub use crate::session_error::SessionError;
 
 /// How long TLS and hello may take, each way of connecting.
 pub const DEADLINE: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ impl Terms {
     }
 
     /// Largest frame that is taken from this sender.
-    pub(super) const fn frame_bytes_max(self, sender: Sender) -> usize {
+    pub(crate) const fn frame_bytes_max(self, sender: Sender) -> usize {
         match (self.purpose, sender) {
             (Purpose::Control, _) => CONTROL_FRAME_BYTES_MAX,
             (Purpose::Data | Purpose::Client, Sender::Node) => FRAME_BYTES_MAX,
@@ -51,15 +51,15 @@ impl Terms {
 }
 
 /// What the peer of a connection has shown of itself.
-pub(super) struct Shown {
+pub(crate) struct Shown {
     chain: Vec<CertificateDer<'static>>,
-    pub(super) identity: Identity,
+    pub(crate) identity: Identity,
     not_after: Moment,
 }
 
 impl Shown {
     /// By this connection's peer; its handshake has verified it.
-    pub(super) fn by(connection: &quinn::Connection) -> Result<Self, PeerError> {
+    pub(crate) fn by(connection: &quinn::Connection) -> Result<Self, PeerError> {
         let chain = peer_chain(connection)?;
         let leaf = chain.first().ok_or(PeerError::NoCertificate)?;
         let (identity, not_after) = (Identity::from_certificate(leaf)?, Validity::of(leaf)?.not_after);
@@ -82,7 +82,7 @@ struct Known {
 }
 
 impl Peer {
-    pub(super) fn new(connection: quinn::Connection, shown: Shown, hello: Hello, version: u8) -> Self {
+    pub(crate) fn new(connection: quinn::Connection, shown: Shown, hello: Hello, version: u8) -> Self {
         let Shown { chain, identity, not_after } = shown;
         let sender = match identity.role {
             Role::Node(_) => Sender::Node,
@@ -158,7 +158,7 @@ impl Peer {
     }
 
     /// The next datagram. Only one task of a session may ask.
-    pub(super) async fn read_datagram(&self) -> Result<Bytes, SessionError> {
+    pub(crate) async fn read_datagram(&self) -> Result<Bytes, SessionError> {
         self.0.connection.read_datagram().await.map_err(|error| SessionError::Lost(explain(&error)))
     }
 }
@@ -180,21 +180,21 @@ pub struct Purses {
 
 /// What one session may take of them.
 #[derive(Debug, Clone)]
-pub(super) struct Allowances {
-    pub(super) answers: Allowance,
-    pub(super) begun: Allowance,
+pub(crate) struct Allowances {
+    pub(crate) answers: Allowance,
+    pub(crate) begun: Allowance,
 }
 
 /// A connection that has been greeted, with the lane that the hellos went over. Run it with [`Session::serve`]
 /// (accepting side) or [`Session::converse`] (connecting side).
 #[derive(Debug)]
 pub struct Session {
-    pub(super) peer: Peer,
-    pub(super) terms: Terms,
-    pub(super) send: quinn::SendStream,
-    pub(super) receive: quinn::RecvStream,
-    pub(super) allowances: Option<Allowances>,
-    pub(super) renewals: Option<Renewals>,
+    pub(crate) peer: Peer,
+    pub(crate) terms: Terms,
+    pub(crate) send: quinn::SendStream,
+    pub(crate) receive: quinn::RecvStream,
+    pub(crate) allowances: Option<Allowances>,
+    pub(crate) renewals: Option<Renewals>,
 }
 
 impl Session {
@@ -229,7 +229,7 @@ impl Session {
     }
 
     /// Largest frame that the peer may send.
-    pub(super) fn frame_bytes_max(&self) -> usize {
+    pub(crate) fn frame_bytes_max(&self) -> usize {
         self.terms.frame_bytes_max(self.peer.sender())
     }
 }

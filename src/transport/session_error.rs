@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::closing::{CloseCode, close};
-use super::settings::AGE_MAX;
-use crate::pki::{Moment, PeerError, Role};
-use crate::protocol::types::{ClusterId, NodeId};
-use crate::protocol::wire::WireError;
+use quorate_pki::{Moment, PeerError, Role};
+use quorate_protocol::types::{ClusterId, NodeId};
+use quorate_protocol::wire::WireError;
+
+use crate::close_code::{CloseCode, close};
+use crate::settings::AGE_MAX;
 
 /// Why there is no session, or why it ended. What was on its way when it ended is unknown. A new attempt may succeed,
 /// except where the text names something to change.
@@ -86,7 +87,7 @@ pub enum SessionError {
 
 impl SessionError {
     /// The code that the connection is closed with; none when it is closed already.
-    pub(super) const fn code(&self) -> Option<CloseCode> {
+    pub(crate) const fn code(&self) -> Option<CloseCode> {
         match self {
             Self::Lost(_) | Self::Connect(_) | Self::MadeWay => None,
             Self::Unreachable(_) | Self::HelloLate(_) | Self::Deaf(_) | Self::Unfinished { .. } => {
@@ -114,7 +115,7 @@ impl SessionError {
     }
 
     /// Closes the connection for this reason, so that the peer can show it.
-    pub(super) fn end(&self, connection: &quinn::Connection) {
+    pub(crate) fn end(&self, connection: &quinn::Connection) {
         if let Some(code) = self.code() {
             close(connection, code, &self.to_string());
         }

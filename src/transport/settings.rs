@@ -15,8 +15,7 @@ use std::time::Duration;
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
-
-use crate::protocol::wire::Sender;
+use quorate_protocol::wire::Sender;
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -126,7 +125,7 @@ pub fn client_config(crypto: QuicClientConfig, purpose: Purpose, offload: Offloa
 }
 
 /// Gives an accepted connection the windows that its peer needs.
-pub(super) fn widen(connection: &quinn::Connection, purpose: Purpose, peer: Sender) {
+pub(crate) fn widen(connection: &quinn::Connection, purpose: Purpose, peer: Sender) {
     let (receive, send) = match (purpose, peer) {
         // A client asks there how the cluster is: frames without a body.
         (Purpose::Control, Sender::Client) => (NARROW_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),

@@ -23,9 +23,9 @@ use bytes::Bytes;
 use clap::Parser;
 use hdrhistogram::Histogram;
 use procfs::process::Process;
-use quorate::client::{Client, Context};
-use quorate::load::cluster::{LocalCluster, LocalOptions};
-use quorate::protocol::types::Address;
+use quorate_bench::cluster::{LocalCluster, LocalOptions};
+use quorate_client::{Client, Context};
+use quorate_protocol::types::Address;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -20,9 +20,9 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::Parser;
 use procfs::process::Process;
-use quorate::client::Client;
-use quorate::load::cluster::{Act, LocalCluster, LocalOptions};
-use quorate::protocol::types::Address;
+use quorate_bench::cluster::{Act, LocalCluster, LocalOptions};
+use quorate_client::Client;
+use quorate_protocol::types::Address;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

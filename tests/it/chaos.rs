@@ -18,15 +18,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate::client::Client;
+use quorate_client::Client;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use super::audit::audit;
-use super::fleet::{Fleet, NAMES};
-use super::load::{Attempt, CARTS, EAST, Load, SIDES, TABLE, Told, WEST, address, union};
-use super::process::Signal;
-use super::proxy::Party;
+use crate::support::fault_proxy::Party;
+use crate::support::process::Signal;
+use crate::support::proxied_cluster::{Fleet, NAMES};
+use crate::support::replica_audit::audit;
+use crate::support::workload::{Attempt, CARTS, EAST, Load, SIDES, TABLE, Told, WEST, address, union};
 
 /// By then all owners are equal and hints are gone.
 const EQUAL_WITHIN: Duration = Duration::from_secs(30);

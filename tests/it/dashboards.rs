@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate::metrics::{Kind, catalogue};
+use quorate_server::metrics::{Kind, catalogue};
 use serde_json::Value as Json;
 
 /// The dashboards, in the order in which they are read.
@@ -61,7 +61,7 @@ pub(crate) fn metrics_in(expression: &str) -> BTreeSet<&str> {
 
 /// The row of the catalogue that a name in an expression belongs to.
 fn row_of(name: &str) -> Option<&'static str> {
-    let of = |metric: &quorate::metrics::Metric| {
+    let of = |metric: &quorate_server::metrics::Metric| {
         let part = |suffix| name.strip_suffix(suffix) == Some(metric.name);
         match metric.kind {
             Kind::Histogram => part("_bucket") || part("_sum") || part("_count"),

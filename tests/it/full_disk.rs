@@ -10,9 +10,9 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use super::cluster::{Cluster, NAMES, Shape, text_of};
-use super::door::item;
-use super::until;
+use crate::support::cluster::{Cluster, NAMES, Shape, text_of};
+use crate::support::http::item;
+use crate::until;
 
 /// The disk. RocksDB takes about 30 MiB of it at first.
 const DISK_MIB: usize = 224;

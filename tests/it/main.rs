@@ -47,59 +47,50 @@
 
 #![expect(clippy::panic, reason = "a test's way to fail; clippy exempts only functions marked #[test]")]
 
-mod audit;
-mod cluster;
-mod command;
-mod door;
-mod doorstep;
-mod fleet;
-mod load;
-mod process;
-mod proxy;
-mod terminal;
-mod wire;
+mod http_fairness;
+mod support;
 
-mod batching;
-mod benching;
-mod changing;
+mod bad_peers;
+mod bad_requests;
+mod batch;
+mod bench_report;
+mod bench_run;
+mod cert_rotation;
 mod chaos;
-mod clocks;
-mod configuring;
-mod crowding;
+mod clock_skew;
+mod config;
+mod corruption;
+mod crash_recovery;
 mod dashboards;
-mod describing;
-mod developing;
-mod disks;
-mod expiring;
-mod failing;
-mod flooding;
+mod dev_command;
+mod disk_restore;
+mod file_permissions;
 mod full_disk;
-mod growing;
-mod guarding;
-mod importing;
-mod input;
-mod judging;
-mod modelling;
+mod hinted_handoff;
+mod import_export;
+mod kv;
+mod layout_errors;
+mod merkle_restart;
 mod objects;
-mod observing;
-mod pace;
+mod openapi;
+mod overload;
 mod production;
-mod ranging;
-mod refusals;
-mod renewing;
-mod rotting;
+mod prometheus;
+mod quic_fairness;
+mod range;
+mod rebalance;
+mod rebalance_speed;
+mod records_rows;
 mod s3;
-mod seeing;
+mod sd_notify;
+mod sets;
 mod slow_peer;
-mod standing_in;
-mod storing;
-mod strangers;
-mod supervising;
-mod tabling;
-mod trees;
-mod units;
+mod startup_errors;
+mod status_output;
+mod systemd_units;
+mod tables;
+mod ttl;
 mod upgrading;
-mod valuing;
 
 use std::time::{Duration, Instant};
 
@@ -128,6 +119,6 @@ pub(crate) fn until_within<T>(deadline: Duration, what: &str, mut look: impl FnM
 
 #[test]
 fn help_is_given_and_is_no_error() {
-    let ran = command::Invocation::new().args(["--help"]).run();
+    let ran = support::command::Invocation::new().args(["--help"]).run();
     ran.expect_code(0);
 }

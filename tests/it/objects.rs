@@ -1,17 +1,16 @@
 //! Objects of any size, stored and fetched while nodes die under them.
 
-use std::fs;
-use std::io;
 use std::sync::{Arc, Mutex};
+use std::{fs, io};
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
-use quorate::client::Client;
-use quorate::model::objects::{Labels, ObjectError};
+use quorate_client::Client;
+use quorate_model::objects::{Labels, ObjectError};
 
-use super::clocks::set_clock;
-use super::cluster::{Cluster, Shape, runtime, text_of};
-use super::until;
+use crate::clock_skew::set_clock;
+use crate::support::cluster::{Cluster, Shape, runtime, text_of};
+use crate::until;
 
 const MIB: usize = 1 << 20;
 const PIECE: usize = 300_000;
@@ -152,7 +151,7 @@ fn interrupted_transfers_go_on_where_they_were() {
 
 /// How many chunks the cluster has.
 fn chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<usize, String> {
-    let table = quorate::protocol::types::TableName::new("quorate.object-chunks".into()).expect("a good name");
+    let table = quorate_protocol::types::TableName::new("quorate.object-chunks".into()).expect("a good name");
     let mut scan = client.scan(Some(&table));
     let mut count = 0;
     while runtime.block_on(scan.next()).map_err(|error| error.to_string())?.is_some() {

@@ -10,17 +10,17 @@
 //! | `scp` | copies into their files; there is no ssh between them |
 //! | `cluster change` | typed twice, the second time with the `--commit` that the first one has printed |
 //!
-//! Everything else is what the commands say: apt, systemctl, quorate. How the machines are made is in `world.sh`. They
+//! Everything else is what the commands say: apt, systemctl, quorate. How the machines are made is in `containers.sh`. They
 //! are made by root (or `sudo -n`), because only root may mount, and they end with their process space.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-use super::cluster::text_of;
-use super::command::shell_within;
-use super::process::PROGRAM;
 use std::time::Duration;
+
+use crate::support::cluster::text_of;
+use crate::support::command::shell_within;
+use crate::support::process::PROGRAM;
 
 /// At most so many commands, says the issue of a newcomer's patience.
 const COMMANDS_MAX: usize = 10;
@@ -202,7 +202,7 @@ fn readme_runs_in_production_as_it_is_written() {
     let typed: Vec<String> = commands.iter().map(|(who, command)| format!("{who}\t{command}\n")).collect();
     let typed = typed.concat();
     let (typed, checks) = (file("commands", &typed), file("checks", CHECKS));
-    let world = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/world.sh");
+    let world = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/containers.sh");
     let inside = format!("{} {PROGRAM} {} {typed} {checks}", text_of(directory.path()), text_of(&package));
     let line = format!(
         "if test \"$(id -u)\" -ne 0; then root='sudo -n'; fi; \

@@ -4,9 +4,9 @@ use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 
-use super::cluster::{Cluster, NAMES, Shape};
-use super::command::{Invocation, Ran, shell_within};
-use super::until;
+use crate::support::cluster::{Cluster, NAMES, Shape};
+use crate::support::command::{Invocation, Ran, shell_within};
+use crate::until;
 
 /// Long enough for a backup on a busy machine.
 const WITHIN: std::time::Duration = std::time::Duration::from_secs(300);
@@ -72,13 +72,13 @@ impl Doors {
 
 #[test]
 fn boto3_finds_all_that_there_is_and_is_told_what_is_not() {
-    Doors::open(Shape::SMALL).tour("boto3_tour.py");
+    Doors::open(Shape::SMALL).tour("s3_boto3.py");
 }
 
 #[test]
 fn strangers_are_answered_and_change_nothing_and_no_secret_is_told() {
     let mut doors = Doors::open(Shape::SMALL);
-    doors.tour("s3_strangers.py");
+    doors.tour("s3_bad_requests.py");
     for node in 0..doors.cluster.nodes.len() {
         assert!(doors.cluster.nodes[node].is_running());
         let (log, metrics) = (doors.cluster.nodes[node].log(), doors.cluster.door(node).get("/metrics").to_string());
@@ -152,7 +152,7 @@ fn file_with_its_trailer_goes_in_and_out_over_tls_and_plain_http_is_told_what_is
 
 /// More connections than a door has places.
 const CROWD: usize = 1_200;
-/// Places of a door, as `src/ARCHITECTURE.md` says.
+/// Places of a door, as `src/docs/architecture.md` says.
 const PLACES: usize = 1_024;
 
 #[test]

@@ -7,9 +7,9 @@ use std::fmt::Write as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, Shape};
-use super::door::{Door, item};
-use super::process::Signal;
+use crate::support::cluster::{Cluster, Shape};
+use crate::support::http::{Door, item};
+use crate::support::process::Signal;
 
 /// Rounds of each kind.
 const ROUNDS: usize = 4;

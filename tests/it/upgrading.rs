@@ -7,15 +7,15 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate::pki::authority::{AUTHORITY_LIFETIME, LEAF_LIFETIME, random_node};
-use quorate::pki::{Authority, Moment, Role};
-use quorate::protocol::types::{ClusterId, NodeId};
+use quorate_pki::authority::{AUTHORITY_LIFETIME, LEAF_LIFETIME, random_node};
+use quorate_pki::{Authority, Moment, Role};
+use quorate_protocol::types::{ClusterId, NodeId};
 
-use super::cluster::{Cluster, Shape, runtime, text_of};
-use super::door::item;
-use super::growing::{TABLE, Writers, change, cluster_command, progress, value};
-use super::load::address;
-use super::{until, until_within};
+use crate::rebalance::{TABLE, Writers, change, cluster_command, progress, value};
+use crate::support::cluster::{Cluster, Shape, runtime, text_of};
+use crate::support::http::item;
+use crate::support::workload::address;
+use crate::{until, until_within};
 
 /// Who the store belongs to.
 const CLUSTER: ClusterId = ClusterId::new(0x24e5_afb6_a954_4eea_35c2_bc1d_787f_23b2);
@@ -113,9 +113,9 @@ fn nodes_of_version_0_1_are_replaced_one_by_one_under_load() {
             _ => plan,
         };
         refused.complains(&["upgrade every member first"]);
-        cluster.nodes[node].signal(super::process::Signal::TERM);
+        cluster.nodes[node].signal(crate::support::process::Signal::TERM);
         assert_eq!(cluster.nodes[node].ended().code(), Some(0));
-        cluster.nodes[node].run_program(super::process::PROGRAM);
+        cluster.nodes[node].run_program(crate::support::process::PROGRAM);
         cluster.start_node(node);
         cluster.connected(&[0, 1, 2]);
         // An owner that runs version 0.1 does not know writes that replace what is there.

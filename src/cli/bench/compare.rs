@@ -7,18 +7,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use quorate_bench::cluster::LocalOptions;
+use quorate_bench::compare::{Case, Comparison, Line, Metric, Side, Verdict};
+use quorate_bench::compare_builds::take_turns;
+use quorate_bench::report::{Report, Run};
+use quorate_bench::versus::Contest;
+use quorate_client::REQUEST_TIMEOUT;
 
 use super::super::connection::block_on;
-use super::super::outcome::{Outcome, UsageError};
-use super::super::screen::{self, Paint, paint};
+use super::super::exit_code::{Outcome, UsageError};
+use super::super::output;
+use super::super::output::{Paint, paint};
 use super::table::grid;
 use super::target::{connect, start, until_interrupted};
-use crate::client::REQUEST_TIMEOUT;
-use crate::load::builds::take_turns;
-use crate::load::cluster::LocalOptions;
-use crate::load::compare::{Case, Comparison, Line, Metric, Side, Verdict};
-use crate::load::report::{Report, Run};
-use crate::load::versus::Contest;
 
 /// Compare two reports or two builds, and say what is better or worse beyond the noise.
 ///
@@ -80,7 +81,7 @@ pub(super) fn run(args: &CompareArgs) -> anyhow::Result<Outcome> {
             return Err(UsageError(text).into());
         }
     };
-    screen::print(render(&compared).as_bytes())?;
+    output::print(render(&compared).as_bytes())?;
     Ok(if compared.count(Verdict::Worse) > 0 { Outcome::Failed } else { Outcome::Done })
 }
 
@@ -125,9 +126,9 @@ impl CompareArgs {
         let servers = [before.watched(), after.watched()];
         let mut pairs = Vec::new();
         for contest in &contests {
-            screen::note(&format!("{} B: both are loaded", contest.value_bytes));
+            output::note(&format!("{} B: both are loaded", contest.value_bytes));
             let clusters = [(&clients[0], &servers[0][..]), (&clients[1], &servers[1][..])];
-            let tell = |round| screen::note(&format!("  {round} of {} rounds", contest.rounds));
+            let tell = |round| output::note(&format!("  {round} of {} rounds", contest.rounds));
             let taken = take_turns(contest, clusters, tell).await;
             // A server that has ended by itself is the reason of whatever else went wrong.
             before.check()?;

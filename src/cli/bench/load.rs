@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::Args;
+use quorate_bench::keys::ZIPF_EXPONENT;
+use quorate_bench::settings::{Keys, Mix, Pace, Settings, ValueSize};
+use quorate_bench::ycsb::Workload;
+use quorate_client::REQUEST_TIMEOUT;
 
-use super::super::outcome::UsageError;
+use super::super::exit_code::UsageError;
 use super::super::request::timeout;
-use crate::client::REQUEST_TIMEOUT;
-use crate::load::keys::ZIPF_EXPONENT;
-use crate::load::mix::Workload;
-use crate::load::settings::{Keys, Mix, Pace, Settings, ValueSize};
 
 /// Requests in flight of a closed loop, unless it is said.
 const IN_FLIGHT_CLOSED: usize = 64;

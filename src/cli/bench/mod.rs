@@ -1,12 +1,11 @@
 //! `quorate bench`: what a cluster does under load, and what that costs.
 
-mod assist;
+mod baseline;
 mod compare;
-mod floor;
+mod html;
 mod load;
-mod output;
-mod page;
 mod progress;
+mod report_output;
 mod run;
 mod search;
 mod suite;
@@ -14,18 +13,19 @@ mod table;
 mod target;
 mod timeline;
 mod versus;
+mod worker;
 
 use clap::{Args, Subcommand};
 
 use super::connection::Contact;
-use super::outcome::Outcome;
+use super::exit_code::Outcome;
 
 /// Measure a cluster under load.
 ///
 /// The generator shares nothing with the cluster but the machine: in a local run every figure stands beside the CPU
 /// that each process used for it.
 #[derive(Debug, Args)]
-pub struct BenchArgs {
+pub(crate) struct BenchArgs {
     #[command(subcommand)]
     what: BenchWhat,
 }
@@ -36,27 +36,27 @@ enum BenchWhat {
     Search(Box<search::SearchArgs>),
     Timeline(Box<timeline::TimelineArgs>),
     Suite(suite::SuiteArgs),
-    Floor(floor::FloorArgs),
+    Floor(baseline::FloorArgs),
     Versus(versus::VersusArgs),
     Compare(compare::CompareArgs),
-    Page(page::PageArgs),
-    Assist(assist::AssistArgs),
+    Page(html::PageArgs),
+    Assist(worker::AssistArgs),
 }
 
 /// Runs the subcommand.
 ///
 /// # Errors
 /// No usable profile, a cluster that does not answer, settings that no run can be made of.
-pub fn run(args: &BenchArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &BenchArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     match &args.what {
         BenchWhat::Run(args) => run::run(args, contact),
         BenchWhat::Search(args) => search::run(args, contact),
         BenchWhat::Timeline(args) => timeline::run(args),
         BenchWhat::Suite(args) => suite::run(args),
-        BenchWhat::Floor(args) => floor::run(args),
+        BenchWhat::Floor(args) => baseline::run(args),
         BenchWhat::Versus(args) => versus::run(args),
         BenchWhat::Compare(args) => compare::run(args),
-        BenchWhat::Page(args) => page::run(args),
-        BenchWhat::Assist(args) => assist::run(args, contact),
+        BenchWhat::Page(args) => html::run(args),
+        BenchWhat::Assist(args) => worker::run(args, contact),
     }
 }

@@ -3,10 +3,11 @@
 use std::io::{self, IsTerminal as _};
 use std::time::Instant;
 
-use super::super::meter::Meter;
-use super::super::screen;
-use crate::load::report::Second;
-use crate::load::watch::{Phase, Progress, Watch};
+use quorate_bench::observer::{Phase, Progress, Watch};
+use quorate_bench::report::Second;
+
+use super::super::output;
+use super::super::progress_bar::Meter;
 
 /// Shows the phases of a run one after the other.
 #[derive(Default)]
@@ -51,7 +52,7 @@ impl Watch for Show {
 /// Where there is no bar, the beginning of a phase is told in words.
 fn note(text: &str) {
     if !io::stderr().is_terminal() {
-        screen::note(text);
+        output::note(text);
     }
 }
 

@@ -1,18 +1,17 @@
 //! `quorate bench run`: one load, once or several times.
 
 use clap::Args;
+use quorate_bench::report::{Cluster, Report, Run};
+use quorate_bench::run::Preparation;
+use quorate_bench::settings::Settings;
 
 use super::super::connection::Contact;
-use super::super::outcome::Outcome;
-use super::floor;
+use super::super::exit_code::Outcome;
 use super::load::LoadArgs;
-use super::output::OutputArgs;
 use super::progress::Show;
-use super::table;
+use super::report_output::OutputArgs;
 use super::target::{LocalArgs, Target, on_local, on_running};
-use crate::load::report::{Cluster, Report, Run};
-use crate::load::run::Preparation;
-use crate::load::settings::Settings;
+use super::{baseline, table};
 
 /// Load a cluster, and measure rate, latencies and cost.
 ///
@@ -63,9 +62,9 @@ pub(super) fn run(args: &RunArgs, contact: &Contact) -> anyhow::Result<Outcome> 
         settings.timeout = contact.options(args.load.timeout)?.timeouts.request;
         on_running(contact, args.load.timeout, async |target| args.runs(target, &settings).await)?
     };
-    let mut report = Report::new(cluster, runs);
+    let mut report = Report::new(cluster, runs, crate::COMMIT);
     if args.floor.unwrap_or(args.local) {
-        report.floor = floor::beside(&report, args.cluster.dir.as_deref(), floor::TIME)?;
+        report.floor = baseline::beside(&report, args.cluster.dir.as_deref(), baseline::TIME)?;
     }
     args.output.publish(&report, table::render)
 }

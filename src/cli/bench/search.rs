@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use clap::Args;
+use quorate_bench::max_rate::{Outcome as Step, Search, SearchPlan, Terms};
+use quorate_bench::report::{Cluster, Report, Run};
+use quorate_bench::run::Preparation;
+use quorate_bench::settings::{Pace, Settings};
 
 use super::super::connection::Contact;
-use super::super::outcome::{Outcome, UsageError};
-use super::super::screen;
+use super::super::exit_code::{Outcome, UsageError};
+use super::super::output;
 use super::load::{LoadArgs, time};
-use super::output::OutputArgs;
 use super::progress::Show;
+use super::report_output::OutputArgs;
 use super::table;
 use super::target::{LocalArgs, Target, on_local, on_running};
-use crate::load::report::{Cluster, Report, Run};
-use crate::load::run::Preparation;
-use crate::load::search::{Outcome as Step, Search, SearchPlan, Terms};
-use crate::load::settings::{Pace, Settings};
 
 /// Find the highest rate at which a cluster answers 99 of 100 requests within a time.
 ///
@@ -67,7 +67,7 @@ pub(super) fn run(args: &SearchArgs, contact: &Contact) -> anyhow::Result<Outcom
         settings.timeout = contact.options(args.load.timeout)?.timeouts.request;
         on_running(contact, args.load.timeout, async |target| args.search(target, &settings).await)?
     };
-    let report = Report::new(cluster, runs);
+    let report = Report::new(cluster, runs, crate::COMMIT);
     let bound = humantime::format_duration(args.p99);
     args.output.publish(&report, |report| {
         let found = match best {
@@ -124,7 +124,7 @@ impl SearchArgs {
                 Step::Met => "met".to_owned(),
                 Step::Failed(why) => format!("not met: {why}"),
             };
-            screen::note(&format!("{rate:.0}/s: {word}"));
+            output::note(&format!("{rate:.0}/s: {word}"));
             runs.push(run);
         }
         Ok((target.cluster.clone(), runs, search.best()))

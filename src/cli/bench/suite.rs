@@ -3,17 +3,17 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_bench::cluster::LocalOptions;
+use quorate_bench::report::{Cluster, Report, Run};
+use quorate_bench::run::{Preparation, prepare, run as load};
+use quorate_bench::settings::Settings;
+use quorate_bench::suite::Suite;
 
-use super::super::outcome::Outcome;
-use super::super::screen;
+use super::super::exit_code::Outcome;
+use super::super::output;
 use super::progress::Show;
 use super::target::{LocalArgs, Target, on_local};
-use super::{floor, output, table};
-use crate::load::cluster::LocalOptions;
-use crate::load::report::{Cluster, Report, Run};
-use crate::load::run::{Preparation, prepare, run as load};
-use crate::load::settings::Settings;
-use crate::load::suite::Suite;
+use super::{baseline, report_output, table};
 
 /// Measure puts and gets on a local cluster, always the same ones: three minutes, a table, a report and a page.
 ///
@@ -59,13 +59,13 @@ pub(super) fn run(args: &SuiteArgs) -> anyhow::Result<Outcome> {
     let Some(mut cluster) = cluster else { return Ok(Outcome::Failed) };
     cluster.durability.sort();
     cluster.durability.dedup();
-    let mut report = Report::new(cluster, runs);
-    report.floor = floor::beside(&report, args.dir.as_deref(), suite.floor_time)?;
+    let mut report = Report::new(cluster, runs, crate::COMMIT);
+    report.floor = baseline::beside(&report, args.dir.as_deref(), suite.floor_time)?;
     let (json, html) = (args.out_dir.join("report.json"), args.out_dir.join("report.html"));
-    output::write(&report, Some(&json), Some(&html))?;
-    screen::print(table::render_suite(&report).as_bytes())?;
-    screen::note(&format!("wrote {} and {}", json.display(), html.display()));
-    Ok(output::outcome(&report))
+    report_output::write(&report, Some(&json), Some(&html))?;
+    output::print(table::render_suite(&report).as_bytes())?;
+    output::note(&format!("wrote {} and {}", json.display(), html.display()));
+    Ok(report_output::outcome(&report))
 }
 
 impl SuiteArgs {
@@ -81,7 +81,7 @@ impl SuiteArgs {
             LocalArgs { durability: Some(durability.to_owned()), server: self.server.clone(), dir: self.dir.clone() };
         let options: LocalOptions = local.options();
         let last = suite.sizes.last().copied().unwrap_or_default();
-        on_local(&options, crate::client::REQUEST_TIMEOUT, async |target| {
+        on_local(&options, quorate_client::REQUEST_TIMEOUT, async |target| {
             let mut runs = Vec::new();
             if durability == "sync" {
                 runs.extend(series(target, vec![suite.synced(last)], number, teller).await?);
@@ -133,6 +133,6 @@ struct Teller {
 impl Teller {
     fn tell(&mut self, name: &str) {
         self.done += 1;
-        screen::note(&format!("{} of {}: {name}", self.done, self.total));
+        output::note(&format!("{} of {}: {name}", self.done, self.total));
     }
 }

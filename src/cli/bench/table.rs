@@ -12,12 +12,13 @@
 
 use std::fmt::Write as _;
 
-use super::super::screen::{Paint, paint};
-use crate::load::compare::OTHERS_MAX;
-use crate::load::mix::Kind;
-use crate::load::recovery::{Recovery, recoveries};
-use crate::load::report::{ALL, Cluster, Distribution, Floor, Machine, Operations, Report, Run};
-use crate::load::settings::Pace;
+use quorate_bench::compare::OTHERS_MAX;
+use quorate_bench::recovery::{Recovery, recoveries};
+use quorate_bench::report::{ALL, Cluster, Distribution, Floor, Machine, Operations, Report, Run};
+use quorate_bench::settings::Pace;
+use quorate_bench::ycsb::Kind;
+
+use super::super::output::{Paint, paint};
 
 /// The percentiles that are shown, as shares and by name.
 const SHARES: [(f64, &str); 5] = [(0.5, "p50"), (0.9, "p90"), (0.99, "p99"), (0.999, "p99.9"), (0.9999, "p99.99")];

@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
+use quorate_bench::cluster::{LocalCluster, LocalOptions};
+use quorate_bench::environment::Located;
+use quorate_bench::multi_process::{Companion, run_together};
+use quorate_bench::observer::{Watch, Watched};
+use quorate_bench::report::{Cluster, Run};
+use quorate_bench::run::Preparation;
+use quorate_bench::settings::Settings;
+use quorate_client::Client;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::super::connection::{Contact, block_on};
-use super::super::outcome::UsageError;
-use super::super::screen;
-use crate::client::Client;
-use crate::load::cluster::{LocalCluster, LocalOptions};
-use crate::load::place::Located;
-use crate::load::processes::{Companion, run_together};
-use crate::load::report::{Cluster, Run};
-use crate::load::run::Preparation;
-use crate::load::settings::Settings;
-use crate::load::watch::{Watch, Watched};
+use super::super::exit_code::UsageError;
+use super::super::output;
 
 /// How a local cluster is made.
 #[derive(Debug, Clone, Default, Args)]
@@ -122,7 +122,7 @@ pub(super) fn on_local<T>(
 /// Starts a local cluster.
 pub(super) async fn start(options: &LocalOptions) -> anyhow::Result<LocalCluster> {
     let LocalOptions { nodes, durability, .. } = options;
-    screen::note(&format!("starting a local cluster: {nodes} server processes, durability {durability}"));
+    output::note(&format!("starting a local cluster: {nodes} server processes, durability {durability}"));
     Ok(LocalCluster::start(options).await?)
 }
 

@@ -1,20 +1,20 @@
 //! `quorate bench timeline`: what users notice when nodes of a cluster die, stand still and come back.
 
 use clap::Args;
+use quorate_bench::cluster::Act;
+use quorate_bench::fault_script::{Cue, Deed, Script, Stage};
+use quorate_bench::observer::{Progress, Watch, Watched};
+use quorate_bench::report::Report;
+use quorate_bench::run::Preparation;
+use quorate_bench::settings::Settings;
 
 use super::super::connection::block_on;
-use super::super::outcome::{Outcome, UsageError};
+use super::super::exit_code::{Outcome, UsageError};
 use super::load::LoadArgs;
-use super::output::OutputArgs;
 use super::progress::Show;
+use super::report_output::OutputArgs;
 use super::table;
 use super::target::{LocalArgs, connect, local_target, start, until_interrupted};
-use crate::load::cluster::Act;
-use crate::load::report::Report;
-use crate::load::run::Preparation;
-use crate::load::script::{Cue, Deed, Script, Stage};
-use crate::load::settings::Settings;
-use crate::load::watch::{Progress, Watch, Watched};
 
 /// Load a local cluster while nodes are killed, stopped and started again, and show it second by second.
 ///
@@ -85,7 +85,7 @@ impl TimelineArgs {
         let (_local, events) = stage.end()?;
         let mut run = run?;
         run.events = events;
-        Ok(Report::new(cluster, vec![run]))
+        Ok(Report::new(cluster, vec![run], crate::COMMIT))
     }
 }
 

@@ -5,18 +5,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use quorate_bench::cluster::LocalOptions;
+use quorate_bench::redis::{Redis, RedisOptions};
+use quorate_bench::versus::{Contest, Entrant, Standing, compare};
+use quorate_client::REQUEST_TIMEOUT;
 use serde_json::json;
 
 use super::super::connection::block_on;
-use super::super::outcome::{Outcome, UsageError};
-use super::super::screen;
+use super::super::exit_code::{Outcome, UsageError};
+use super::super::output;
 use super::load::time;
 use super::table::{grid, time as latency};
 use super::target::{connect, start, until_interrupted};
-use crate::client::REQUEST_TIMEOUT;
-use crate::load::cluster::LocalOptions;
-use crate::load::redis::{Redis, RedisOptions};
-use crate::load::versus::{Contest, Entrant, Standing, compare};
 
 /// Hold this store against another one, on this machine and in one sitting.
 #[derive(Debug, Args)]
@@ -87,9 +87,9 @@ pub(super) fn run(args: &VersusArgs) -> anyhow::Result<Outcome> {
         found.extend(block_on(until_interrupted(args.on_one_pair(durability, fsync)))?);
     }
     if args.json {
-        screen::print_json(&json!(found.iter().map(entry).collect::<Vec<_>>()))?;
+        output::print_json(&json!(found.iter().map(entry).collect::<Vec<_>>()))?;
     } else {
-        screen::print(render(&found, args.in_flight).as_bytes())?;
+        output::print(render(&found, args.in_flight).as_bytes())?;
     }
     Ok(Outcome::Done)
 }
@@ -118,11 +118,11 @@ impl RedisArgs {
         let mut found = Vec::new();
         for contest in self.contests() {
             let value_bytes = contest.value_bytes;
-            screen::note(&format!("{value_bytes} B, {durability} beside appendfsync {fsync}: both are loaded"));
+            output::note(&format!("{value_bytes} B, {durability} beside appendfsync {fsync}: both are loaded"));
             let slices = Entrant::ALL.len() * usize::try_from(self.rounds).unwrap_or(1);
             let tell = |done: usize| {
                 if done.is_multiple_of(Entrant::ALL.len()) {
-                    screen::note(&format!("  {done} of {slices} slices"));
+                    output::note(&format!("  {done} of {slices} slices"));
                 }
             };
             let outcome = compare(&contest, (&client, &local.watched()), &redis, tell).await;
@@ -184,8 +184,9 @@ fn row(found: &Standing, entrant: Entrant) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_bench::versus::Slice;
+
     use super::*;
-    use crate::load::versus::Slice;
 
     #[test]
     fn ratios_stand_beside_what_they_are_of() {

@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use anyhow::Context;
-
-use crate::pki::Leaf;
-use crate::pki::authority::Authority;
+use quorate_pki::Leaf;
+use quorate_pki::authority::Authority;
 
 pub(super) fn authority(dir: &Path) -> anyhow::Result<Authority> {
     Authority::load(dir)

@@ -3,13 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use quorate_pki::authority::{LEAF_LIFETIME, LeafFiles, hosts_of};
+use quorate_pki::{Identity, Moment, Role, pem, revocation};
+use quorate_protocol::types::NodeId;
 
 use super::files::{authority, write};
 use super::lifetime::Lifetime;
-use crate::pki::authority::{LEAF_LIFETIME, LeafFiles, hosts_of};
-use crate::pki::revocation;
-use crate::pki::{Identity, Moment, Role, pem};
-use crate::protocol::types::NodeId;
 
 /// Issues a certificate of the same identity and hosts again, in place of the one that is there.
 pub(super) fn renew(

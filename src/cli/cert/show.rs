@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use quorate_pki::summary::{Described, describe, describe_list};
+use quorate_pki::{Moment, pem};
 
 use super::lifetime::DAY;
-use crate::pki::description::{Described, describe, describe_list};
-use crate::pki::{Moment, pem};
 
 /// Describes files, or all of a directory. Fails when one of the certificates ends within a time.
 pub(super) fn show(dir: &Path, files: Vec<PathBuf>, within: Option<Duration>, now: Moment) -> anyhow::Result<String> {

@@ -1,9 +1,9 @@
 //! Tests of `cli::cert`: what it makes, what it refuses, and in which words.
 
-use super::*;
 use clap::Parser;
+use quorate_pki::Credentials;
 
-use crate::pki::Credentials;
+use super::*;
 
 const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 const NODE: &str = "fedcba9876543210fedcba9876543210";

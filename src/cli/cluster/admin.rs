@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use quorate_client::Control;
+use quorate_pki::{Credentials, Role};
+use quorate_protocol::ring::Charter;
 
 use crate::cli::connection::Contact;
 use crate::cli::request::timeout;
-use crate::client::Control;
-use crate::pki::{Credentials, Role};
-use crate::protocol::ring::Charter;
 
 /// Who changes the cluster: three files, or a directory and a name as `quorate cert admin` leaves them.
 #[derive(Debug, Args)]

@@ -14,22 +14,22 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use quorate_client::Control;
+use quorate_pki::{Credentials, Role};
+use quorate_protocol::ring::Charter;
+use quorate_protocol::wire::NodeState;
 
 use super::super::connection::{Contact, block_on};
-use super::super::outcome::Outcome;
-use super::super::screen;
+use super::super::exit_code::Outcome;
+use super::super::output;
 use super::admin::{MemberArgs, charter_of, dial_any};
-use super::difference::newest_change;
-use super::loss;
+use super::desired::Wish;
+use super::diff::newest_change;
 use super::members::{ask_all, spread, tell_all};
-use super::named::Named;
+use super::name_value::Named;
 use super::plan::plan;
 use super::progress::settled_by;
-use super::wish::{self, Wish};
-use crate::client::Control;
-use crate::pki::{Credentials, Role};
-use crate::protocol::ring::Charter;
-use crate::protocol::wire::NodeState;
+use super::{data_loss, desired};
 
 /// Add and remove nodes, or give them another share, while the cluster serves.
 ///
@@ -97,19 +97,19 @@ impl Name {
 
 impl PauseArgs {
     pub(super) fn run(self, contact: &Contact) -> anyhow::Result<Outcome> {
-        follow_up(self.member, contact, |now, author| wish::paused(now, true, author))
+        follow_up(self.member, contact, |now, author| desired::paused(now, true, author))
     }
 }
 
 impl ResumeArgs {
     pub(super) fn run(self, contact: &Contact) -> anyhow::Result<Outcome> {
-        follow_up(self.member, contact, |now, author| wish::paused(now, false, author))
+        follow_up(self.member, contact, |now, author| desired::paused(now, false, author))
     }
 }
 
 impl UndoArgs {
     pub(super) fn run(self, contact: &Contact) -> anyhow::Result<Outcome> {
-        follow_up(self.member, contact, |now, author| wish::undone(now, author).map(Some))
+        follow_up(self.member, contact, |now, author| desired::undone(now, author).map(Some))
     }
 }
 
@@ -132,7 +132,7 @@ fn follow_up(
             }
         };
         control.close().await;
-        screen::print(text.as_bytes())?;
+        output::print(text.as_bytes())?;
         Ok(Outcome::Done)
     })
 }
@@ -201,7 +201,7 @@ async fn change(
             let wanted = next.as_ref().unwrap_or(&now).layout().id();
             writeln!(text, "nothing was changed; to do it, the same again with  --commit {wanted}")?;
         }
-        screen::print(text.as_bytes())?;
+        output::print(text.as_bytes())?;
         return Ok(Outcome::Done);
     }
     if next.is_some() && *consent != Consent::Whatever {
@@ -224,7 +224,7 @@ async fn change(
         newcomer.control.close().await;
     }
     control.close().await;
-    screen::print(text.as_bytes())?;
+    output::print(text.as_bytes())?;
     Ok(Outcome::Done)
 }
 
@@ -241,7 +241,7 @@ async fn preview(
     let dead = before.members().iter().filter(|member| after.member(member.id).is_none());
     let told = ask_all(after.members().iter().chain(dead), credentials, timeout).await;
     if wish.dead {
-        loss::refuse(now, next.register(), &settled_by(now.layout(), &told))?;
+        data_loss::refuse(now, next.register(), &settled_by(now.layout(), &told))?;
     }
     plan(now, next, &told)
 }
@@ -289,9 +289,10 @@ async fn greet(
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::ring::{Layout, Member, Parameters, Roster, Seat};
+    use quorate_protocol::types::NodeId;
+
     use super::*;
-    use crate::protocol::ring::{Layout, Member, Parameters, Roster, Seat};
-    use crate::protocol::types::NodeId;
 
     /// The same nodes, of which the first gets another weight.
     fn weighed(from: &Charter, weight: u32, author: &str) -> Charter {

@@ -1,8 +1,8 @@
 //! How people name members: by label. One that is gone may have its label taken by another since; then its id names it,
 //! so that nobody gives up the living for the dead.
 
-use crate::protocol::ring::{Member, Register};
-use crate::protocol::types::NodeId;
+use quorate_protocol::ring::{Member, Register};
+use quorate_protocol::types::NodeId;
 
 /// Whether a name on the command line means this member.
 pub(super) fn is_called(member: &Member, name: &str) -> bool {
@@ -23,8 +23,9 @@ pub(super) fn labels_of(register: &Register, nodes: impl IntoIterator<Item = Nod
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::ring::{Gone, LayoutId, Roster, Word};
+
     use super::*;
-    use crate::protocol::ring::{Gone, LayoutId, Roster, Word};
 
     #[test]
     fn dead_member_whose_label_another_has_is_named_by_its_id() {

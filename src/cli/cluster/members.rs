@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::ensure;
+use quorate_client::Control;
+use quorate_pki::Credentials;
+use quorate_protocol::ring::{Charter, Layout, LayoutId, Member, Parameters};
+use quorate_protocol::types::NodeId;
+use quorate_protocol::wire::{NodeMoves, NodeStatus};
 use tokio::task::JoinSet;
 
 use super::label::labels_of;
-use crate::client::Control;
-use crate::pki::Credentials;
-use crate::protocol::ring::{Charter, Layout, LayoutId, Member, Parameters};
-use crate::protocol::types::NodeId;
-use crate::protocol::wire::{NodeMoves, NodeStatus};
 
 /// What a member says of itself; nothing while it does not answer.
 #[derive(Debug, Default)]
@@ -118,8 +118,9 @@ pub(super) fn spread(wanted: &Charter, told: &BTreeMap<NodeId, Option<Charter>>)
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::ring::{Roster, Seat};
+
     use super::*;
-    use crate::protocol::ring::{Roster, Seat};
 
     fn cluster() -> Charter {
         let member = |id: u16| Member {

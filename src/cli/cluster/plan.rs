@@ -5,16 +5,16 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::ensure;
+use quorate_protocol::ring::{Charter, Layout, is_too_coarse};
+use quorate_protocol::types::{NodeId, PartitionId};
+use quorate_protocol::wire::NodeStatus;
 
-use super::super::figures;
-use super::super::screen::{self, Colours};
-use super::super::table::{Cell, Column, Table};
+use super::super::output::Colours;
+use super::super::text_table::{Cell, Column, Table};
+use super::super::{output, units};
+use super::data_loss;
 use super::label::{label_of, labels_of};
-use super::loss;
 use super::members::Told;
-use crate::protocol::ring::{Charter, Layout, is_too_coarse};
-use crate::protocol::types::{NodeId, PartitionId};
-use crate::protocol::wire::NodeStatus;
 
 const COLUMNS: [Column; 6] = [
     Column::text("NODE", 0),
@@ -76,17 +76,17 @@ pub(super) fn plan(now: &Charter, next: &Charter, told: &BTreeMap<NodeId, Told>)
         };
         let gives = share.before + share.receives - share.after;
         let number = |count: usize| if count == 0 { Cell::none() } else { Cell::new(count.to_string()) };
-        let free = status.map(|status| format!(" of {} free", figures::bytes(status.disk_free + status.stored_bytes)));
+        let free = status.map(|status| format!(" of {} free", units::bytes(status.disk_free + status.stored_bytes)));
         rows.push(vec![
             Cell::new(label),
             Cell::new(member.weight.to_string()),
             Cell::new(format!("{} -> {}", share.before, share.after)),
             number(share.receives),
             number(gives),
-            Cell::new(figures::bytes(share.bytes) + &free.unwrap_or_default()),
+            Cell::new(units::bytes(share.bytes) + &free.unwrap_or_default()),
         ]);
     }
-    let (lines, _) = Table::new(&COLUMNS, rows).lines(screen::width(), Colours::of_stdout());
+    let (lines, _) = Table::new(&COLUMNS, rows).lines(output::width(), Colours::of_stdout());
     let mut text = format!("layout {} -> {}\n{}\n", before.id(), after.id(), lines.join("\n"));
     let time = Duration::from_secs(most_bytes / RECEIVED_PER_SECOND + 1);
     writeln!(
@@ -94,9 +94,9 @@ pub(super) fn plan(now: &Charter, next: &Charter, told: &BTreeMap<NodeId, Told>)
         "{moved} of {} copies move, the fewest possible: {}, about {} at {}/s for each node.\nEvery \
          partition keeps its copies all the time.",
         after.parameters().partitions as usize * after.crew_size(),
-        figures::bytes(moved_bytes),
-        figures::age(time),
-        figures::bytes(RECEIVED_PER_SECOND)
+        units::bytes(moved_bytes),
+        units::age(time),
+        units::bytes(RECEIVED_PER_SECOND)
     )?;
     text.push_str(&warnings(now, next, told));
     Ok(text)
@@ -123,7 +123,7 @@ fn warnings(now: &Charter, next: &Charter, told: &BTreeMap<NodeId, Told>) -> Str
         add("the cluster is paused, and stays so: nothing begins to move before `quorate cluster resume`".to_owned());
     }
     let was_here = |node: &NodeId| now.register().gone(*node).is_none();
-    for (node, _) in loss::given_up(next.register()).filter(|(node, _)| was_here(node)) {
+    for (node, _) in data_loss::given_up(next.register()).filter(|(node, _)| was_here(node)) {
         // Who is dead says nothing, and nobody else knows what it kept.
         let Some(status) = told.get(&node).and_then(|told| told.status.as_ref()) else { continue };
         add(format!(
@@ -134,7 +134,7 @@ fn warnings(now: &Charter, next: &Charter, told: &BTreeMap<NodeId, Told>) -> Str
         ));
     }
     let was_accepted = |node: &NodeId| now.register().gone(*node).is_some_and(|gone| gone.accept_loss);
-    let accepted = loss::given_up(next.register()).filter(|(node, gone)| gone.accept_loss && !was_accepted(node));
+    let accepted = data_loss::given_up(next.register()).filter(|(node, gone)| gone.accept_loss && !was_accepted(node));
     let accepted: Vec<NodeId> = accepted.map(|(node, _)| node).collect();
     if !accepted.is_empty() {
         add(format!("what only {} had is lost, and that is accepted", labels_of(next.register(), accepted)));
@@ -148,8 +148,8 @@ fn refuse_without_room(name: &str, share: &Share, status: Option<&NodeStatus>) -
     ensure!(
         share.more_bytes <= room,
         "nothing was changed: {name} has room for {} and is to get {}; give it a larger disk, or a smaller --weight",
-        figures::bytes(room),
-        figures::bytes(share.more_bytes)
+        units::bytes(room),
+        units::bytes(share.more_bytes)
     );
     Ok(())
 }

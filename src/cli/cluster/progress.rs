@@ -14,18 +14,18 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-
-use super::super::connection::{Contact, block_on};
-use super::super::outcome::Outcome;
-use super::super::screen;
-use super::admin::{MemberArgs, charter_of, dial_any};
-use super::members::ask_all;
-use crate::pki::Credentials;
-use crate::protocol::ring::Charter;
-use crate::protocol::types::NodeId;
+use quorate_pki::Credentials;
+use quorate_protocol::ring::Charter;
+use quorate_protocol::types::NodeId;
 use state::ChangeProgress;
 pub(super) use state::settled_by;
 use text::Trend;
+
+use super::super::connection::{Contact, block_on};
+use super::super::exit_code::Outcome;
+use super::super::output;
+use super::admin::{MemberArgs, charter_of, dial_any};
+use super::members::ask_all;
 
 mod state;
 mod text;
@@ -56,11 +56,11 @@ pub(super) fn run(args: ProgressArgs, contact: &Contact) -> anyhow::Result<Outco
     block_on(async {
         let (charter, progress) = look(&nodes, &credentials, timeout).await?;
         if args.json {
-            screen::print_json(&progress.to_json(&charter))?;
+            output::print_json(&progress.to_json(&charter))?;
         } else if args.watch {
             return watch((nodes, credentials, timeout), progress).await;
         } else {
-            screen::print(progress.to_text(&charter, &Trend::default()).as_bytes())?;
+            output::print(progress.to_text(&charter, &Trend::default()).as_bytes())?;
         }
         Ok(if progress.is_done() { Outcome::Done } else { Outcome::Failed })
     })
@@ -99,7 +99,7 @@ async fn watch(
             silent: silent.iter().map(|(node, since)| (*node, since.elapsed())).collect(),
         };
         let mut text = String::new();
-        if screen::width().is_some() {
+        if output::width().is_some() {
             // The last picture goes.
             text.push_str("\x1b[H\x1b[2J");
         }

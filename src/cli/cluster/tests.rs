@@ -41,7 +41,7 @@ fn plan_that_cannot_be_is_a_usage_error() {
 }
 
 fn state(node: u128, creation: Option<Creation>) -> NodeState {
-    NodeState { node: crate::protocol::types::NodeId::new(node), name: "x".to_owned(), creation }
+    NodeState { node: quorate_protocol::types::NodeId::new(node), name: "x".to_owned(), creation }
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn new_records_have_seeds_of_their_own_and_the_nodes_ids() {
     let a = plan.creation(ClusterId::new(7), &states).unwrap();
     let b = plan.creation(ClusterId::new(7), &states).unwrap();
     assert_ne!((a.parameters.hash_seed, a.token_keys), (b.parameters.hash_seed, b.token_keys));
-    assert_eq!(a.roster.member(crate::protocol::types::NodeId::new(3)).unwrap().name, "n1");
+    assert_eq!(a.roster.member(quorate_protocol::types::NodeId::new(3)).unwrap().name, "n1");
     assert_eq!(Layout::verified(&a.roster, a.parameters, a.layout).unwrap().id(), a.layout);
 }
 

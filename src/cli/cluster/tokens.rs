@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
+use quorate_client::Control;
+use quorate_pki::Credentials;
+use quorate_protocol::version::{Rotation, TokenKeys};
+use quorate_protocol::wire::{NodeState, Rekey};
 
 use super::super::connection::block_on;
-use super::super::outcome::Outcome;
+use super::super::exit_code::Outcome;
+use super::super::output;
 use super::super::request::timeout;
-use super::super::screen;
 use super::admin::AdminArgs;
-use crate::client::Control;
-use crate::pki::Credentials;
-use crate::protocol::version::{Rotation, TokenKeys};
-use crate::protocol::wire::{NodeState, Rekey};
 
 /// Replace the key that context tokens are made with, on all members.
 ///
@@ -62,7 +62,7 @@ async fn rotate(member: SocketAddr, credentials: &Credentials, timeout: Duration
         writeln!(report, "  {}: makes context tokens with key {}", holder.name, holder.keys.current.id())?;
         holder.control.close().await;
     }
-    screen::print(report.as_bytes())?;
+    output::print(report.as_bytes())?;
     Ok(Outcome::Done)
 }
 

@@ -1,10 +1,10 @@
 //! Tests of `cli::get`.
 
-use super::*;
 use bytes::Bytes;
+use quorate_protocol::types::{ActorId, Hlc, WallTime, WriteId};
+use quorate_protocol::version::Dot;
 
-use crate::protocol::types::{ActorId, Hlc, WallTime, WriteId};
-use crate::protocol::version::Dot;
+use super::*;
 
 fn value(bytes: &'static str, counter: u64) -> Value {
     Value {
@@ -34,5 +34,5 @@ fn each_sibling_stands_under_its_dot_and_time() {
 
 #[test]
 fn time_beyond_the_calendar_is_still_shown() {
-    assert_eq!(screen::time(WallTime::from_millis(u64::MAX)), "9999-12-31T23:59:59.999Z");
+    assert_eq!(output::time(WallTime::from_millis(u64::MAX)), "9999-12-31T23:59:59.999Z");
 }

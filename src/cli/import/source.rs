@@ -4,11 +4,11 @@ use std::io::{self, BufRead, Read};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use quorate_protocol::types::limits::{VALUE_BYTES_MAX, VERSIONS_MAX};
+use quorate_protocol::types::{Address, TableName, WriteId};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
-use crate::cli::line::{End, Line};
-use crate::protocol::types::limits::{VALUE_BYTES_MAX, VERSIONS_MAX};
-use crate::protocol::types::{Address, TableName, WriteId};
+use crate::cli::jsonl::{End, Line};
 
 /// Longest line, bytes: a value at its limit, each byte of it written as \u0000.
 pub(super) const LINE_BYTES_MAX: usize = VALUE_BYTES_MAX * 6 + 64 * 1024;

@@ -1,11 +1,11 @@
 //! One unit of an import, carried to the cluster.
 
 use clap::ValueEnum;
+use quorate_client::{Client, ClientError, Context, wall_now};
+use quorate_protocol::wire::FailureCode;
 
 use super::source::{Unit, Version};
-use crate::cli::line::End;
-use crate::client::{Client, ClientError, Context, wall_now};
-use crate::protocol::wire::FailureCode;
+use crate::cli::jsonl::End;
 
 /// What to do with an item that is there already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -84,7 +84,7 @@ async fn put_all(
     unit: Unit,
     context: Option<&Context>,
     mut done: Stored,
-    is_there: impl Fn(crate::protocol::types::WriteId) -> bool,
+    is_there: impl Fn(quorate_protocol::types::WriteId) -> bool,
 ) -> Result<Stored, ClientError> {
     let address = unit.address().clone();
     for Version { write_id, value, end } in unit.versions.into_iter().filter(|v| !is_there(v.write_id)) {

@@ -2,9 +2,10 @@
 
 use std::io::Cursor;
 
+use quorate_protocol::types::WriteId;
+
 use super::source::{LINE_BYTES_MAX, write_id};
 use super::*;
-use crate::protocol::types::WriteId;
 
 fn entries(text: &str, skip: u64) -> Vec<Entry> {
     let table = TableName::new("default".into()).unwrap();

@@ -11,10 +11,9 @@ use serde_json::{Value as Json, json};
 
 use super::rates::{Rates, VerbRates};
 use super::watch::{Roll, SAMPLES_MAX, Watched};
-use crate::cli::figures;
-use crate::cli::member;
-use crate::cli::screen::{Colours, Paint};
-use crate::cli::table::{Cell, Column, Table, shortened};
+use crate::cli::output::{Colours, Paint};
+use crate::cli::text_table::{Cell, Column, Table, shortened};
+use crate::cli::{member_status, units};
 
 /// The numbers say what a narrow terminal does without first.
 const COLUMNS: [Column; 13] = [
@@ -116,9 +115,9 @@ impl Frame {
         let cluster: String = roll.cluster.to_string().chars().take(8).collect();
         let mut parts = vec![
             format!("{answered} of {all} nodes answer"),
-            format!("{} gets/s", figures::count(sum(|rates| rates.gets.begun))),
-            format!("{} puts/s", figures::count(sum(|rates| rates.puts.begun))),
-            format!("{} failed/s", figures::count(sum(Rates::failures))),
+            format!("{} gets/s", units::count(sum(|rates| rates.gets.begun))),
+            format!("{} puts/s", units::count(sum(|rates| rates.puts.begun))),
+            format!("{} failed/s", units::count(sum(Rates::failures))),
             format!("cluster {cluster}"),
             time,
         ];
@@ -158,13 +157,13 @@ impl Frame {
             head: "REQUESTS/S",
             of: |rates| Some(rates.requests()),
             part: |value, greatest| value / greatest,
-            shown: figures::count,
+            shown: units::count,
         };
         let p99 = Line {
             head: "P99",
             of: |rates| rates.p99().map(|time| time.as_secs_f64()),
             part: |value, greatest| (value / LATENCY_LEAST).ln().max(0.0) / (greatest / LATENCY_LEAST).ln(),
-            shown: |value| figures::latency(Duration::from_secs_f64(value.max(0.0))),
+            shown: |value| units::latency(Duration::from_secs_f64(value.max(0.0))),
         };
         let [left, right] = [requests, p99].map(|line| self.column(&line, nodes, (name, spark)));
         let mut lines = vec![String::new()];
@@ -186,7 +185,7 @@ impl Frame {
         let greatest = all.iter().flatten().flatten().copied().fold(0.0, f64::max);
         let width = name + 2 + spark + SPARK_LABEL;
         let span = self.interval * u32::try_from(spark).unwrap_or(u32::MAX);
-        let title = format!("{}, last {}", line.head, figures::age(span));
+        let title = format!("{}, last {}", line.head, units::age(span));
         let mut lines = vec![self.colours.paint(Paint::Bold, &format!("{title:<width$}"))];
         for (node, samples) in nodes.iter().zip(&all) {
             let label = shortened(&node.member.label(), name);
@@ -215,27 +214,27 @@ fn cells(roll: &Roll, node: &Watched) -> Vec<Cell> {
     let rated = |of: &dyn Fn(&Rates) -> Cell| node.rates.as_ref().map_or_else(Cell::none, of);
     let mut cells = vec![Cell::new(node.member.label()), roll.state_of(node)];
     for verb in [(|rates: &Rates| &rates.gets) as fn(&Rates) -> &VerbRates, |rates: &Rates| &rates.puts] {
-        cells.push(rated(&|rates| Cell::new(figures::count(verb(rates).begun))));
+        cells.push(rated(&|rates| Cell::new(units::count(verb(rates).begun))));
         cells.push(rated(&|rates| latency(verb(rates).p50)));
         cells.push(rated(&|rates| latency(verb(rates).p99)));
     }
     cells.push(rated(&|rates| match rates.failures() {
-        failed if failed > 0.0 => Cell::painted(figures::count(failed), Paint::Bad),
+        failed if failed > 0.0 => Cell::painted(units::count(failed), Paint::Bad),
         _ => Cell::new("0"),
     }));
     cells.push(rated(&|rates| Cell::new(rates.in_flight.to_string())));
     cells.push(rated(&|rates| rates.queued.map_or_else(Cell::none, |inputs| Cell::new(inputs.to_string()))));
-    cells.push(node.member.told(member::hints));
-    cells.push(node.member.told(member::in_sync));
+    cells.push(node.member.told(member_status::hints));
+    cells.push(node.member.told(member_status::in_sync));
     cells
 }
 
 fn latency(time: Option<Duration>) -> Cell {
     match time {
         None => Cell::none(),
-        Some(time) if time >= LATENCY_LATE * 10 => Cell::painted(figures::latency(time), Paint::Bad),
-        Some(time) if time >= LATENCY_LATE => Cell::painted(figures::latency(time), Paint::Warn),
-        Some(time) => Cell::new(figures::latency(time)),
+        Some(time) if time >= LATENCY_LATE * 10 => Cell::painted(units::latency(time), Paint::Bad),
+        Some(time) if time >= LATENCY_LATE => Cell::painted(units::latency(time), Paint::Warn),
+        Some(time) => Cell::new(units::latency(time)),
     }
 }
 

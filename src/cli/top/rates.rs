@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::protocol::wire::{Bucket, NodeCounts, ShardCounts, VerbCounts};
+use quorate_protocol::wire::{Bucket, NodeCounts, ShardCounts, VerbCounts};
 
-/// An account may be this much older than the moment at which it was asked for (`server/report.rs`), and one of a shard
+/// An account may be this much older than the moment at which it was asked for (`server/shard/status.rs`), and one of a shard
 /// that did nothing much older still.
 const ACCOUNT_AGE_MAX: Duration = Duration::from_millis(250);
 

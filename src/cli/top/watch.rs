@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use quorate_client::{Client, ClientError, Control};
+use quorate_protocol::types::ClusterId;
+use quorate_protocol::wire::{NodeCounts, NodeStatus};
 use tokio::task::JoinSet;
 
 use super::rates::Rates;
-use crate::cli::member::Member;
-use crate::cli::table::Cell;
-use crate::client::{Client, ClientError, Control};
-use crate::protocol::types::ClusterId;
-use crate::protocol::wire::{NodeCounts, NodeStatus};
+use crate::cli::member_status::Member;
+use crate::cli::text_table::Cell;
 
 /// Samples that are kept: a minute of them, one a second.
 pub(super) const SAMPLES_MAX: usize = 60;
@@ -45,7 +45,7 @@ impl Watch {
         let view = client.view();
         let mut members: Vec<_> = view.roster.members().to_vec();
         members.sort_by(|a, b| (&a.name, a.address).cmp(&(&b.name, b.address)));
-        let watched = |member: crate::protocol::ring::Member| Watched {
+        let watched = |member: quorate_protocol::ring::Member| Watched {
             member: Member {
                 name: Some(member.name),
                 node: Some(member.id),
@@ -133,17 +133,17 @@ impl Watched {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::cli::member::tests::{member, status};
+    use crate::cli::member_status::tests::{member, status};
     use crate::cli::top::rates::VerbRates;
 
-    pub(in super::super) fn rates(requests: u32, p99_ms: u64) -> Rates {
+    pub(in crate::cli::top) fn rates(requests: u32, p99_ms: u64) -> Rates {
         let (begun, p99) = (f64::from(requests), Some(Duration::from_millis(p99_ms)));
         let gets = VerbRates { begun, failed: 0.0, p50: Some(Duration::from_micros(310)), p99 };
         Rates { gets, puts: VerbRates::default(), in_flight: 2, queued: Some(4) }
     }
 
     /// A node that did this in the last looks; one that did nothing in any has not answered.
-    pub(in super::super) fn watched(number: u128, history: Vec<Option<Rates>>) -> Watched {
+    pub(in crate::cli::top) fn watched(number: u128, history: Vec<Option<Rates>>) -> Watched {
         let status = history.iter().any(Option::is_some).then(status).ok_or_else(|| "timed out".to_owned());
         let rates = history.last().cloned().flatten();
         let member = member(number, status);

@@ -1,8 +1,7 @@
 //! The client against nodes that are made of the real transport and a map in memory.
 
-pub(crate) mod fixture;
-mod reaching;
 mod requests;
+mod routing;
 mod scans;
 mod sessions;
-mod speed;
+mod timing;

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use super::fixture::*;
-use crate::client::node::Reach;
-use crate::client::*;
-use crate::protocol::wire::{FailureCode, Kind};
+use quorate_protocol::wire::{FailureCode, Kind};
+
+use crate::node::Reach;
+use crate::test_util::*;
+use crate::*;
 
 #[tokio::test]
 async fn values_siblings_and_deletes_come_back() {
@@ -40,7 +41,8 @@ async fn values_siblings_and_deletes_come_back() {
 
 #[tokio::test]
 async fn value_lives_for_as_long_as_it_was_told() {
-    use crate::protocol::types::{ExpiryError, limits::TTL_MAX};
+    use quorate_protocol::types::ExpiryError;
+    use quorate_protocol::types::limits::TTL_MAX;
     let fake = Fake::start().await;
     let client = fake.client().await;
     let (item, copy) = (address("session"), address("copy"));

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::fixture::*;
-use crate::client::*;
-use crate::protocol::types::{Address, TableName};
-use crate::protocol::wire::FailureCode;
+use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::wire::FailureCode;
+
+use crate::test_util::*;
+use crate::*;
 
 async fn all(client: &Client, table: Option<&'static str>) -> Vec<Address> {
     let mut scan = client.scan(table.map(|table| TableName::new(table.into()).unwrap()).as_ref());

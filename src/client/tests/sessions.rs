@@ -3,11 +3,12 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use super::fixture::*;
-use crate::client::*;
-use crate::pki::Role;
-use crate::protocol::version::{TokenKey, TokenKeys};
-use crate::protocol::wire::{Creation, FailureCode, Kind};
+use quorate_pki::Role;
+use quorate_protocol::version::{TokenKey, TokenKeys};
+use quorate_protocol::wire::{Creation, FailureCode, Kind};
+
+use crate::test_util::*;
+use crate::*;
 
 #[tokio::test]
 async fn first_node_that_answers_is_enough() {

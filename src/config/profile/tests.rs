@@ -2,8 +2,9 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::*;
 use tempfile::TempDir;
+
+use super::*;
 
 const GOOD: &str = r#"
 nodes = ["127.0.0.1:7400", "[::1]:7410"]

@@ -4,6 +4,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_pki::CredentialFiles;
+use quorate_protocol::types::Durability;
+use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
 use toml::Spanned;
 
 use super::checked::{
@@ -12,13 +15,10 @@ use super::checked::{
     WRITE_BUFFERS_MIN, shard_port,
 };
 use super::raw::{self, Bytes, Text, Time};
-use crate::config::choice;
-use crate::config::document::Document;
-use crate::config::error::ConfigError;
-use crate::config::quantity::ByteSize;
-use crate::pki::CredentialFiles;
-use crate::protocol::types::Durability;
-use crate::protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
+use crate::document::Document;
+use crate::error::ConfigError;
+use crate::suggest;
+use crate::units::ByteSize;
 
 const INTERVAL_DEFAULT: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
@@ -148,12 +148,12 @@ fn durability(
         }
         ("os", None, _) => Ok((Durability::Os, INTERVAL_DEFAULT)),
         ("sync", None, _) | (_, _, None) => Ok((Durability::Sync, INTERVAL_DEFAULT)),
-        (word, _, Some(text)) => Err(document.refuse(text.span(), choice::refusal(word, &["sync", "interval", "os"]))),
+        (word, _, Some(text)) => Err(document.refuse(text.span(), suggest::refusal(word, &["sync", "interval", "os"]))),
     }
 }
 
 /// A time from a millisecond to its limit, or its default.
-pub(in crate::config) fn time(
+pub(crate) fn time(
     document: &Document,
     value: &Time,
     default: Duration,
@@ -169,7 +169,7 @@ pub(in crate::config) fn time(
 }
 
 /// The time that a request may take, of a server or of a client.
-pub(in crate::config) fn request_timeout(document: &Document, value: &Time) -> Result<Duration, ConfigError> {
+pub(crate) fn request_timeout(document: &Document, value: &Time) -> Result<Duration, ConfigError> {
     time(document, value, REQUEST_TIMEOUT_DEFAULT, Duration::from_millis(u64::from(BUDGET_MS_MAX)))
 }
 
@@ -178,7 +178,7 @@ fn quorum(document: &Document, value: Option<&Spanned<i64>>) -> Result<u8, Confi
     document.within(value, QUORUM_DEFAULT, 1..=replicas_max())
 }
 
-pub(in crate::config) fn replicas_max() -> u8 {
+pub(crate) fn replicas_max() -> u8 {
     u8::try_from(REPLICAS_MAX).unwrap_or(u8::MAX)
 }
 
@@ -265,7 +265,7 @@ fn http_data(document: &Document, data: &raw::Data, http_listen: SocketAddr) -> 
             None => Err(document.refuse(place.span(), "it needs an address; add listen = \"10.0.0.1:7443\"")),
         },
         (word, Some(place)) => {
-            Err(document.refuse(place.span(), choice::refusal(word, &["off", "loopback", "unix", "tls"])))
+            Err(document.refuse(place.span(), suggest::refusal(word, &["off", "loopback", "unix", "tls"])))
         }
     }
 }
@@ -327,7 +327,7 @@ fn s3(document: &Document, s3: &raw::S3) -> Result<Option<S3Config>, ConfigError
             let reason = "it needs two files; add certificate = \"s3.crt\" and key = \"s3.key\"";
             return Err(document.refuse(place.span(), reason));
         }
-        _ => return Err(document.refuse(place.span(), choice::refusal(word, &["node", "files", "off"]))),
+        _ => return Err(document.refuse(place.span(), suggest::refusal(word, &["node", "files", "off"]))),
     };
     Ok(Some(S3Config { listen, tls }))
 }
@@ -382,5 +382,5 @@ fn one_of<T: Copy>(
     let word = value.get_ref();
     let words: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
     let found = known.iter().find(|(name, _)| name == word).map(|(_, choice)| *choice);
-    found.ok_or_else(|| document.refuse(value.span(), choice::refusal(word, &words)))
+    found.ok_or_else(|| document.refuse(value.span(), suggest::refusal(word, &words)))
 }

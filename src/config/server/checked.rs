@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::quantity::ByteSize;
-use crate::pki::CredentialFiles;
-use crate::protocol::types::Durability;
+use quorate_pki::CredentialFiles;
+use quorate_protocol::types::Durability;
+
+use crate::units::ByteSize;
 
 /// Longest label of a node, bytes: it is in every metric and log line.
 pub const LABEL_BYTES_MAX: usize = 32;

@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_protocol::types::Durability;
+
 use super::checked::{HttpData, S3Tls, ServerConfig};
-use crate::protocol::types::Durability;
 
 /// A field with its sections, and its value as TOML.
 pub type Effective = (&'static str, String);

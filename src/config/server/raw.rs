@@ -7,8 +7,8 @@
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::config::field::{Field, Kind, Section, Shown};
-use crate::config::quantity::{ByteSize, Period};
+use crate::field::{Field, Kind, Section, Shown};
+use crate::units::{ByteSize, Period};
 
 pub(super) type Text = Option<Spanned<String>>;
 pub(super) type Number = Option<Spanned<i64>>;

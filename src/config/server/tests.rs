@@ -1,12 +1,13 @@
 //! Tests of `config::server`: what it makes, what it refuses, and in which words.
 
-use super::*;
 use std::fs;
 use std::time::Duration;
 
-use crate::config::quantity::ByteSize;
-use crate::pki::CredentialFiles;
-use crate::protocol::types::Durability;
+use quorate_pki::CredentialFiles;
+use quorate_protocol::types::Durability;
+
+use super::*;
+use crate::units::ByteSize;
 
 mod source;
 

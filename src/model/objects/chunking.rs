@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::stream::Fuse;
 use futures_util::{Stream, StreamExt as _};
 
-use super::piece::CHUNK_BYTES;
+use super::extent::CHUNK_BYTES;
 
 /// Bytes that somebody sends.
 pub trait Source: Stream<Item = io::Result<Bytes>> + Send + Unpin {}

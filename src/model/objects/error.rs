@@ -2,9 +2,9 @@
 
 use std::io;
 
+use super::extent::OBJECT_BYTES_MAX;
 use super::manifest::{LabelError, PARTS_MAX};
 use super::names::{BucketName, NameError, ObjectName};
-use super::piece::OBJECT_BYTES_MAX;
 use super::record::FormatError;
 
 /// Why something was not done with an object. `E` is what the requests behind it fail with.

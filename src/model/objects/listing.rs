@@ -4,16 +4,16 @@
 //! listing goes on behind all names of such a group, so a group costs one item, however many objects it has.
 
 use bytes::Bytes;
+use quorate_protocol::types::Address;
+use quorate_protocol::wire::{RANGE_ITEMS_MAX, RangeRequest};
 
 use super::error::ObjectError;
 use super::manifest::Manifest;
 use super::names::BucketName;
-use super::reading::Info;
+use super::read::Info;
 use super::store::{Failed, Objects, behind, misplaced, newest};
 use super::upload::{FIRST_NAME, OBJECTS};
-use crate::model::items::Items;
-use crate::protocol::types::Address;
-use crate::protocol::wire::{RANGE_ITEMS_MAX, RangeRequest};
+use crate::item_store::Items;
 
 /// What is asked of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -120,7 +120,7 @@ const OBJECT: &str = "name of an object";
 
 /// The first item from a sort key on; one that is too long for an item is cut, and then raised.
 fn address(bucket: &BucketName, from: &Bytes) -> Option<Address> {
-    use crate::protocol::types::limits::SORT_KEY_BYTES_MAX;
+    use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
     let from = match from.get(..SORT_KEY_BYTES_MAX) {
         Some(cut) if from.len() > SORT_KEY_BYTES_MAX => {
             let mut cut = cut.to_vec();

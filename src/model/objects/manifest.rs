@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::piece::{OBJECT_BYTES_MAX, Piece};
+use super::extent::{OBJECT_BYTES_MAX, Piece};
 use super::record::{self, FormatError};
 
 /// Largest manifest, bytes: a thousand of them are a page of a listing.
@@ -228,7 +228,7 @@ mod tests {
     fn longest_list_of_parts_is_a_value() {
         let pieces = vec![Piece { id: u128::MAX, size: 5 << 30 }; usize::from(PARTS_MAX)];
         let value = encode_pieces(&pieces);
-        assert!(value.len() <= crate::protocol::types::limits::VALUE_BYTES_MAX_DEFAULT, "{}", value.len());
+        assert!(value.len() <= quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT, "{}", value.len());
         let size = pieces.iter().map(|piece| piece.size).sum();
         assert_eq!(decode_pieces(&value, size), Ok(pieces));
         assert!(decode_pieces(&value, size - 1).is_err());

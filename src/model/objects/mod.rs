@@ -19,30 +19,30 @@
 
 mod chunking;
 mod error;
-pub mod garbage;
-mod in_parts;
+mod extent;
+mod gc;
+pub mod gc_record;
 mod listing;
 mod manifest;
+mod multipart;
 mod names;
-mod piece;
-mod reading;
+mod read;
 mod record;
 mod store;
-mod sweeping;
 mod upload;
-mod writing;
+mod write;
 
 pub use chunking::Source;
 pub use error::ObjectError;
-pub use in_parts::{Chosen, PART_BYTES_MIN};
+pub use extent::{CHUNK_BYTES, OBJECT_BYTES_MAX, Piece};
+pub use gc::Swept;
 pub use listing::{Listing, ObjectSelection};
 pub use manifest::{HEADER_BYTES_MAX, LabelError, Labels, METADATA_BYTES_MAX, PARTS_MAX, Seal};
+pub use multipart::{Chosen, PART_BYTES_MIN};
 pub use names::{BucketName, NameError, ObjectName};
-pub use piece::{CHUNK_BYTES, OBJECT_BYTES_MAX, Piece};
-pub use reading::{Info, Object};
+pub use read::{Info, Object};
 pub use record::FormatError;
 pub use store::{ListedBucket, Objects};
-pub use sweeping::Swept;
 pub use upload::{ListedPart, Upload, WholePart, home_of};
 
 #[cfg(test)]

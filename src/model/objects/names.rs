@@ -3,8 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-
-use crate::protocol::types::limits::SORT_KEY_BYTES_MAX;
+use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 
 /// Shortest and longest name of a bucket, bytes.
 const BUCKET_BYTES: std::ops::RangeInclusive<usize> = 3..=63;

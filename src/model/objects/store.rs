@@ -4,17 +4,17 @@
 //! sees what was acknowledged before, whatever the cluster's usual quorums are.
 
 use bytes::Bytes;
+use quorate_protocol::types::{Address, Expiry, Strictness, WallTime, WriteId};
+use quorate_protocol::version::Version;
+use quorate_protocol::wire::{GetReply, PutReply, RANGE_ITEMS_MAX, RangeRequest, Want};
 use serde::{Deserialize, Serialize};
 
 use super::error::ObjectError;
-use super::garbage::Patience;
+use super::gc_record::Patience;
 use super::names::BucketName;
 use super::record;
 use super::upload::{FIRST_NAME, OBJECTS};
-use crate::model::items::{Items, Terms, read_page};
-use crate::protocol::types::{Address, Expiry, Strictness, WallTime, WriteId};
-use crate::protocol::version::Version;
-use crate::protocol::wire::{GetReply, PutReply, RANGE_ITEMS_MAX, RangeRequest, Want};
+use crate::item_store::{Items, Terms, read_page};
 
 /// Buckets of objects, on top of items. Clones are the same.
 #[derive(Debug, Clone)]

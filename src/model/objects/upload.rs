@@ -8,19 +8,19 @@
 //!
 //! A record says how many chunks may exist before the first of them is written, so whoever cleans up behind a writer
 //! that is gone knows which. It lies beside the manifests, in their partition, and has to: see
-//! [`garbage`](super::garbage).
+//! [`garbage`](super::gc_record).
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_protocol::types::Address;
+use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
+use super::extent::Piece;
 use super::manifest::{Labels, PARTS_MAX};
 use super::names::{BucketName, ObjectName};
-use super::piece::Piece;
 use super::record::{self, FormatError};
-use crate::protocol::types::Address;
-use crate::protocol::types::limits::SORT_KEY_BYTES_MAX;
 
 /// The table of the manifests and the uploads under way.
 pub(super) const OBJECTS: &str = "quorate.objects";

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
+use quorate_protocol::types::WallTime;
 
 use super::*;
-use crate::protocol::types::WallTime;
 
 fn stamp(millis: u64, counter: u64) -> Stamp {
     Stamp { hlc: Hlc::ZERO.tick(WallTime::from_millis(millis)), dot: Dot::new(ActorId::new(7), counter) }

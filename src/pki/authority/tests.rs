@@ -1,15 +1,16 @@
 //! Tests of `pki::authority`: what it makes, what it refuses, and in which words.
 
-use super::*;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+
+use super::*;
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
 
 impl Authority {
     /// A leaf that [`Authority::issue`] would refuse to make.
-    pub(in crate::pki) fn forge(&self, uris: &[&str], purposes: &[ExtendedKeyUsagePurpose]) -> Leaf {
+    pub(crate) fn forge(&self, uris: &[&str], purposes: &[ExtendedKeyUsagePurpose]) -> Leaf {
         let validity = Validity::starting(Moment::now(), HOUR);
         let mut params = params("forged", "spiffe://".to_owned(), validity).unwrap();
         params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();

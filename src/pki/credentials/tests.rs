@@ -1,13 +1,13 @@
 //! Tests of `pki::credentials`: what it makes, what it refuses, and in which words.
 
-use super::*;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
+use quorate_protocol::types::NodeId;
 use tempfile::TempDir;
 
-use crate::protocol::types::NodeId;
+use super::*;
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 const OTHER: ClusterId = ClusterId::new(8);

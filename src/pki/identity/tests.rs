@@ -1,8 +1,9 @@
 //! Tests of `pki::identity`: what it makes, what it refuses, and in which words.
 
-use super::*;
-use crate::pki::{Authority, Moment};
 use std::time::Duration;
+
+use super::*;
+use crate::{Authority, Moment};
 
 const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 const NODE: &str = "fedcba9876543210fedcba9876543210";

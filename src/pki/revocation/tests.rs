@@ -1,8 +1,9 @@
 //! Tests of `pki::revocation`: who is on a list is refused in both directions, and nobody else is.
 
+use quorate_protocol::types::{ClusterId, NodeId};
+
 use super::*;
-use crate::pki::{CredentialFiles, Credentials, Leaf, PeerError, Role};
-use crate::protocol::types::{ClusterId, NodeId};
+use crate::{CredentialFiles, Credentials, Leaf, PeerError, Role};
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);

@@ -1,19 +1,19 @@
 //! Handshakes in memory for every refusal, and over real loopback QUIC for what only quinn can show.
 
-use super::*;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use quorate_protocol::types::{ClusterId, NodeId};
 use rcgen::ExtendedKeyUsagePurpose;
 use rustls::client::{ClientSessionStore, Tls12ClientSessionValue, Tls13ClientSessionValue};
 use rustls::{ClientConnection, HandshakeKind, NamedGroup, ServerConnection};
 use rustls_pki_types::ServerName;
 
-use crate::pki::authority::{Authority, Leaf};
-use crate::pki::moment::Moment;
-use crate::protocol::types::{ClusterId, NodeId};
+use super::*;
+use crate::authority::{Authority, Leaf};
+use crate::time::Moment;
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 const OTHER: ClusterId = ClusterId::new(8);
@@ -49,7 +49,7 @@ fn expired(authority: &Authority, role: Role) -> Credentials {
 
 /// A server that shows any certificate, as an attacker's would.
 fn rogue_server(trusting: &Credentials, leaf: &Leaf) -> ServerConfig {
-    let key = crate::pki::provider::certified_key(vec![leaf.certificate().clone()], leaf.key());
+    let key = crate::provider::certified_key(vec![leaf.certificate().clone()], leaf.key());
     let Ok(key) = key else { panic!("the leaf does not fit its key") };
     let mut config = server_config(trusting, ALPN_QUIC).unwrap();
     config.cert_resolver = Arc::new(SingleCertAndKey::from(key));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::protocol::merkle::{FANOUT, Tree, running_hash};
+use crate::merkle::{FANOUT, Tree, running_hash};
 
 /// Items on their way at once.
 const MOVING_MAX: usize = 8;

@@ -3,7 +3,7 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::types::{Instant, PartitionId, backoff};
+use crate::types::{Instant, PartitionId, backoff};
 
 /// A partition and another owner of it, by the caller's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

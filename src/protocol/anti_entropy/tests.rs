@@ -7,8 +7,8 @@ use bytes::{BufMut, Bytes};
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::merkle::{FANOUT, Listed, Tree, item_hash, leaf_of, running_hash};
-use crate::protocol::types::{Expiry, Instant, PartitionId};
+use crate::merkle::{FANOUT, Listed, Tree, item_hash, leaf_of, running_hash};
+use crate::types::{Expiry, Instant, PartitionId};
 
 type Map = BTreeMap<Bytes, u64>;
 

@@ -15,7 +15,7 @@
 //! differ.
 
 use super::{Enough, Quorums, Slot, Slots};
-use crate::protocol::version::{ConflictPolicy, Dot, Siblings};
+use crate::version::{ConflictPolicy, Dot, Siblings};
 
 /// One replica's answer to a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -222,9 +222,7 @@ impl Get {
 
     /// The versions of the merge whose values are known to no copy here.
     fn lacking(&self) -> impl Iterator<Item = Dot> {
-        let lacks = |version: &&crate::protocol::version::Version| {
-            version.value.is_empty() && self.valued.contains(&version.dot)
-        };
+        let lacks = |version: &&crate::version::Version| version.value.is_empty() && self.valued.contains(&version.dot);
         self.merged.versions().iter().filter(lacks).map(|version| version.dot)
     }
 

@@ -1,7 +1,7 @@
 //! Whether a write has copies enough, and where they are.
 
 use super::{Enough, Quorums, Slot, Slots};
-use crate::protocol::types::Strictness;
+use crate::types::Strictness;
 
 /// One replica's answer to a merge, or a stand-in's to a hint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@
 //!   crew    a  b     m       a and c: the second has 1, so the write waits for b or m
 //! ```
 
-use crate::protocol::types::limits::REPLICAS_MAX;
+use crate::types::limits::REPLICAS_MAX;
 
 /// Whether a decision has heard enough.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::types::{ActorId, Expiry, Hlc, Strictness, WriteId};
-use crate::protocol::version::{ConflictPolicy, Context, Dot, Siblings, Version};
+use crate::types::{ActorId, Expiry, Hlc, Strictness, WriteId};
+use crate::version::{ConflictPolicy, Context, Dot, Siblings, Version};
 
 fn item(actor: u64) -> Siblings {
     let mut item = Siblings::default();
@@ -358,8 +358,8 @@ fn copies(steps: &[(usize, usize, u8)], policy: ConflictPolicy) -> [Siblings; 3]
 }
 
 fn head(item: &Siblings, unverified: bool) -> Replied {
-    let bytes = crate::protocol::version::Head::of(&item.to_record()).unwrap();
-    let (item, lacking) = crate::protocol::version::Head::decode(&bytes).unwrap().into_parts();
+    let bytes = crate::version::Head::of(&item.to_record()).unwrap();
+    let (item, lacking) = crate::version::Head::decode(&bytes).unwrap().into_parts();
     Replied::Head { item, lacking, unverified }
 }
 

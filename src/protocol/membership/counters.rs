@@ -1,6 +1,6 @@
 //! Counters: what happened since the machine began, for operators and for tests.
 
-use crate::protocol::types::{Histogram, Seconds};
+use crate::types::{Histogram, Seconds};
 
 /// Counts since the machine began, and five that are how many there are now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -14,7 +14,7 @@ use bytes::{Buf, BufMut};
 
 use super::table::{Edition, Standing, Table};
 use super::{DATAGRAM_BYTES_MAX, MEMBERS_MAX};
-use crate::protocol::types::{BootGeneration, NodeId};
+use crate::types::{BootGeneration, NodeId};
 
 const FORMAT: u8 = 1;
 

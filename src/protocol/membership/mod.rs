@@ -27,8 +27,8 @@
 //! brings), `hearing` (what others bring), `counters`; and, for themselves, `walls` (whose clock is wrong).
 //!
 //! Measured in virtual time, where one datagram in a hundred is lost; `quorate sim --detector` measures ours, `cargo
-//! bench --bench detector` holds the crate foca (2.0.0, with its LAN figures) beside it, and `tests/sim.rs` asserts
-//! both. These are of the scenarios in `tests/sim.rs`, 2026-11-25; they depend on the seeds, not on the machine.
+//! bench --bench detector` holds the crate foca (2.0.0, with its LAN figures) beside it, and `src/sim/tests/main.rs` asserts
+//! both. These are of the scenarios in `src/sim/tests/main.rs`, 2026-11-25; they depend on the seeds, not on the machine.
 //!
 //! ```text
 //!   goal                                                                    ours                      foca
@@ -44,24 +44,24 @@
 //! *Caveats.* A standing is advice for routing, never for ownership. Who holds a member's certificate is believed:
 //! it can accuse others, which costs them one refutation a time, and cannot speak in another's name to them.
 
+mod clock_skew;
 mod config;
 mod counters;
+mod dissemination;
 mod health;
-mod hearing;
+mod inbound;
 mod message;
 mod probe;
 mod retry;
-mod round;
-mod rumour;
 mod suspicion;
 mod table;
-mod walls;
+mod tick;
 
+pub use clock_skew::{WallBounds, Walls};
 pub use config::{Config, DATAGRAM_BYTES_MAX, MEMBERS_MAX};
 pub use counters::GossipCounters;
 pub use message::RECORD_BYTES_MAX;
 pub use table::{Edition, MemberIds, Standing};
-pub use walls::{WallBounds, Walls};
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -70,14 +70,14 @@ use bytes::Bytes;
 use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
+use self::dissemination::Rumours;
 use self::health::Health;
 use self::message::{Digests, Draft, MessageKind, News};
 use self::probe::{Probe, Relays, Round};
 use self::retry::{Retries, jittered};
-use self::rumour::Rumours;
 use self::suspicion::{Allowance, Suspicions};
 use self::table::{Place, Table};
-use crate::protocol::types::{BootGeneration, Instant, NodeId};
+use crate::types::{BootGeneration, Instant, NodeId};
 
 /// What the caller carries out.
 #[derive(Debug, Clone, PartialEq, Eq)]

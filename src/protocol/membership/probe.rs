@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use rand_core::Rng;
 
 use super::table::Place;
-use crate::protocol::types::Instant;
+use crate::types::Instant;
 
 /// Probes made at once for others: with k = 3 helpers each node serves 3 a second of a whole cluster in trouble, so
 /// this is a minute and more of the worst; the asker of one that is refused takes it for a missing nack.

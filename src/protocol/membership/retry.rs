@@ -11,7 +11,7 @@ use rand_core::Rng;
 
 use super::Config;
 use super::table::Place;
-use crate::protocol::types::Instant;
+use crate::types::Instant;
 
 /// When to ping which unreachable member.
 #[derive(Debug, Clone, Default)]

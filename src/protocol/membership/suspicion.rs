@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::Config;
 use super::table::Place;
-use crate::protocol::types::Instant;
+use crate::types::Instant;
 
 /// How long a suspicion lasts in a cluster of one size.
 #[derive(Debug, Clone, PartialEq, Eq)]

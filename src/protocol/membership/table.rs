@@ -14,7 +14,7 @@ use bytes::BufMut;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::MEMBERS_MAX;
-use crate::protocol::types::{BootGeneration, NodeId};
+use crate::types::{BootGeneration, NodeId};
 
 /// Who is a member: sorted, without repetitions, shared.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

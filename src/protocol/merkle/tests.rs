@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes};
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::types::Expiry;
+use crate::types::Expiry;
 
 const BITS: u32 = 3;
 

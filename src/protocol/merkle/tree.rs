@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
-use crate::protocol::types::Expiry;
+use crate::types::Expiry;
 
 /// Children of a node.
 pub const FANOUT: usize = 64;

@@ -23,8 +23,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::key::KeyKind;
 use super::{ItemKey, ReadError};
-use crate::protocol::types::{WallTime, WriteId};
-use crate::protocol::version::{Dot, Mark, WriteUse};
+use crate::types::{WallTime, WriteId};
+use crate::version::{Dot, Mark, WriteUse};
 
 const FORMAT: u8 = 2;
 /// With writes that were heard of.
@@ -294,8 +294,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::protocol::ring::KeyHash;
-    use crate::protocol::types::{ActorId, Address};
+    use crate::ring::KeyHash;
+    use crate::types::{ActorId, Address};
 
     fn key(number: u8) -> ItemKey {
         let address = Address::new(Bytes::from_static(b"t"), Bytes::from(vec![1, number]), Bytes::new()).unwrap();

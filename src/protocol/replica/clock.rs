@@ -14,8 +14,8 @@ use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::ReadError;
-use crate::protocol::types::ActorId;
-use crate::protocol::version::{Dot, VersionVector};
+use crate::types::ActorId;
+use crate::version::{Dot, VersionVector};
 
 const FORMAT: u8 = 1;
 

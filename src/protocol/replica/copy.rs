@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::key::ItemKey;
-use crate::protocol::types::Address;
-use crate::protocol::version::{Head, RecordError, Siblings};
+use crate::types::Address;
+use crate::version::{Head, RecordError, Siblings};
 
 /// A copy that cannot be used: unknown, which is never "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

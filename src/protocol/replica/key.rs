@@ -19,9 +19,9 @@ use std::borrow::{Borrow, Cow};
 
 use bytes::{BufMut, Bytes};
 
-use crate::protocol::ring::KeyHash;
-use crate::protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
-use crate::protocol::types::{Address, NodeId, PartitionId};
+use crate::ring::KeyHash;
+use crate::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
+use crate::types::{Address, NodeId, PartitionId};
 
 /// The first byte of a storage key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -258,5 +258,4 @@ fn unescape(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
 }
 
 #[cfg(test)]
-#[path = "key_tests.rs"]
 mod tests;

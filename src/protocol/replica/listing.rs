@@ -2,7 +2,7 @@
 //!
 //! The order of item keys is the same for everybody: by the hash of the key, and within one key by sort key. Whoever
 //! lists is told here what to ask, and says here what it was told: the client over its lines, the HTTP door through its
-//! node. Which owners have to tell is known where their holding is, in `shard/serving/scans.rs`.
+//! node. Which owners have to tell is known where their holding is, in `shard/replica/scan.rs`.
 
 use core::fmt;
 use std::collections::VecDeque;
@@ -13,10 +13,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 
 use super::ItemKey;
-use crate::protocol::ring::{KeyHash, Layout, partition_of};
-use crate::protocol::types::limits::SORT_KEY_BYTES_MAX;
-use crate::protocol::types::{Address, PartitionId, TableName};
-use crate::protocol::wire::{CursorError, ScanReply, ScanRequest};
+use crate::ring::{KeyHash, Layout, partition_of};
+use crate::types::limits::SORT_KEY_BYTES_MAX;
+use crate::types::{Address, PartitionId, TableName};
+use crate::wire::{CursorError, ScanReply, ScanRequest};
 
 /// Keys that one request asks for: about 30 KiB of short keys, and never a frame beyond 5 MiB of the longest.
 const PAGE_KEYS: u16 = 1_024;

@@ -11,14 +11,14 @@
 
 use std::collections::VecDeque;
 
-use crate::protocol::merkle::lay_item;
+use crate::merkle::lay_item;
 
 /// An item of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RangeRow<'a> {
     /// Its item key.
     pub key: &'a [u8],
-    /// The hash of what is stored ([`item_hash`](crate::protocol::merkle::item_hash)).
+    /// The hash of what is stored ([`item_hash`](crate::merkle::item_hash)).
     pub hash: u64,
     /// What is stored; empty when hashes are enough.
     pub record: &'a [u8],
@@ -115,7 +115,7 @@ impl RangePage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::merkle::item_hash;
+    use crate::merkle::item_hash;
 
     #[test]
     fn rows_are_as_they_were_put_whatever_is_dropped_before_them() {

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use super::change_log::hash_of;
 use super::key::KeyKind;
 use super::{Batch, Change, ChangeLog, ChangeSet, ItemKey, Mutation, PartitionClock, PartitionImage, ReadError};
-use crate::protocol::merkle::leaf_of;
-use crate::protocol::types::{ActorId, PartitionId, WallTime, WriteId};
-use crate::protocol::version::{Dot, Mark, Siblings, Version, VersionVector, WriteUse};
+use crate::merkle::leaf_of;
+use crate::types::{ActorId, PartitionId, WallTime, WriteId};
+use crate::version::{Dot, Mark, Siblings, Version, VersionVector, WriteUse};
 
 /// Log entries between two records of the clock. More makes a start read more log, fewer writes the clock more often.
 const CLOCK_EVERY: u64 = 64;
@@ -50,6 +50,7 @@ pub struct Partition {
     /// The clock changed by something that is not in the log.
     clock_unlogged: bool,
     /// Its record does not keep up with the end of the log: a broken rule.
+    #[cfg(feature = "fault-injection")]
     clock_neglected: bool,
 }
 
@@ -85,6 +86,7 @@ impl Partition {
             pending: ChangeSet::default(),
             clock_written_at: 0,
             clock_unlogged: false,
+            #[cfg(feature = "fault-injection")]
             clock_neglected: false,
         }
     }
@@ -95,7 +97,7 @@ impl Partition {
     }
 
     /// Breaks rule 8, so that the simulated world can prove that it would notice.
-    #[doc(hidden)]
+    #[cfg(feature = "fault-injection")]
     pub fn neglect_clock(&mut self) {
         self.clock_neglected = true;
     }
@@ -267,7 +269,9 @@ impl Partition {
         }
         let last = self.log.last();
         // The clock must never need an entry that is gone.
-        let needed = trimmed_to > self.clock_written_at && !self.clock_neglected;
+        let needed = trimmed_to > self.clock_written_at;
+        #[cfg(feature = "fault-injection")]
+        let needed = needed && !self.clock_neglected;
         let due = last >= self.clock_written_at + CLOCK_EVERY || needed;
         if due || std::mem::take(&mut self.clock_unlogged) {
             self.clock_written_at = last;

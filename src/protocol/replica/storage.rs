@@ -1,10 +1,10 @@
-//! What a replica needs of a disk. RocksDB implements it in `crate::storage`, the simulator with an ordered map.
+//! What a replica needs of a disk. RocksDB implements it in `quorate_storage`, the simulator with an ordered map.
 
 use bytes::Bytes;
 
 use super::ItemKey;
-use crate::protocol::merkle::{Listed, item_hash};
-use crate::protocol::types::{NodeId, PartitionId, WallTime};
+use crate::merkle::{Listed, item_hash};
+use crate::types::{NodeId, PartitionId, WallTime};
 
 /// The caller's name for a read that is under way; the storage hands it back with the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::ring::KeyHash;
-use crate::protocol::types::{ActorId, Address, Expiry, Hlc, PartitionId, WallTime, WriteId};
-use crate::protocol::version::{ConflictPolicy, Context, Dot, Mark, Siblings, Version, VersionVector, checksum};
+use crate::ring::KeyHash;
+use crate::types::{ActorId, Address, Expiry, Hlc, PartitionId, WallTime, WriteId};
+use crate::version::{ConflictPolicy, Context, Dot, Mark, Siblings, Version, VersionVector, checksum};
 
 fn dot(actor: u64, counter: u64) -> Dot {
     Dot::new(ActorId::new(actor), counter)

@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::protocol::types::{Address, PartitionId};
+use crate::types::{Address, PartitionId};
 
 /// A key's place in the 64-bit hash space. The sort key has no part in it: all items of one key live together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

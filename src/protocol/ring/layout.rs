@@ -1,9 +1,9 @@
 //! A layout: the map from partition to owners, numbered and named by its content.
 
-use super::content::{Content, LayoutError, LayoutId, Parameters};
+use super::layout_record::{Content, LayoutError, LayoutId, Parameters};
 use super::replan::rearrange;
 use super::{Member, Roster, Seat, plan};
-use crate::protocol::types::{NodeId, PartitionId};
+use crate::types::{NodeId, PartitionId};
 
 /// The map from partition to its owners.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,7 +101,7 @@ impl Layout {
     }
 
     /// Breaks the plan, so that the simulated world can prove that it would notice.
-    #[doc(hidden)]
+    #[cfg(feature = "fault-injection")]
     #[must_use]
     pub fn with_two_copies_on_one_node(mut self) -> Self {
         let size = self.crew_size();

@@ -9,31 +9,31 @@
 //! it, is never to give another result.
 
 mod balance;
-mod charter;
-mod content;
-mod granularity;
 mod hash;
-mod holding;
 mod layout;
+mod layout_record;
+mod member_registry;
+mod metadata;
 mod ownership;
+mod partition_count;
 mod plan;
 mod preference;
-mod register;
 mod replan;
+mod replica_config;
 mod roster;
 mod share;
 mod tables;
 
-pub use charter::{Charter, CharterError};
-pub use content::{LayoutError, LayoutId, Parameters, Seat};
-pub use granularity::{is_too_coarse, partitions_for};
 pub use hash::{KeyHash, partition_of};
-pub use holding::{Crew, Holding, HoldingError};
 pub use layout::{Layout, replan};
+pub use layout_record::{LayoutError, LayoutId, Parameters, Seat};
+pub use member_registry::{Gone, Register, RegisterError, Word};
+pub use metadata::{Charter, CharterError};
 pub use ownership::{Claim, Duty, Others, Ownership, Part};
+pub use partition_count::{is_too_coarse, partitions_for};
 pub use plan::plan;
 pub use preference::PreferenceList;
-pub use register::{Gone, Register, RegisterError, Word};
+pub use replica_config::{Crew, Holding, HoldingError};
 pub use roster::{Member, Roster, RosterError};
 pub use tables::{TableEntry, TableSettings, Tables, TablesError};
 

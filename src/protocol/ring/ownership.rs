@@ -32,7 +32,7 @@
 use std::collections::BTreeSet;
 
 use super::{Crew, Gone, Holding, Register, Word};
-use crate::protocol::types::NodeId;
+use crate::types::NodeId;
 
 /// Owners of all live crews together, at most: an operation has a slot for each (`coordinator::SLOTS_MAX`).
 const OWNERS_MAX: usize = 32;

@@ -1,7 +1,7 @@
 //! The preference list of a partition (Dynamo 4.3): its N owners, then who stands in for them.
 
 use super::Layout;
-use crate::protocol::types::{NodeId, PartitionId};
+use crate::types::{NodeId, PartitionId};
 
 /// Primaries, then fallbacks, all distinct.
 #[derive(Debug, Clone, PartialEq, Eq)]

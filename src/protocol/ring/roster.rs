@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::content::{WEIGHT_MAX, ZONE_BYTES_MAX};
-use crate::protocol::types::NodeId;
-use crate::protocol::types::limits::NODES_MAX;
+use super::layout_record::{WEIGHT_MAX, ZONE_BYTES_MAX};
+use crate::types::NodeId;
+use crate::types::limits::NODES_MAX;
 
 /// One member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

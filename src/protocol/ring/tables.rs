@@ -16,8 +16,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::protocol::types::limits::TTL_MAX;
-use crate::protocol::types::{ConflictPolicy, Hlc, TableName, WallTime};
+use crate::types::limits::TTL_MAX;
+use crate::types::{ConflictPolicy, Hlc, TableName, WallTime};
 
 /// What a table does with what is written to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]

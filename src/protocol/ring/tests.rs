@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
-use crate::protocol::types::{Address, NodeId, PartitionId};
+use crate::types::{Address, NodeId, PartitionId};
 
 pub(super) fn roster(weights_and_zones: &[(u32, u8)]) -> Roster {
     let member = |(at, &(weight, zone)): (usize, &(u32, u8))| Member {

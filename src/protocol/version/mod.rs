@@ -20,26 +20,27 @@
 //! when it is joined: collapsing in the join would make the outcome depend on the order of merges (the test
 //! `collapse_in_the_join_would_not_be_associative` shows the triple).
 
-mod context;
+mod causal_context;
+mod context_token;
 mod dot;
-mod lone;
-mod mark;
+mod fingerprint;
+mod key_rotation;
 mod record;
-mod rotation;
-mod seen;
 mod siblings;
+mod single_value;
 mod vector;
 
-pub use crate::protocol::types::ConflictPolicy;
-pub use context::{ContextError, Mint, TokenKey, TokenKeys};
+pub use causal_context::Context;
+pub use context_token::{ContextError, Mint, TokenKey, TokenKeys};
 pub use dot::Dot;
-pub use lone::Lone;
-pub use mark::{Mark, WriteUse};
+pub use fingerprint::{Mark, WriteUse};
+pub use key_rotation::Rotation;
 pub use record::{Head, RecordError, first_expiry, is_reapable, shows_nothing};
-pub use rotation::Rotation;
-pub use seen::Context;
 pub use siblings::{Precedence, Retired, Shown, Siblings, Version, checksum};
+pub use single_value::Lone;
 pub use vector::VersionVector;
+
+pub use crate::types::ConflictPolicy;
 
 #[cfg(test)]
 mod tests;

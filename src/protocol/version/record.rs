@@ -20,8 +20,8 @@ use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Dot, Siblings, Version, VersionVector};
-use crate::protocol::types::limits::{MERGED_VERSIONS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_KEPT, VECTOR_ENTRIES_MAX};
-use crate::protocol::types::{ActorId, Expiry, Hlc, WallTime, WriteId};
+use crate::types::limits::{MERGED_VERSIONS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_KEPT, VECTOR_ENTRIES_MAX};
+use crate::types::{ActorId, Expiry, Hlc, WallTime, WriteId};
 
 const FORMAT: u8 = 1;
 const PREFIX_BYTES: usize = 13;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{Context, Dot, Mark, VersionVector};
-use crate::protocol::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
+use crate::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
 
 /// Which of two versions stays where the last write wins: the greater one.
 ///
@@ -305,13 +305,18 @@ impl Siblings {
     /// it. `first` is the policy that the table began with.
     pub fn put(&mut self, seen: &Context, version: Version, first: ConflictPolicy) {
         self.retire_twins_of(seen);
-        self.put_beside_twins(seen, version, first);
+        self.replace_seen(seen, version, first);
     }
 
-    /// The other half of [`put`](Self::put): on its own it breaks rule 3, so that the simulated world can prove that it
-    /// would notice.
-    #[doc(hidden)]
+    /// Injected bug: like [`put`](Self::put), but keeps the other dots of a write that `seen` covers, which violates
+    /// I3 (retries are idempotent).
+    #[cfg(feature = "fault-injection")]
     pub fn put_beside_twins(&mut self, seen: &Context, version: Version, first: ConflictPolicy) {
+        self.replace_seen(seen, version, first);
+    }
+
+    /// Adds `version` and drops the versions that `seen` covers.
+    fn replace_seen(&mut self, seen: &Context, version: Version, first: ConflictPolicy) {
         assert!(!self.knows(version.dot), "a dot is minted once");
         self.versions.retain(|held| !seen.covers(held.dot));
         self.vector.join(&seen.vector);

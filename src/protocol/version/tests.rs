@@ -6,9 +6,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::types::{ActorId, Address, Expiry, Hlc, WallTime, WriteId};
+use crate::types::{ActorId, Address, Expiry, Hlc, WallTime, WriteId};
 
-mod turning;
+mod policy_change;
 
 const REPLICAS: usize = 3;
 
@@ -487,7 +487,7 @@ fn record_says_until_when_it_shows_something() {
 
 #[test]
 fn reapable_is_what_has_no_value_or_a_long_past() {
-    use crate::protocol::types::limits::VECTOR_ENTRIES_KEPT;
+    use crate::types::limits::VECTOR_ENTRIES_KEPT;
     let tomb = |at: u64| Version { tombstone: true, value: Bytes::new(), ..version(dot(at, 9), 5) };
     let kept: Vec<(u64, u64)> = (10..).zip(1..).take(VECTOR_ENTRIES_KEPT).collect();
     let long: Vec<(u64, u64)> = (10..).zip(1..).take(VECTOR_ENTRIES_KEPT + 1).collect();

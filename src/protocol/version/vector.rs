@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::Dot;
-use crate::protocol::types::ActorId;
+use crate::types::ActorId;
 
 /// Per actor the highest counter seen of an item. An entry `(a, n)` means *every* dot of `a` for this item up to `n`.
 /// Sorted by actor, no entry is zero. Never pruned by age or size (Dynamo 4.4 did, and lost causality).

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::protocol::types::Address;
+use crate::types::Address;
 
 /// A message that is laid by hand.
 pub trait Body {

@@ -2,9 +2,9 @@
 
 use bytes::{Buf, Bytes};
 
-use crate::protocol::ring::HoldingError;
-use crate::protocol::types::{Address, AddressError};
-use crate::protocol::version::{Dot, RecordError};
+use crate::ring::HoldingError;
+use crate::types::{Address, AddressError};
+use crate::version::{Dot, RecordError};
 
 /// The protocol version that this program speaks.
 pub const PROTOCOL_VERSION: u8 = 1;

@@ -7,9 +7,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
-use crate::protocol::ring::{Layout, LayoutError, LayoutId, Parameters, Roster, TableSettings};
-use crate::protocol::types::{BootGeneration, ClusterId, DiskId, Hlc, NodeId, PartitionId};
-use crate::protocol::version::{ConflictPolicy, TokenKey, TokenKeys};
+use crate::ring::{Layout, LayoutError, LayoutId, Parameters, Roster, TableSettings};
+use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, NodeId, PartitionId};
+use crate::version::{ConflictPolicy, TokenKey, TokenKeys};
 
 /// The first frame of each direction of a connection: who speaks, and what it can.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use super::WireError;
 use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
-use crate::protocol::types::PartitionId;
+use crate::types::PartitionId;
 
 /// Asks a replica for sums of its hash tree.
 #[derive(Debug, Clone, PartialEq, Eq)]

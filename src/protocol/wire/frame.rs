@@ -6,7 +6,7 @@ use super::WireError;
 use super::body::Body;
 use super::codec::PROTOCOL_VERSION;
 use super::kind::Kind;
-use crate::protocol::ring::LayoutId;
+use crate::ring::LayoutId;
 
 /// Bytes of a header, its length field included.
 pub const HEADER_BYTES: usize = 32;

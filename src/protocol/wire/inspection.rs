@@ -6,7 +6,7 @@
 //!                 | the head, or why not, as text
 //! ```
 //!
-//! The head is that of the record as it lies on the disk ([`Head`](crate::protocol::version::Head)); the values behind
+//! The head is that of the record as it lies on the disk ([`Head`](crate::version::Head)); the values behind
 //! it were verified when it was read, so that a damaged copy says "unreadable" here too. The kinds are apart from those
 //! of replicas: who may inspect may not ask for copies, and is sent none.
 
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::WireError;
 use super::body::{Body, Sink};
 use super::codec::Reader;
-use crate::protocol::types::Address;
+use crate::types::Address;
 
 const FLAG_UNVERIFIED: u8 = 1;
 const FLAG_HINTED: u8 = 2;

@@ -11,50 +11,50 @@
 //! nobody counts in microseconds, are serde and postcard. Every decoder checks a length against what is there before
 //! it allocates, refuses trailing bytes, and never panics: the fuzz targets under `tests/fuzz` try each family.
 
-mod access;
+mod access_keys;
 mod body;
 mod codec;
-mod consultation;
 mod control;
-mod counts;
 mod exchange;
 mod failure;
 mod frame;
-mod holding;
 mod inspection;
 mod kind;
+mod pre_read;
 mod range;
 mod reaping;
+mod replica_config;
 mod replication;
 mod request;
+mod stats;
 
-pub use access::{ACCESS_KEYS_MAX, AccessKey, AccessKeys, AccessKeysRequest, AccessSecret};
+pub use access_keys::{ACCESS_KEYS_MAX, AccessKey, AccessKeys, AccessKeysRequest, AccessSecret};
 pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, WireError};
-pub use consultation::{ConsultReply, ConsultRequest, Repeated, USES_MAX};
 pub use control::{
     Absent, Creation, Hello, Life, NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, Rekey,
     TableChange, TableRecord, ViewReply, Vouch, Vouched, decode_control, decode_with_layout, encode_control,
     encode_with_layout,
 };
-pub use counts::{Bucket, NodeCounts, ShardCounts, VerbCounts, buckets_of};
 pub use exchange::{
     CompareReply, CompareRequest, KeysReply, KeysRequest, PageReply, PageRequest, Reach, SettleRequest,
 };
 pub use failure::{Failure, FailureCode};
 pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
-pub use holding::{HeldReply, HoldRequest, LogReply, LogRequest};
 pub use inspection::{InspectReply, InspectRequest, Inspected};
 pub use kind::{Kind, Sender};
+pub use pre_read::{ConsultReply, ConsultRequest, Repeated, USES_MAX};
 pub use range::{
     Cursor, CursorError, LaidItems, LaidPage, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeReply, RangeRequest, StretchReply,
     StretchRequest,
 };
 pub use reaping::{ConfirmReply, ConfirmRequest, Confirmed, REAPING_ITEMS_MAX, ReapRequest, Reapable, Reaped};
+pub use replica_config::{HeldReply, HoldRequest, LogReply, LogRequest};
 pub use replication::{
     HintRequest, MergeReplies, MergeReply, MergeRequest, ReadReply, ReadRequest, ReadResult, Refused,
 };
 pub use request::{GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, Stored, StoredCopy, Want};
+pub use stats::{Bucket, NodeCounts, ShardCounts, VerbCounts, buckets_of};
 
 #[cfg(test)]
 mod tests;
@@ -62,7 +62,7 @@ mod tests;
 /// Tries every decoder of this module on a body; the result of each is dropped. What the fuzz target and the laws call:
 /// whatever a peer sends as a body ends up in one of these.
 pub fn decode_any(body: &bytes::Bytes) -> usize {
-    use crate::protocol::version::{Head, Siblings};
+    use crate::version::{Head, Siblings};
     [
         GetRequest::decode(body.clone()).is_ok(),
         GetReply::decode(body.clone()).is_ok(),

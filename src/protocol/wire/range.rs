@@ -28,9 +28,9 @@ use super::body::{Body, Sink, put_bytes_u16};
 use super::codec::Reader;
 use super::exchange::KeysReply;
 use super::request::{GetReply, strictness, strictness_u8};
-use crate::protocol::types::limits::SORT_KEY_BYTES_MAX;
-use crate::protocol::types::{Address, PartitionId, Strictness};
-use crate::protocol::version::{Lone, Mint};
+use crate::types::limits::SORT_KEY_BYTES_MAX;
+use crate::types::{Address, PartitionId, Strictness};
+use crate::version::{Lone, Mint};
 
 /// Items of a page at most.
 pub const RANGE_ITEMS_MAX: u16 = 1_000;
@@ -406,8 +406,8 @@ mod tests {
 
     #[test]
     fn item_with_one_value_is_shown_from_its_record_as_any_other() {
-        use crate::protocol::types::{ActorId, Expiry, Hlc, WallTime, WriteId};
-        use crate::protocol::version::{Dot, Siblings, TokenKey, TokenKeys, Version, VersionVector};
+        use crate::types::{ActorId, Expiry, Hlc, WallTime, WriteId};
+        use crate::version::{Dot, Siblings, TokenKey, TokenKeys, Version, VersionVector};
         let first = Address::new("t".into(), "k".into(), "b".into()).unwrap();
         let mint = Mint::new(&first, &TokenKeys { current: TokenKey::new(3, [7; 16]), previous: None });
         let lone = |past: &[(u64, u64)], change: &dyn Fn(&mut Version)| {

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use super::WireError;
 use super::body::{Body, Sink, put_bytes_u16};
 use super::codec::Reader;
-use crate::protocol::types::{ActorId, PartitionId};
-use crate::protocol::version::VersionVector;
+use crate::types::{ActorId, PartitionId};
+use crate::version::VersionVector;
 
 /// Items of one round at most.
 pub const REAPING_ITEMS_MAX: usize = 256;

@@ -23,9 +23,9 @@ use super::WireError;
 use super::body::{Body, Sink};
 use super::codec::Reader;
 use super::frame::{Frame, Header};
-use crate::protocol::types::limits::MERGED_VERSIONS_MAX;
-use crate::protocol::types::{Address, NodeId};
-use crate::protocol::version::{Dot, Retired, Siblings};
+use crate::types::limits::MERGED_VERSIONS_MAX;
+use crate::types::{Address, NodeId};
+use crate::version::{Dot, Retired, Siblings};
 
 const FLAG_UNVERIFIED: u8 = 1;
 const FLAG_FSYNCED: u8 = 1;

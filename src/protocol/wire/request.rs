@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
-use crate::protocol::types::{Address, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
-use crate::protocol::version::{Dot, Lone, Mint, Version};
+use crate::types::{Address, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
+use crate::version::{Dot, Lone, Mint, Version};
 
 /// Reads an item.
 #[derive(Debug, Clone, PartialEq, Eq)]

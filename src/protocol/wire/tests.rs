@@ -4,11 +4,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::ring::{Layout, LayoutId, Member, Parameters, Roster};
-use crate::protocol::types::{
+use crate::ring::{Layout, LayoutId, Member, Parameters, Roster};
+use crate::types::{
     ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId,
 };
-use crate::protocol::version::{Dot, Mark, Siblings, Version, VersionVector};
+use crate::version::{Dot, Mark, Siblings, Version, VersionVector};
 
 fn any_bytes(range: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), range).prop_map(Bytes::from)
@@ -428,7 +428,7 @@ fn long_reasons_are_cut_between_letters_and_longer_ones_refused() {
 
 #[test]
 fn counts_come_back_as_they_went() {
-    let mut times = crate::protocol::types::Histogram::<crate::protocol::types::Seconds>::default();
+    let mut times = crate::types::Histogram::<crate::types::Seconds>::default();
     times.record(7);
     let verb = VerbCounts { begun: 9, succeeded: 7, failed: 2, times: buckets_of(&times) };
     let shard = ShardCounts {

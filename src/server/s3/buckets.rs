@@ -1,5 +1,6 @@
 //! Buckets.
 
+use quorate_model::objects::ObjectError;
 use s3s::dto::{
     Bucket, CreateBucketInput, CreateBucketOutput, DeleteBucketInput, DeleteBucketOutput, GetBucketLocationInput,
     GetBucketLocationOutput, GetBucketVersioningInput, GetBucketVersioningOutput, HeadBucketInput, HeadBucketOutput,
@@ -7,9 +8,8 @@ use s3s::dto::{
 };
 use s3s::{S3Request, S3Response, S3Result, s3_error};
 
-use super::failures::told;
-use super::shop::{Shop, bucket_name, time};
-use crate::model::objects::ObjectError;
+use super::error::told;
+use super::handler::{Shop, bucket_name, time};
 
 impl Shop {
     pub(super) async fn create(

@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use quorate_model::objects::{Info, Labels, Listing, ObjectSelection};
 use s3s::dto::{
     ChecksumAlgorithm, CommonPrefix, ETag, EncodingType, ListObjectsInput, ListObjectsOutput, ListObjectsV2Input,
     ListObjectsV2Output, Object, ObjectStorageClass,
@@ -13,11 +14,10 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 
 use super::buckets::owner;
-use super::digest::checksum_name;
-use super::failures::told;
-use super::shop::{Shop, bucket_name, signed, time};
-use super::words;
-use crate::model::objects::{Info, Labels, Listing, ObjectSelection};
+use super::checksum::checksum_name;
+use super::error::told;
+use super::error_xml;
+use super::handler::{Shop, bucket_name, signed, time};
 
 /// Names of a page at most, and when nothing is said.
 pub(super) const PAGE: i32 = 1000;
@@ -77,7 +77,7 @@ pub(super) fn limit(asked: Option<i32>, name: &str) -> S3Result<usize> {
     limit.map_err(|_| {
         let text = format!("Argument {name} must be an integer between 0 and {}", i32::MAX);
         let about: [(_, &dyn Display); 2] = [("ArgumentName", &name), ("ArgumentValue", &asked.unwrap_or_default())];
-        words::error(S3ErrorCode::InvalidArgument, &text, &about)
+        error_xml::error(S3ErrorCode::InvalidArgument, &text, &about)
     })
 }
 
@@ -120,7 +120,7 @@ impl Shop {
                 let from = from.as_deref().and_then(|from| from.strip_prefix(TOKEN)).map(Bytes::copy_from_slice);
                 selection.from = from.ok_or_else(|| {
                     let text = "The continuation token provided is incorrect";
-                    words::error(S3ErrorCode::InvalidArgument, text, &[("ArgumentName", &"continuation-token")])
+                    error_xml::error(S3ErrorCode::InvalidArgument, text, &[("ArgumentName", &"continuation-token")])
                 })?;
             }
             (None, Some(name)) => selection.from = selection.behind(name),

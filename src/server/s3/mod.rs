@@ -13,23 +13,23 @@
 //! *Caveats.* Paths name buckets, host names do not. There are no versions, no rights on single objects, and no
 //! conditions on writes: a node that answered them would have to agree with all others first.
 
+mod auth;
+mod aws_chunked;
 mod buckets;
-mod desk;
-mod digest;
-mod failures;
-mod framing;
-mod gate;
-mod link;
+mod checksum;
+mod complete_multipart;
+mod error;
+mod error_xml;
+mod handler;
 mod lists;
+mod multipart;
 mod objects;
 mod operations;
-mod parts;
+mod presigned_v2;
 mod ranges;
-mod shop;
+mod service;
 mod signature;
 mod tls;
-mod whole;
-mod words;
 
-pub(crate) use desk::router;
+pub(crate) use service::router;
 pub(crate) use tls::listener;

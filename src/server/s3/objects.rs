@@ -12,6 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use quorate_model::objects::{Info, Labels, Object, ObjectName};
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput, DeleteObjectOutput,
     DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, ETagCondition, Error, GetObjectInput, GetObjectOutput,
@@ -20,13 +21,13 @@ use s3s::dto::{
 };
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 
-use super::digest::{Announced, Digest, checksum_header, checksum_name};
-use super::failures::told;
+use super::checksum::{Announced, Digest, checksum_header, checksum_name};
+use super::error::told;
+use super::error_xml;
+use super::error_xml::words_of;
+use super::handler::{Shop, bucket_name, etag, names, time};
 use super::ranges::Excerpt;
-use super::shop::{Shop, bucket_name, etag, names, time};
-use super::words::{self, words_of};
-use crate::model::objects::{Info, Labels, Object, ObjectName};
-use crate::server::items::NodeItems;
+use crate::api::item_store::NodeItems;
 
 /// Headers that are stored with an object and given back with it.
 const KEPT: [&str; 6] =
@@ -278,7 +279,7 @@ impl Conditions<'_> {
             ETagCondition::ETag(etag) => etag.value() == info.etag,
         };
         // HTTP's times have no parts of seconds.
-        let modified = time(crate::protocol::types::WallTime::from_millis(info.modified.as_millis() / 1000 * 1000));
+        let modified = time(quorate_protocol::types::WallTime::from_millis(info.modified.as_millis() / 1000 * 1000));
         match (self.matches, self.unmodified) {
             (Some(condition), _) if !is(condition) => return Err(failed("If-Match")),
             (None, Some(since)) if modified > *since => return Err(failed("If-Unmodified-Since")),
@@ -302,7 +303,7 @@ impl Conditions<'_> {
 /// The object is not what a request asks for.
 fn failed(condition: &str) -> S3Error {
     let text = "At least one of the pre-conditions you specified did not hold";
-    words::error(S3ErrorCode::PreconditionFailed, text, &[("Condition", &condition)])
+    error_xml::error(S3ErrorCode::PreconditionFailed, text, &[("Condition", &condition)])
 }
 
 /// Whether this object is what is to be copied.
@@ -388,10 +389,10 @@ impl<T> Stream for Shared<T> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::types::WallTime;
     use s3s::dto::ETag;
 
     use super::*;
-    use crate::protocol::types::WallTime;
 
     #[test]
     fn framing_of_the_body_is_no_part_of_what_is_said_of_the_object() {

@@ -2,7 +2,7 @@
 
 use s3s::{S3, S3Request, S3Response, S3Result, dto};
 
-use super::shop::Shop;
+use super::handler::Shop;
 
 /// `name: Input -> Output = what carries it out`.
 macro_rules! operations {

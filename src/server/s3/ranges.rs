@@ -9,11 +9,11 @@ use std::ops::Range;
 
 use axum::http::header::IF_RANGE;
 use axum::http::{HeaderMap, StatusCode};
+use quorate_model::objects::{Info, Piece};
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 
-use super::shop::signed;
-use super::words;
-use crate::model::objects::{Info, Piece};
+use super::error_xml;
+use super::handler::signed;
 
 /// Some bytes of an object.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Excerpt {
         let bytes = range.check(size).ok().filter(|bytes| !bytes.is_empty()).ok_or_else(|| {
             let asked = range.to_header_string();
             let about: [(_, &dyn Display); 2] = [("ActualObjectSize", &size), ("RangeRequested", &asked)];
-            words::error(S3ErrorCode::InvalidRange, "The requested range is not satisfiable", &about)
+            error_xml::error(S3ErrorCode::InvalidRange, "The requested range is not satisfiable", &about)
         })?;
         Ok(Self { place: place_of(&bytes, size), bytes, parts: None })
     }
@@ -60,7 +60,7 @@ impl Excerpt {
         let (begin, length) = found.ok_or_else(|| {
             let about: [(_, &dyn Display); 2] = [("ActualPartCount", &sizes.len()), ("PartNumberRequested", &number)];
             let code = S3ErrorCode::Custom("InvalidPartNumber".into());
-            let mut error = words::error(code, "The requested partnumber is not satisfiable", &about);
+            let mut error = error_xml::error(code, "The requested partnumber is not satisfiable", &about);
             error.set_status_code(StatusCode::RANGE_NOT_SATISFIABLE);
             error
         })?;
@@ -88,9 +88,10 @@ fn goes_on(headers: &HeaderMap, info: &Info) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use quorate_model::objects::Labels;
+    use quorate_protocol::types::WallTime;
+
     use super::*;
-    use crate::model::objects::Labels;
-    use crate::protocol::types::WallTime;
 
     fn info(size: u64) -> Info {
         let (name, etag) = ("a".to_owned(), "e".to_owned());

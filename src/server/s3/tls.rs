@@ -5,12 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_config::server::{S3Config, S3Tls};
+use quorate_http::TlsSource;
+use quorate_pki::tls::{open_server_config, public_server_config};
+use quorate_pki::{CurrentCredentials, TlsError};
 use tokio::sync::watch;
-
-use crate::config::server::{S3Config, S3Tls};
-use crate::pki::tls::{open_server_config, public_server_config};
-use crate::pki::{CurrentCredentials, TlsError};
-use crate::server::http::TlsSource;
 
 /// How often the files of a public pair are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(10);

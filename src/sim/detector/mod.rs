@@ -15,18 +15,17 @@
 //! number sleep too, as those of a machine without CPU do; of the others only the inbox does, which is harder: such a
 //! node has no late tick to tell it that the fault is its own.
 
-mod arena;
-mod figures;
-mod ours;
+mod network;
+mod swim;
+mod targets;
 
-pub use arena::{Arena, Settings, Traffic};
-pub use figures::{Figure, Scenario, death, slander, spread, thousands};
-pub use ours::Ours;
+pub use network::{Arena, Settings, Traffic};
+pub use swim::Ours;
+pub use targets::{Figure, Scenario, death, slander, spread, thousands};
 
 use bytes::Bytes;
-
-use crate::protocol::membership::Standing;
-use crate::protocol::types::Instant;
+use quorate_protocol::membership::Standing;
+use quorate_protocol::types::Instant;
 
 /// What a detector wants, or came to believe. Members are numbered from 0.
 #[derive(Debug, Clone)]

@@ -2,13 +2,13 @@
 
 use std::os::unix::fs::PermissionsExt;
 
+use quorate_protocol::replica::{Lookup, ReadId, Storage};
+use quorate_protocol::types::BootGeneration;
 use rocksdb::WriteBatch;
 
 use super::*;
-use crate::protocol::replica::{Lookup, ReadId, Storage};
-use crate::protocol::types::BootGeneration;
-use crate::storage::family::{FORMAT_KEY, FamilyName};
-use crate::storage::{BootError, CloseError, CommitError, DirectoryError, DiskIdentity, OpenError, ShardStorage};
+use crate::column_family::{FORMAT_KEY, FamilyName};
+use crate::{BootError, CloseError, CommitError, DirectoryError, DiskIdentity, OpenError, ShardStorage};
 
 #[test]
 fn directory_is_made_for_its_owner_only() {

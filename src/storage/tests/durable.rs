@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE};
 
 use super::*;
-use crate::storage::family::FamilyName;
-use crate::storage::{CloseError, CommitError, MetaError};
+use crate::column_family::FamilyName;
+use crate::{CloseError, CommitError, MetaError};
 
 fn one(n: u64) -> Batch {
     batch(vec![put(0, &item_key("t", n, b""), b"v")])
@@ -26,7 +26,7 @@ fn fsync_covers_what_was_committed_when_it_began_and_no_more() {
             entered_tx.send(()).unwrap();
             released.lock().unwrap().recv().unwrap();
         }
-        super::super::database::sync_log(db)
+        crate::database::sync_log(db)
     };
     let store = Store::open_with(options(home.path(), Durability::Sync), Arc::new(sync)).unwrap();
     let store = store.create_partitions(&[PartitionId::new(0)]).unwrap();
@@ -155,7 +155,7 @@ fn fsync_error_is_final() {
         if disk.load(Ordering::SeqCst) {
             return Err("input/output error".to_owned());
         }
-        super::super::database::sync_log(db)
+        crate::database::sync_log(db)
     };
     let store = Store::open_with(options(home.path(), Durability::Sync), Arc::new(sync)).unwrap();
     let mut store = store.create_partitions(&[PartitionId::new(0)]).unwrap();
@@ -300,7 +300,7 @@ fn flush_that_failed_is_made_up_for() {
     seat.storage().commit(&one(1)).unwrap();
     let (database, name) = (&store.database, FamilyName::Partition(PartitionId::new(0)));
     let refused = refuse_tables(home.path());
-    super::super::flusher::flush(database, &database.family(name).unwrap(), false);
+    crate::flusher::flush(database, &database.family(name).unwrap(), false);
     wait_for("the failure", || database.db().property_int_value(BACKGROUND_ERRORS).unwrap() > Some(0));
     for table in refused {
         std::fs::remove_dir(table).unwrap();
@@ -325,9 +325,9 @@ fn log_files_do_not_pile_up() {
     let busy = store.database.family(FamilyName::Partition(PartitionId::new(0))).unwrap();
     for n in 0..60 {
         storage.commit(&one(n)).unwrap();
-        super::super::flusher::flush(&store.database, &busy, true);
+        crate::flusher::flush(&store.database, &busy, true);
     }
-    wait_for("fewer log files", || super::super::sampling::log_files(&store.database) < 32);
+    wait_for("fewer log files", || crate::sampling::log_files(&store.database) < 32);
 }
 
 #[test]

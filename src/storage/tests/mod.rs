@@ -1,14 +1,14 @@
 //! The store on real directories: what it keeps, what it refuses, and what it says when the disk lies or fails.
 
 mod boot;
-mod cost;
+mod corruption;
 mod durable;
-mod memory;
+mod item_cache;
+mod log_trim;
 mod model;
 mod range;
 mod reads;
-mod rot;
-mod trimming;
+mod timing;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-
-use super::{Boot, ReadCompletion, ShardCallbacks, Store, StoreOptions};
-use crate::protocol::replica::{Batch, ItemKey, Mutation, change_key};
-use crate::protocol::ring::KeyHash;
-use crate::protocol::types::{
+use quorate_protocol::replica::{Batch, ItemKey, Mutation, change_key};
+use quorate_protocol::ring::KeyHash;
+use quorate_protocol::types::{
     ActorId, Address, ClusterId, DiskId, Durability, Expiry, Hlc, NodeId, PartitionId, WriteId,
 };
-use crate::protocol::version::{Dot, Siblings, Version, VersionVector, checksum};
+use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, checksum};
+
+use crate::{Boot, ReadCompletion, ShardCallbacks, Store, StoreOptions};
 
 /// What a shard heard.
 #[derive(Debug, PartialEq, Eq)]
@@ -85,14 +85,14 @@ fn begin_boot(store: &mut Store) -> Boot {
     boot
 }
 
-pub(super) fn item_key(table: &str, hash: u64, sort: &[u8]) -> ItemKey {
+pub(crate) fn item_key(table: &str, hash: u64, sort: &[u8]) -> ItemKey {
     let (table, sort) = (Bytes::copy_from_slice(table.as_bytes()), Bytes::copy_from_slice(sort));
     let address = Address::new(table, Bytes::from_static(b"key"), sort).unwrap();
     ItemKey::new(&address, KeyHash::from_bits(hash))
 }
 
 /// The record of an item after a write with this number, whose value has so many bytes.
-pub(super) fn record_of(key: &ItemKey, write: u64, bytes: usize) -> Bytes {
+pub(crate) fn record_of(key: &ItemKey, write: u64, bytes: usize) -> Bytes {
     let (address, write_id) = (key.parts().unwrap().1, WriteId::new(write.into()));
     let value = Bytes::from(noise(write, bytes));
     let version = Version {

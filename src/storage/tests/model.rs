@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use quorate_protocol::replica::{Lookup, ReadId, ScanRange, Storage};
 
 use super::*;
-use crate::protocol::replica::{Lookup, ReadId, ScanRange, Storage};
-use crate::storage::ShardStorage;
-use crate::storage::flusher;
+use crate::{ShardStorage, flusher};
 
 #[derive(Debug, Clone)]
 enum Step {

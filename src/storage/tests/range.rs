@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
+use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadId, Storage};
+use quorate_protocol::version::{ConflictPolicy, Context, Dot, Siblings, Version, checksum};
+
 use super::*;
-use crate::protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadId, Storage};
-use crate::protocol::version::{ConflictPolicy, Context, Dot, Siblings, Version, checksum};
-use crate::storage::ShardStorage;
-use crate::storage::family::FamilyName;
-use crate::storage::flusher;
+use crate::column_family::FamilyName;
+use crate::{ShardStorage, flusher};
 
 const ZERO: PartitionId = PartitionId::new(0);
 const HASH: u64 = 7;
@@ -22,13 +22,13 @@ fn key(sort: &str) -> ItemKey {
 
 /// A stored item, or its tombstone.
 fn record(sort: &str, value: Option<&str>) -> Bytes {
-    let (write_id, bytes) = (crate::protocol::types::WriteId::new(1), Bytes::from(value.unwrap_or("").to_owned()));
+    let (write_id, bytes) = (quorate_protocol::types::WriteId::new(1), Bytes::from(value.unwrap_or("").to_owned()));
     let version = Version {
-        dot: Dot::new(crate::protocol::types::ActorId::new(1), 1),
-        hlc: crate::protocol::types::Hlc::ZERO,
+        dot: Dot::new(quorate_protocol::types::ActorId::new(1), 1),
+        hlc: quorate_protocol::types::Hlc::ZERO,
         write_id,
         tombstone: value.is_none(),
-        expires_at: crate::protocol::types::Expiry::NEVER,
+        expires_at: quorate_protocol::types::Expiry::NEVER,
         seen: 0,
         turned: false,
         checksum: checksum(&at(sort), write_id, value.is_none(), &bytes),
@@ -50,7 +50,7 @@ fn whole() -> KeyRange {
         limit,
         bytes,
         only_hashes: false,
-        now: crate::protocol::types::WallTime::default(),
+        now: quorate_protocol::types::WallTime::default(),
     }
 }
 
@@ -129,7 +129,7 @@ fn deleted_rows_are_read_and_not_counted_and_the_first_item_always_fits() {
     storage.commit(&batch(rows.map(|(sort, value)| put(0, &key(sort), &record(sort, value))).to_vec())).unwrap();
     let mut sorts = |range: KeyRange| {
         let page = read(&mut storage, &events, &range);
-        let sort = |row: crate::protocol::replica::RangeRow<'_>| {
+        let sort = |row: quorate_protocol::replica::RangeRow<'_>| {
             let (_, address) = ItemKey::from_bytes(Bytes::copy_from_slice(row.key)).unwrap().parts().unwrap();
             String::from_utf8(address.sort().to_vec()).unwrap()
         };

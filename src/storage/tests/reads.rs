@@ -4,15 +4,14 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use quorate_protocol::replica::{Lookup, PartitionImage, ReadError, ReadId, ScanPage, ScanRange, Storage};
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
 use super::*;
-use crate::protocol::replica::{Lookup, PartitionImage, ReadError, ReadId, ScanPage, ScanRange, Storage};
-use crate::storage::family::FamilyName;
-use crate::storage::flusher;
-use crate::storage::pool::JOBS_MAX;
-use crate::storage::scan::{LISTED_ENTRIES_MAX, PAGE_KEYS_MAX, SKIPPED_MAX, SORTED_MAX};
-use crate::storage::{Rebuilt, ShardStorage};
+use crate::column_family::FamilyName;
+use crate::read_pool::JOBS_MAX;
+use crate::scan::{LISTED_ENTRIES_MAX, PAGE_KEYS_MAX, SKIPPED_MAX, SORTED_MAX};
+use crate::{Rebuilt, ShardStorage, flusher};
 
 const ZERO: PartitionId = PartitionId::new(0);
 

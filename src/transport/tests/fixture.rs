@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_pki::tls::{quic_client_config, quic_server_config};
+use quorate_pki::{Authority, Credentials, Expected, Identity, Moment, Role};
+use quorate_protocol::ring::LayoutId;
+use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
+use quorate_protocol::wire::{Frame, Header, Hello, Kind, PROTOCOL_VERSION};
 
-use crate::pki::tls::{quic_client_config, quic_server_config};
-use crate::pki::{Authority, Credentials, Expected, Identity, Moment, Role};
-use crate::protocol::ring::LayoutId;
-use crate::protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
-use crate::protocol::wire::{Frame, Header, Hello, Kind, PROTOCOL_VERSION};
-use crate::transport::conversation::Listener;
-use crate::transport::*;
+use crate::client_session::Listener;
+use crate::*;
 
 pub(super) const CLUSTER: ClusterId = ClusterId::new(7);
 pub(super) const SERVER: NodeId = NodeId::new(1);

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_pki::Role;
+use quorate_protocol::types::DiskId;
+use quorate_protocol::wire::{Frame, Hello, Kind};
 use tokio::sync::oneshot;
 
 use super::fixture::*;
-use crate::pki::Role;
-use crate::protocol::types::DiskId;
-use crate::protocol::wire::{Frame, Hello, Kind};
-use crate::transport::*;
+use crate::*;
 
 /// What an owner was told, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -256,7 +256,7 @@ async fn refused_link_keeps_the_reason_and_tries_again() {
     let world = World::new();
     let refusals = Arc::new(Mutex::new(0));
     let counter = refusals.clone();
-    let policy = move |_: &crate::pki::Identity| {
+    let policy = move |_: &quorate_pki::Identity| {
         let mut refusals = counter.lock().unwrap();
         *refusals += 1;
         if *refusals <= 3 { Err("not on the roster yet".to_owned()) } else { Ok(()) }
@@ -345,7 +345,7 @@ async fn owner_may_live_on_one_thread() {
 
 #[test]
 fn waits_grow_up_to_the_cap_and_differ_between_seeds() {
-    use crate::transport::backoff::{Backoff, WAIT_MAX, WAIT_MIN};
+    use crate::backoff::{Backoff, WAIT_MAX, WAIT_MIN};
     let mut backoff = Backoff::new(5);
     let waits: Vec<Duration> = (0..12).map(|_| backoff.next()).collect();
     for (n, wait) in (0..).zip(&waits) {

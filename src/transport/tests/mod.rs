@@ -1,12 +1,12 @@
 //! Over real loopback QUIC with mutual TLS: what only two ends can show.
 
-mod callers;
-mod echo;
 mod fixture;
-mod greetings;
-mod intakes;
-mod lanes;
+mod frame_stream;
+mod handshake;
 mod links;
-mod ports;
-mod services;
-mod tenures;
+mod partial_frame;
+mod rpc_client;
+mod server_session;
+mod session_lifetime;
+mod timing;
+mod udp_socket;

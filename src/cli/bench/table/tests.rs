@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_bench::report::{Event, FloorStep, Process, Schedule, Verification, Versions};
+use quorate_bench::settings::{Keys, Mix, Settings, ValueSize};
+
 use super::*;
-use crate::load::report::{Event, FloorStep, Process, Schedule, Verification, Versions};
-use crate::load::settings::{Keys, Mix, Settings, ValueSize};
 
 fn operations(us: u64, errors: u64) -> Operations {
     let named = (errors > 0).then(|| ("unanswered".to_owned(), errors));

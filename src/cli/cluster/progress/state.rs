@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_protocol::ring::{Charter, Layout, Word};
+use quorate_protocol::types::{NodeId, PartitionId};
+use quorate_protocol::wire::PartitionCopy;
 use serde_json::{Value as Json, json};
 
-use crate::cli::cluster::loss;
+use crate::cli::cluster::data_loss;
 use crate::cli::cluster::members::Told;
-use crate::protocol::ring::{Charter, Layout, Word};
-use crate::protocol::types::{NodeId, PartitionId};
-use crate::protocol::wire::PartitionCopy;
 
 /// A copy that is not where it should be yet.
 #[derive(Debug, PartialEq, Eq)]
@@ -140,15 +140,15 @@ impl ChangeProgress {
     /// Whether a partition that is not settled moves no further before the loss of dead members is accepted.
     fn is_mourning(&self, charter: &Charter, partition: PartitionId, here: &BTreeMap<NodeId, &PartitionCopy>) -> bool {
         let register = charter.register();
-        if loss::unaccepted(register).next().is_none() {
+        if data_loss::unaccepted(register).next().is_none() {
             return false;
         }
         // After a pause nobody remembers who owned it before. But who is left of them says so.
         let left = here.values().filter(|copy| copy.part == "owner").count() + self.silent.len();
         let before = charter.before();
         let copies = before.map_or(0, Layout::crew_size).max(charter.layout().crew_size());
-        let dead = copies.saturating_sub(left).min(loss::given_up(register).count());
-        dead * 2 >= copies || before.is_some_and(|before| !loss::missed(register, before, partition).is_empty())
+        let dead = copies.saturating_sub(left).min(data_loss::given_up(register).count());
+        dead * 2 >= copies || before.is_some_and(|before| !data_loss::missed(register, before, partition).is_empty())
     }
 
     pub(super) fn is_done(&self) -> bool {

@@ -1,10 +1,11 @@
 //! Tests of what is said of a change under way.
 
+use quorate_protocol::ring::{Gone, Layout, Member, Parameters, Register, Roster, Seat, Word};
+use quorate_protocol::types::BootGeneration;
+use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
+
 use super::*;
 use crate::cli::cluster::members::Told;
-use crate::protocol::ring::{Gone, Layout, Member, Parameters, Register, Roster, Seat, Word};
-use crate::protocol::types::BootGeneration;
-use crate::protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
 
 fn member(id: u16) -> Member {
     Member {

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::super::super::figures;
+use quorate_protocol::ring::Charter;
+use quorate_protocol::types::NodeId;
+use quorate_shard::ABSENT_AFTER;
+
+use super::super::super::units;
+use super::super::data_loss;
 use super::super::label::{label_of, labels_of};
-use super::super::loss;
 use super::state::{ChangeProgress, Outside, Pending};
-use crate::protocol::ring::Charter;
-use crate::protocol::shard::ABSENT_AFTER;
-use crate::protocol::types::NodeId;
 
 /// Partitions that are shown one by one.
 const SHOWN_MAX: usize = 8;
@@ -50,15 +51,15 @@ impl ChangeProgress {
                 "{} of {copies} copies moved, {begun} under way, {} wait; {} of {}",
                 self.moved(),
                 self.pending.len() - begun,
-                figures::bytes(self.bytes_there),
-                figures::bytes(self.bytes)
+                units::bytes(self.bytes_there),
+                units::bytes(self.bytes)
             ),
         });
         if let Some((bytes, time)) = pace.filter(|(bytes, _)| *bytes > 0) {
             let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
             let rate = (bytes.saturating_mul(1_000) / millis).max(1);
             let left = Duration::from_secs((self.bytes - self.bytes_there) / rate);
-            words.push(format!(", {}/s, about {} left", figures::bytes(rate), figures::age(left)));
+            words.push(format!(", {}/s, about {} left", units::bytes(rate), units::age(left)));
         }
         if layout.is_paused() {
             words.push("; paused: `quorate cluster resume` goes on".to_owned());
@@ -79,7 +80,7 @@ impl ChangeProgress {
             })
             .collect();
         if self.mourning > 0 {
-            let mut dead: Vec<String> = loss::unaccepted(register).map(|node| label_of(register, node)).collect();
+            let mut dead: Vec<String> = data_loss::unaccepted(register).map(|node| label_of(register, node)).collect();
             dead.sort_unstable();
             lines.push(format!(
                 "{} partitions wait: half of their copies or more were given up ({}), and what only those had is lost; \
@@ -131,10 +132,10 @@ impl ChangeProgress {
         let since = since.filter(|since| since.as_secs() > 0);
         let when = match since.map(|since| ABSENT_AFTER.saturating_sub(*since)) {
             None => " after a minute".to_owned(),
-            Some(left) if left.as_secs() > 0 => format!(" in about {}", figures::age(left)),
+            Some(left) if left.as_secs() > 0 => format!(" in about {}", units::age(left)),
             Some(_) => String::new(),
         };
-        let since = since.map(|since| format!(" since {}", figures::age(*since))).unwrap_or_default();
+        let since = since.map(|since| format!(" since {}", units::age(*since))).unwrap_or_default();
         let waits = match self.is_done() {
             true => String::new(),
             false => format!(": what waits for it goes on without it{when}, where others have it"),

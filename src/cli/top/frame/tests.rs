@@ -1,8 +1,9 @@
 //! Frames at every width, and what sparklines say.
 
+use quorate_protocol::types::ClusterId;
+
 use super::super::watch::tests::{rates, watched};
 use super::*;
-use crate::protocol::types::ClusterId;
 
 /// n1 is busy, n2 less so, n3 does not answer.
 fn nodes() -> Vec<Watched> {

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use super::super::raw::SECTIONS;
 use super::*;
-use crate::config::field::{Field, Shown};
+use crate::field::{Field, Shown};
 
 const EXAMPLE: &str = include_str!("../../../../deploy/quorate.toml");
 

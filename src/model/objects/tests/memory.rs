@@ -5,12 +5,12 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use quorate_protocol::types::limits::VERSIONS_MAX;
+use quorate_protocol::types::{ActorId, Address, WallTime};
+use quorate_protocol::version::{ConflictPolicy, Context, Dot, Siblings, TokenKey, TokenKeys, Version};
+use quorate_protocol::wire::{GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, Stored, Want};
 
-use crate::model::items::Items;
-use crate::protocol::types::limits::VERSIONS_MAX;
-use crate::protocol::types::{ActorId, Address, WallTime};
-use crate::protocol::version::{ConflictPolicy, Context, Dot, Siblings, TokenKey, TokenKeys, Version};
-use crate::protocol::wire::{GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, Stored, Want};
+use crate::item_store::Items;
 
 const KEYS: TokenKeys = TokenKeys { current: TokenKey::new(1, [5; 16]), previous: None };
 
@@ -96,7 +96,7 @@ impl Memory {
 }
 
 fn shown(address: &Address, item: &Siblings) -> GetReply {
-    let shown = item.show(crate::protocol::types::WallTime::default());
+    let shown = item.show(quorate_protocol::types::WallTime::default());
     GetReply { token: shown.context.to_token(address, &KEYS), versions: shown.live }
 }
 
@@ -129,7 +129,7 @@ impl Items for Memory {
             hlc: item.hlc().max(context.hlc).tick(WallTime::from_millis(world.now)),
             write_id: request.write_id,
             tombstone: request.want.is_delete(),
-            expires_at: crate::protocol::types::Expiry::NEVER,
+            expires_at: quorate_protocol::types::Expiry::NEVER,
             seen: context.fingerprint(),
             turned: false,
             checksum: request.checksum,
@@ -143,7 +143,7 @@ impl Items for Memory {
             return Err(Refused::Unanswered);
         }
         let token = context.after_write(dot, &item).to_token(&request.address, &KEYS);
-        let versions = u16::try_from(item.show(crate::protocol::types::WallTime::default()).live.len()).unwrap();
+        let versions = u16::try_from(item.show(quorate_protocol::types::WallTime::default()).live.len()).unwrap();
         world.items.insert(request.address, item);
         Ok(PutReply { dot, write_id: request.write_id, versions, token, stored: Stored::default() })
     }

@@ -9,12 +9,12 @@ use std::io;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, TryStreamExt as _, stream};
-use proptest::prelude::*;
-
-use super::garbage::Patience;
-use super::*;
-use crate::protocol::types::limits::VERSIONS_MAX;
 use memory::{Memory, Refused};
+use proptest::prelude::*;
+use quorate_protocol::types::limits::VERSIONS_MAX;
+
+use super::gc_record::Patience;
+use super::*;
 
 const CHUNKS: &str = "quorate.object-chunks";
 const DAY: u64 = 24 * 3_600_000;

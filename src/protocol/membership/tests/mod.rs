@@ -1,8 +1,8 @@
 //! A village of machines under test: a queue of datagrams in virtual time, roads that can be closed.
 
-mod field;
-mod laws;
-mod machine;
+mod known_bugs;
+mod properties;
+mod state_machine;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Config, GossipOutput, Matter, MemberIds, Membership, Standing};
-use crate::protocol::types::{BootGeneration, Instant, NodeId};
+use crate::types::{BootGeneration, Instant, NodeId};
 
 /// One way, every datagram.
 const LATENCY: Duration = Duration::from_millis(1);

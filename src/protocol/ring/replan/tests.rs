@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use super::super::tests::parameters;
 use super::super::{Member, Roster};
 use super::*;
-use crate::protocol::ring::Layout;
-use crate::protocol::types::NodeId;
+use crate::ring::Layout;
+use crate::types::NodeId;
 
 /// A node by id, weight and zone; zone 0 is none.
 type Node = (u16, u32, u8);

@@ -15,9 +15,9 @@ use std::rc::Rc;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::crew;
-use crate::protocol::ring::ownership::{Claim, Duty, Others, Ownership};
-use crate::protocol::ring::{Crew, Holding, LayoutId, Register};
-use crate::protocol::types::NodeId;
+use crate::ring::ownership::{Claim, Duty, Others, Ownership};
+use crate::ring::{Crew, Holding, LayoutId, Register};
+use crate::types::NodeId;
 
 /// What is changed about the rules, to see that the search finds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,0 +1,113 @@
+//! One connection to Redis: the three commands that a comparison needs, one at a time.
+//!
+//! A client library would bring a pool, a cluster's slots and its own reading of WAIT, which waits for the writes of
+//! one connection only. What is compared is servers, so the client does as little as it can: a command is one write,
+//! and its answers are read where they lie.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+/// A connection with its buffers.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    stream: BufReader<TlsStream<TcpStream>>,
+    request: Vec<u8>,
+    line: Vec<u8>,
+    value: Vec<u8>,
+}
+
+/// How long a write waits for its replica, milliseconds.
+const WAIT_MS: &[u8] = b"5000";
+/// Longest line of an answer that is no value.
+const LINE_BYTES_MAX: u64 = 64 * 1024;
+
+impl Connection {
+    /// Connects, and shows a client's certificate.
+    pub(super) async fn open(address: SocketAddr, tls: Arc<rustls::ClientConfig>) -> io::Result<Self> {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let stream = TlsConnector::from(tls).connect(ServerName::from(address.ip()), stream).await?;
+        Ok(Self { stream: BufReader::new(stream), request: Vec::new(), line: Vec::new(), value: Vec::new() })
+    }
+
+    /// Writes a value, and waits until so many replicas have it: how many have.
+    pub(crate) async fn set(&mut self, key: &[u8], value: &Bytes, replicas: u8) -> io::Result<u64> {
+        self.request.clear();
+        command(&mut self.request, &[b"SET", key, value]);
+        command(&mut self.request, &[b"WAIT", replicas.to_string().as_bytes(), WAIT_MS]);
+        self.stream.get_mut().write_all(&self.request).await?;
+        self.answer(b'+').await?;
+        self.answer(b':').await
+    }
+
+    /// Reads a value: how many bytes it has. None when the key has none.
+    pub(crate) async fn get(&mut self, key: &[u8]) -> io::Result<Option<usize>> {
+        self.request.clear();
+        command(&mut self.request, &[b"GET", key]);
+        self.stream.get_mut().write_all(&self.request).await?;
+        self.line().await?;
+        if self.line == b"$-1" {
+            return Ok(None);
+        }
+        let bytes = usize::try_from(self.number(b'$')?).map_err(io::Error::other)?;
+        // With the end of its line.
+        self.value.resize(bytes + 2, 0);
+        self.stream.read_exact(&mut self.value).await?;
+        Ok(Some(bytes))
+    }
+
+    /// An answer of one line: its number, or 0 where it is a word.
+    async fn answer(&mut self, kind: u8) -> io::Result<u64> {
+        self.line().await?;
+        self.number(kind)
+    }
+
+    async fn line(&mut self) -> io::Result<()> {
+        self.line.clear();
+        (&mut self.stream).take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line).await?;
+        match self.line.strip_suffix(b"\r\n").map(<[u8]>::len) {
+            Some(bytes) => self.line.truncate(bytes),
+            None => return Err(io::ErrorKind::UnexpectedEof.into()),
+        }
+        Ok(())
+    }
+
+    fn number(&self, kind: u8) -> io::Result<u64> {
+        let text = String::from_utf8_lossy(self.line.get(1..).unwrap_or_default());
+        match self.line.first() {
+            Some(first) if *first == kind && kind == b'+' => Ok(0),
+            Some(first) if *first == kind => text.parse().map_err(io::Error::other),
+            _ => Err(io::Error::other(format!("Redis answered {:?}", String::from_utf8_lossy(&self.line)))),
+        }
+    }
+}
+
+/// Lays a command as an array of strings.
+fn command(out: &mut Vec<u8>, words: &[&[u8]]) {
+    out.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
+    for word in words {
+        out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
+        out.extend_from_slice(word);
+        out.extend_from_slice(b"\r\n");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_is_laid_as_redis_reads_it() {
+        let mut out = Vec::new();
+        command(&mut out, &[b"SET", b"k", b"a\r\nb"]);
+        assert_eq!(out, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\na\r\nb\r\n");
+    }
+}

@@ -1,0 +1,305 @@
+//! `quorate cells`: rows of columns in families.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::{Cell, CellsPage, Client, Column, Cursor, Family, KeysCursor, Row, Selection, Timestamp, Written};
+use quorate_model::json;
+use quorate_protocol::types::TableName;
+use serde_json::json;
+
+use super::address::{TABLE, table_name};
+use super::connection::Contact;
+use super::exit_code::{Outcome, UsageError};
+use super::output;
+use super::put::ttl;
+use super::request::{RequestArgs, replicas};
+
+/// Rows that are read at once.
+const AT_ONCE: usize = 16;
+
+/// Keep rows of columns in families, with their newest versions.
+///
+/// A row is a key, a column is written FAMILY:COLUMN, and a family is there as soon as it is written to. Cells are
+/// written one by one; for what has to change together there is `quorate record`.
+#[derive(Debug, Args)]
+pub(crate) struct CellsArgs {
+    #[command(subcommand)]
+    command: CellsCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum CellsCommand {
+    /// Write cells of a row.
+    Put(PutArgs),
+    /// Print cells of a row, by family and column: column, time and value, with tabs between them; exit code 4 when
+    /// there is none.
+    Get(GetArgs),
+    /// Print cells of all rows whose keys begin so: key, column, time and value.
+    ///
+    /// Rows come in the order of their keys' hashes, the same each time. All keys of the table are listed for it.
+    Scan(ScanArgs),
+    /// Delete cells of a row with all their versions.
+    Delete(DeleteArgs),
+}
+
+#[derive(Debug, Args)]
+struct RowArgs {
+    /// Key of the row, 1 to 1024 bytes.
+    #[arg(value_name = "ROW", allow_hyphen_values = true)]
+    key: String,
+    /// Its table.
+    #[arg(long, default_value = TABLE, value_name = "TABLE", value_parser = table_name)]
+    table: TableName,
+}
+
+#[derive(Debug, Args)]
+struct PutArgs {
+    #[command(flatten)]
+    row: RowArgs,
+    /// Cells with their values.
+    #[arg(value_name = "FAMILY:COLUMN=VALUE", required = true)]
+    cells: Vec<String>,
+    /// Keep the newest so many versions of each column, and delete older ones. Default: the table's, else 1.
+    #[arg(long, value_name = "N")]
+    versions: Option<u16>,
+    /// The cells are over after this time, such as 90s, 1h or 30d. Without it they live as their table says.
+    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    ttl: Option<Duration>,
+    /// Time of the cells, such as 2026-11-25T10:00:04Z, or microseconds since 1970. Default: now.
+    #[arg(long, value_name = "TIME")]
+    time: Option<Timestamp>,
+    /// Copies that must be stored, 1 to 7. Default: the profile's, else the cluster's.
+    #[arg(short, value_name = "COPIES", value_parser = replicas())]
+    w: Option<u8>,
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+#[derive(Debug, Args)]
+struct WhichArgs {
+    /// Only this family, or this column of it. Default: all.
+    #[arg(value_name = "FAMILY[:COLUMN]")]
+    columns: Option<String>,
+    /// All columns whose names begin with COLUMN.
+    #[arg(long, requires = "columns")]
+    prefix: bool,
+    /// The newest so many versions of each column.
+    #[arg(long, default_value = "1", value_name = "N")]
+    versions: u16,
+    /// Say when each cell is over, between its time and its value; "never" for one that is not. JSON always says it.
+    #[arg(long)]
+    ends: bool,
+    /// Replicas that must agree, 1 to 7. Default: the profile's, else the cluster's.
+    #[arg(short, value_name = "REPLICAS", value_parser = replicas())]
+    r: Option<u8>,
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+#[derive(Debug, Args)]
+struct GetArgs {
+    #[command(flatten)]
+    row: RowArgs,
+    #[command(flatten)]
+    which: WhichArgs,
+    /// At most so many columns.
+    #[arg(long, default_value = "1000", value_name = "N")]
+    limit: usize,
+    /// Go on behind an earlier page of the same cells.
+    #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
+    after: Option<Cursor>,
+}
+
+#[derive(Debug, Args)]
+struct ScanArgs {
+    /// What the keys begin with; '' for all rows.
+    #[arg(value_name = "PREFIX", allow_hyphen_values = true)]
+    key: String,
+    /// Their table.
+    #[arg(long, default_value = TABLE, value_name = "TABLE", value_parser = table_name)]
+    table: TableName,
+    #[command(flatten)]
+    which: WhichArgs,
+    /// At most so many rows, of which some may have no such cells.
+    #[arg(long, default_value = "1000", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Go on behind an earlier scan.
+    #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
+    after: Option<KeysCursor>,
+}
+
+#[derive(Debug, Args)]
+struct DeleteArgs {
+    #[command(flatten)]
+    row: RowArgs,
+    /// This family, or this column of it.
+    #[arg(value_name = "FAMILY[:COLUMN]", required_unless_present = "all")]
+    columns: Option<String>,
+    /// The whole row.
+    #[arg(long, conflicts_with = "columns")]
+    all: bool,
+}
+
+/// Runs the subcommand.
+///
+/// # Errors
+/// The client's; what cannot be a cell's.
+pub(crate) fn run(args: &CellsArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+    match &args.command {
+        CellsCommand::Put(args) => put(args, contact),
+        CellsCommand::Get(args) => get(args, contact),
+        CellsCommand::Scan(args) => scan(args, contact),
+        CellsCommand::Delete(args) => delete(args, contact),
+    }
+}
+
+impl RowArgs {
+    fn of(&self, client: &Client) -> Result<Row, UsageError> {
+        let row = client.row(self.table.as_bytes().clone(), self.key.clone().into());
+        row.map_err(|error| UsageError(error.to_string()))
+    }
+}
+
+impl WhichArgs {
+    fn selection(&self) -> Selection {
+        selection(self.columns.as_deref(), self.prefix)
+    }
+
+    async fn read(&self, row: &Row, limit: usize, after: Option<&Cursor>) -> anyhow::Result<CellsPage> {
+        let cells = row.cells(self.selection()).versions(self.versions.max(1)).limit(limit);
+        let cells = if let Some(after) = after { cells.after(after) } else { cells };
+        let cells = if let Some(r) = self.r { cells.r(r) } else { cells };
+        let cells = if let Some(timeout) = self.request.timeout { cells.timeout(timeout) } else { cells };
+        Ok(if self.request.strict { cells.strict() } else { cells }.send().await?)
+    }
+}
+
+/// What `FAMILY` or `FAMILY:COLUMN` stands for.
+fn selection(columns: Option<&str>, is_prefix: bool) -> Selection {
+    let column = |(family, name): (&str, &str)| Column { family: family.to_owned(), name: name.to_owned().into() };
+    match (columns, columns.and_then(|text| text.split_once(':')).map(column)) {
+        (None, _) => Selection::Row,
+        (Some(family), None) => Selection::Family(family.to_owned()),
+        (Some(_), Some(column)) if is_prefix => Selection::Columns(column),
+        (Some(_), Some(column)) => Selection::Column(column),
+    }
+}
+
+fn put(args: &PutArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+    let mut cells = Vec::with_capacity(args.cells.len());
+    for text in &args.cells {
+        let parts = text.split_once('=').and_then(|(name, value)| Some((name.split_once(':')?, value)));
+        let Some(((family, column), value)) = parts else {
+            return Err(UsageError(format!("{text:?} is no cell; write FAMILY:COLUMN=VALUE")).into());
+        };
+        // What is wrong with it is said before anything is asked.
+        Family::new(family, args.versions.unwrap_or(1)).map_err(|error| UsageError(error.to_string()))?;
+        cells.push((family.to_owned(), column.to_owned(), value.to_owned()));
+    }
+    let written = contact.with_client(args.request.timeout, async |client| {
+        let (row, mut written) = (args.row.of(client)?, Vec::new());
+        let versions = match args.versions {
+            Some(versions) => versions,
+            None => row.versions_by_table().await?,
+        };
+        for (family, column, value) in cells {
+            let family = Family::new(&family, versions).map_err(|error| UsageError(error.to_string()))?;
+            let family = if let Some(ttl) = args.ttl { family.ttl(ttl) } else { family };
+            let put = row.put(&family, column, value);
+            let put = if let Some(time) = args.time { put.time(time) } else { put };
+            let put = if let Some(w) = args.w { put.w(w) } else { put };
+            written.push(if args.request.strict { put.strict() } else { put }.send().await?);
+        }
+        Ok((written, client.view().roster))
+    });
+    let (written, roster) = written?;
+    for written in written {
+        // Of siblings the latest is shown: to its reader a cell has one value.
+        let written = Written { versions: 1, ..written };
+        match args.request.json {
+            true => output::print_json(&output::written_json(&written, &roster))?,
+            false => output::print(output::written_text("stored", &written, &roster).as_bytes())?,
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+fn get(args: &GetArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+    let page = contact.with_client(args.which.request.timeout, async |client| {
+        args.which.read(&args.row.of(client)?, args.limit, args.after.as_ref()).await
+    });
+    let CellsPage { cells, next } = page?;
+    let next = next.map(|next| next.to_string());
+    if args.which.request.json {
+        output::print_json(&json!({ "cells": cells.iter().map(Cell::to_json).collect::<Vec<_>>(), "next": next }))?;
+    } else {
+        print_cells(cells.iter().map(|cell| (None, cell)), args.which.ends)?;
+        if let Some(next) = next {
+            output::note(&format!("there is more: --after {next}"));
+        }
+    }
+    Ok(if cells.is_empty() { Outcome::Absent } else { Outcome::Done })
+}
+
+fn scan(args: &ScanArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+    let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
+    let found = contact.with_client(args.which.request.timeout, async |client| {
+        let page = client.keys_beginning(&args.table, args.key.as_bytes(), args.after.as_ref(), limit).await?;
+        let read = |key: Bytes| async move {
+            let row = client.row(args.table.as_bytes().clone(), key.clone())?;
+            let (mut cells, mut after) = (Vec::new(), None);
+            loop {
+                let page = args.which.read(&row, usize::MAX, after.as_ref()).await?;
+                cells.extend(page.cells);
+                after = page.next;
+                if after.is_none() {
+                    return anyhow::Ok((key, cells));
+                }
+            }
+        };
+        let rows: Vec<_> = stream::iter(page.keys).map(read).buffered(AT_ONCE).try_collect().await?;
+        Ok((rows, page.next))
+    });
+    let (rows, next) = found?;
+    let rows: Vec<_> = rows.into_iter().filter(|(_, cells)| !cells.is_empty()).collect();
+    if args.which.request.json {
+        for (key, cells) in &rows {
+            let cells: Vec<_> = cells.iter().map(Cell::to_json).collect();
+            output::print_json(&json!({ "key": json::to_json(key), "cells": cells }))?;
+        }
+    } else {
+        let cells = rows.iter().flat_map(|(key, cells)| cells.iter().map(move |cell| (Some(key), cell)));
+        print_cells(cells, args.which.ends)?;
+    }
+    if let Some(next) = next {
+        output::note(&format!("there is more: --after {next}"));
+    }
+    Ok(if rows.is_empty() { Outcome::Absent } else { Outcome::Done })
+}
+
+fn delete(args: &DeleteArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+    let deleted = contact.with_client(None, async |client| {
+        Ok(args.row.of(client)?.delete(&selection(args.columns.as_deref(), false)).await?)
+    });
+    let deleted = deleted?;
+    output::print(format!("deleted {deleted} cell{}\n", if deleted == 1 { "" } else { "s" }).as_bytes())?;
+    Ok(Outcome::Done)
+}
+
+/// A line for each: the row if several may be there, column, time, its end if that is asked for, value.
+fn print_cells<'a>(cells: impl Iterator<Item = (Option<&'a Bytes>, &'a Cell)>, with_ends: bool) -> anyhow::Result<()> {
+    let line = |(key, cell): (Option<&Bytes>, &Cell)| {
+        let key = key.map_or(Vec::new(), |key| [key.as_ref(), b"\t"].concat());
+        let (column, mut time) = (&cell.column, cell.time.to_string());
+        if with_ends {
+            time.push('\t');
+            time.push_str(&cell.expires_at.map_or_else(|| "never".to_owned(), output::time));
+        }
+        let column = [column.family.as_bytes(), b":", &column.name].concat();
+        Bytes::from([&key, &column, b"\t".as_slice(), time.as_bytes(), b"\t", &cell.value].concat())
+    };
+    output::print_lines(cells.map(line).collect::<Vec<_>>().iter(), None)
+}

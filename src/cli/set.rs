@@ -1,0 +1,129 @@
+//! `quorate values`: a key with many values.
+
+use clap::{Args, Subcommand};
+use quorate_client::{Cursor, Put, Values};
+use quorate_protocol::types::TableName;
+
+use super::address::{TABLE, table_name};
+use super::connection::Contact;
+use super::exit_code::{Outcome, UsageError};
+use super::output;
+use super::put::WriteArgs;
+use super::request::RequestArgs;
+
+/// Keep many values under one key: a sorted set.
+///
+/// Each value is there once, and they come in their order. Two that are added at the same moment are both there.
+#[derive(Debug, Args)]
+pub(crate) struct ValuesArgs {
+    #[command(subcommand)]
+    command: ValuesCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ValuesCommand {
+    /// Add a value; one that is there stays as it is.
+    Add(ChangeArgs),
+    /// Remove a value, if it is there.
+    Remove(ChangeArgs),
+    /// List the values, each on a line; exit code 4 when there is none.
+    List(ListArgs),
+}
+
+#[derive(Debug, Args)]
+struct KeyOfValues {
+    /// Key that has the values, 1 to 1024 bytes.
+    #[arg(value_name = "KEY", allow_hyphen_values = true)]
+    key: String,
+    /// Its table.
+    #[arg(long, default_value = TABLE, value_name = "TABLE", value_parser = table_name)]
+    table: TableName,
+}
+
+#[derive(Debug, Args)]
+struct ChangeArgs {
+    #[command(flatten)]
+    key: KeyOfValues,
+    /// The value.
+    #[arg(value_name = "VALUE", allow_hyphen_values = true)]
+    value: String,
+    #[command(flatten)]
+    write: WriteArgs,
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+#[derive(Debug, Args)]
+struct ListArgs {
+    #[command(flatten)]
+    key: KeyOfValues,
+    /// At most so many.
+    #[arg(long, default_value = "1000", value_name = "N")]
+    limit: usize,
+    /// Go on behind an earlier list.
+    #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
+    after: Option<Cursor>,
+    /// Print each as JSON, in base64: for values that are not text.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the subcommand.
+///
+/// # Errors
+/// The client's; a key that cannot be one.
+pub(crate) fn run(args: &ValuesArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+    match &args.command {
+        ValuesCommand::Add(args) => change(args, contact, "added", Values::add),
+        ValuesCommand::Remove(args) => change(args, contact, "removed", Values::remove),
+        ValuesCommand::List(args) => list(args, contact),
+    }
+}
+
+impl KeyOfValues {
+    fn of(&self, client: &quorate_client::Client) -> Result<Values, UsageError> {
+        let values = client.values(self.table.as_bytes().clone(), self.key.clone().into());
+        values.map_err(|error| UsageError(error.to_string()))
+    }
+}
+
+fn change(
+    args: &ChangeArgs,
+    contact: &Contact,
+    done: &str,
+    put: impl for<'a> Fn(&'a Values, String) -> Put<'a>,
+) -> anyhow::Result<Outcome> {
+    let written = contact.with_client(args.request.timeout, async |client| {
+        let values = args.key.of(client)?;
+        let put = args.write.apply(put(&values, args.value.clone()), args.request.strict);
+        Ok((put.send().await?, client.view().roster))
+    });
+    let (written, roster) = written?;
+    match args.request.json {
+        true => output::print_json(&output::written_json(&written, &roster))?,
+        false => output::print(output::written_text(done, &written, &roster).as_bytes())?,
+    }
+    Ok(Outcome::Done)
+}
+
+fn list(args: &ListArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+    let found = contact.with_client(None, async |client| {
+        let values = args.key.of(client)?;
+        let mut found = Vec::new();
+        let mut next = match &args.after {
+            Some(cursor) => values.match_after(cursor).await?,
+            None => values.first_match().await?,
+        };
+        while let Some(value) = next.take_if(|_| found.len() < args.limit) {
+            found.push((value.value().clone(), value.cursor().clone()));
+            next = values.next_match(value).await?;
+        }
+        Ok((found, next.is_some()))
+    });
+    let (found, more) = found?;
+    output::print_lines(found.iter().map(|(value, _)| value), args.json.then_some("value"))?;
+    if let Some((_, last)) = found.last().filter(|_| more) {
+        output::note(&format!("there is more: --after {last}"));
+    }
+    Ok(if found.is_empty() { Outcome::Absent } else { Outcome::Done })
+}

@@ -1,0 +1,86 @@
+//! What replies and refusals are both made of: bodies with their types, and the headers that are ours.
+
+use axum::body::Body;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::Response;
+use bytes::Bytes;
+use quorate_protocol::version::Context;
+use quorate_protocol::view::View;
+use quorate_protocol::wire::StoredCopy;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+/// The header that carries a context, in both directions.
+pub(crate) const CONTEXT: &str = "quorate-context";
+
+/// The header that carries a write id, in both directions.
+pub(crate) const WRITE_ID: &str = "quorate-write-id";
+
+pub(crate) const JSON: &str = "application/json";
+
+/// Where a write is.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Stored")]
+pub(crate) struct StoredJson {
+    nodes: Vec<String>,
+    primaries: usize,
+    fallbacks: usize,
+    fsynced: usize,
+}
+
+impl StoredJson {
+    /// The copies, with the roster's names of their nodes. A node that left meanwhile is shown by its id.
+    pub(crate) fn of(copies: &[StoredCopy], view: Option<&View>) -> Self {
+        let name = |copy: &StoredCopy| view.map_or_else(|| copy.node.to_string(), |v| v.roster.name_of(copy.node));
+        let primaries = copies.iter().filter(|copy| copy.primary).count();
+        Self {
+            nodes: copies.iter().map(name).collect(),
+            primaries,
+            fallbacks: copies.len() - primaries,
+            fsynced: copies.iter().filter(|copy| copy.fsynced).count(),
+        }
+    }
+}
+
+/// An answer in JSON.
+pub(crate) fn json(status: StatusCode, body: &impl Serialize) -> Response {
+    typed(status, JSON, text_of(body))
+}
+
+/// An answer in words, for `curl`.
+pub(crate) fn text(kind: &'static str, body: impl Into<Body>) -> Response {
+    typed(StatusCode::OK, kind, body)
+}
+
+pub(crate) fn typed(status: StatusCode, kind: &'static str, body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}
+
+/// JSON with the line end that a terminal likes.
+pub(crate) fn text_of(body: &impl Serialize) -> Bytes {
+    let mut text = serde_json::to_vec(body).expect("our answers have text keys and no floats, which is all it refuses");
+    text.push(b'\n');
+    text.into()
+}
+
+/// What every answer says: do not keep it (its context ages at once), do not guess its type.
+pub(crate) fn finish(headers: &mut HeaderMap) {
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
+}
+
+/// Says the context, unless there is none.
+pub(crate) fn token_header(headers: &mut HeaderMap, token: &[u8]) {
+    if !token.is_empty() {
+        headers.insert(CONTEXT, header_of(Context::token_to_text(token)));
+    }
+}
+
+/// A header out of a text that is hexadecimal or base64url.
+pub(crate) fn header_of(text: String) -> HeaderValue {
+    HeaderValue::try_from(text).expect("hexadecimal digits and base64url are visible ASCII")
+}

@@ -1,0 +1,58 @@
+//! What every route is served from: the node behind the door, and what its listener has.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::view::View;
+use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
+
+use crate::auth::Guard;
+use crate::identity::Visitor;
+use crate::listener::body_budget::Uploads;
+use crate::listener::memory_budget::Memory;
+use crate::stats::HttpTally;
+
+/// What the door stands on: a node that answers messages and knows how it is.
+pub trait Door: Clone + Send + Sync + 'static {
+    /// Carries a visitor's request to the shard that it belongs to and brings its answer, within `budget`. An answer of
+    /// kind [`Kind::Error`] is a [`Failure`] from the shard; an `Err` is one from the way there.
+    fn ask(
+        &self,
+        who: &Visitor,
+        question: (Kind, Bytes),
+        budget: Duration,
+    ) -> impl Future<Output = Result<Frame, Failure>> + Send;
+
+    /// How the node sees itself.
+    fn status(&self) -> NodeStatus;
+
+    /// The cluster as the node knows it; `None` while it is uninitialised.
+    fn view(&self) -> Option<Arc<View>>;
+
+    /// Whether the node should be sent requests.
+    ///
+    /// # Errors
+    /// Why not, for a person.
+    fn readiness(&self) -> Result<(), String>;
+
+    /// The node's numbers in Prometheus' text format. Whoever comes may ask for them, so asking costs nothing.
+    fn metrics(&self) -> Bytes;
+
+    /// Where requests are counted.
+    fn tally(&self) -> &HttpTally;
+
+    /// The largest value that the node takes, bytes.
+    fn value_bytes_max(&self) -> usize;
+}
+
+/// What stands behind every route of one listener.
+#[derive(Debug)]
+pub(crate) struct Desk<D> {
+    pub(crate) door: D,
+    pub(crate) guard: Guard,
+    pub(crate) request_timeout: Duration,
+    pub(crate) uploads: Uploads,
+    pub(crate) reply_memory: Memory,
+}

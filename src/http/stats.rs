@@ -1,0 +1,80 @@
+//! Requests to the door, counted by route: what was asked, how it ended, how long it took.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use quorate_protocol::types::{Histogram, Seconds};
+
+use crate::routes::Route;
+
+/// Counts of one node's door, all listeners together. A lock of its own: HTTP is not the way of the many requests.
+#[derive(Debug, Default)]
+pub struct HttpTally {
+    numbers: Mutex<HttpNumbers>,
+    refused: Arc<AtomicU64>,
+}
+
+impl HttpTally {
+    /// A request was answered.
+    pub(crate) fn count(&self, path: &str, status: StatusCode, time: Duration) {
+        // Whatever else somebody asks for is one more route, or its path would be a label.
+        self.count_as(Route::of(path).map_or("(other)", Route::name), status, time);
+    }
+
+    /// The same for a door that has routes of its own.
+    pub fn count_as(&self, route: &'static str, status: StatusCode, time: Duration) {
+        let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
+        let RouteNumbers { answers, times } = numbers.0.entry(route).or_default();
+        let class = usize::from(status.as_u16() / 100).saturating_sub(1);
+        if let Some(count) = answers.get_mut(class) {
+            *count += 1;
+        }
+        times.record_time(time);
+    }
+
+    /// How many requests there was no memory for at the door.
+    #[must_use]
+    pub const fn refused(&self) -> &Arc<AtomicU64> {
+        &self.refused
+    }
+
+    /// What it stands at.
+    #[must_use]
+    pub fn numbers(&self) -> HttpNumbers {
+        self.numbers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// Requests to the HTTP door, by route.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HttpNumbers(pub BTreeMap<&'static str, RouteNumbers>);
+
+/// Requests to one route.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
+pub struct RouteNumbers {
+    /// Answers by class of status: 1xx to 5xx.
+    pub answers: [u64; 5],
+    pub times: Histogram<Seconds>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_one_of_few_routes_whatever_it_is() {
+        let tally = HttpTally::default();
+        for path in ["/v1/kv/t/k", "/v1/kv/t/k/s", "/v1/kv", "/v1/range/t/k", "/metrics", "/x", "/v1/kvx", ""] {
+            tally.count(path, StatusCode::OK, Duration::from_millis(1));
+        }
+        tally.count("/v1/kv/t/k", StatusCode::SERVICE_UNAVAILABLE, Duration::from_millis(1));
+        let numbers = tally.numbers().0;
+        assert_eq!(numbers.keys().copied().collect::<Vec<_>>(), ["(other)", "/metrics", "/v1/kv", "/v1/range"]);
+        assert_eq!(numbers["/v1/kv"].answers, [0, 3, 0, 0, 1]);
+        assert_eq!(numbers["/v1/kv"].times.count(), 4);
+    }
+}

@@ -1,0 +1,130 @@
+//! What the models stand on: reads and writes of items, wherever they are carried out.
+
+use std::future::Future;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::types::{Address, Expiry, Strictness, WallTime, WriteId};
+use quorate_protocol::version::checksum;
+use quorate_protocol::wire::{GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, Want};
+
+/// Items of a cluster. The client is one, over its lanes; a node's own doors have another. Clones are the same.
+///
+/// Whoever carries a request out may repeat it, with the same write id, and shows no version whose checksum does not
+/// match.
+pub trait Items: Clone + Send + Sync + 'static {
+    /// Why a request did not succeed.
+    type Error: std::error::Error + Send + Sync + 'static;
+
+    /// Reads an item.
+    fn get(&self, request: GetRequest) -> impl Future<Output = Result<GetReply, Self::Error>> + Send;
+
+    /// Writes or deletes an item. Whether also in the tables that belong to models is said where it is made.
+    fn put(&self, request: PutRequest) -> impl Future<Output = Result<PutReply, Self::Error>> + Send;
+
+    /// Reads a page of the items of one key. What replicas differ in is left to ask for.
+    fn range(&self, request: RangeRequest) -> impl Future<Output = Result<RangeReply, Self::Error>> + Send;
+
+    /// Whether an error says that an item takes no more versions: too many write it at once, and none replaces what the
+    /// others wrote. Whoever reads it again can.
+    fn is_crowded(error: &Self::Error) -> bool;
+
+    /// How many owners an item has.
+    fn replicas(&self) -> u8;
+
+    /// The time. Nothing safe depends on it.
+    fn now(&self) -> WallTime;
+
+    /// A random number: a name that nobody else draws.
+    fn draw(&self) -> u128;
+}
+
+/// Items whose requests can be given less time than they have.
+pub trait TimedItems: Items {
+    /// The same items, with so much time at most for each request.
+    #[must_use]
+    fn within(&self, time: Duration) -> Self;
+
+    /// Whether an error says that nobody could tell what there is.
+    fn is_out_of_reach(error: &Self::Error) -> bool;
+}
+
+/// How many replicas count, and which. 0 is the cluster's own number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Terms {
+    /// Replicas that answer a read.
+    pub r: u8,
+    /// Copies that a write needs.
+    pub w: u8,
+    /// Whether stand-ins count.
+    pub strictness: Strictness,
+}
+
+impl Terms {
+    /// A read.
+    #[must_use]
+    pub const fn get(self, address: Address) -> GetRequest {
+        GetRequest { address, r: self.r, strictness: self.strictness }
+    }
+
+    /// A write or a delete. `token` is what was read before.
+    #[must_use]
+    pub fn put(
+        self,
+        (address, write_id): (Address, WriteId),
+        want: Want,
+        (value, expires_at): (Bytes, Expiry),
+        token: Bytes,
+    ) -> PutRequest {
+        let checksum = checksum(&address, write_id, want.is_delete(), &value);
+        let Self { w, strictness, .. } = self;
+        PutRequest { address, write_id, want, w, strictness, token, checksum, value, expires_at }
+    }
+}
+
+/// Leaves out what does not match its checksums: it is read by itself then, for another owner may have it whole.
+pub fn leave_out_damaged(request: &RangeRequest, reply: &mut RangeReply) {
+    if request.without_values {
+        return;
+    }
+    let (table, key) = (request.first.table().as_bytes(), request.first.key());
+    for (sort, got) in &mut reply.items {
+        let address = Address::new(table.clone(), key.clone(), sort.clone()).ok();
+        got.take_if(|got| !address.is_some_and(|at| got.versions.iter().all(|version| version.is_intact(&at))));
+    }
+}
+
+/// Items of a key, and where there are more.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ItemsPage {
+    /// Sort keys and what is there, in the order of the range.
+    pub items: Vec<(Bytes, GetReply)>,
+    /// The sort key that the page reaches to; none at the end of the range.
+    pub reach: Option<Bytes>,
+}
+
+/// Reads a page of the items of one key, each as good as a read of it alone: those that replicas differ in are read so.
+pub async fn read_page<I: Items>(items: &I, request: RangeRequest) -> Result<ItemsPage, I::Error> {
+    let RangeRequest { r, strictness, without_values, .. } = request;
+    let (table, key) = (request.first.table().as_bytes().clone(), request.first.key().clone());
+    let reply = items.range(request).await?;
+    let mut page = ItemsPage { items: Vec::with_capacity(reply.items.len()), reach: None };
+    for (sort, got) in reply.items {
+        let got = if let Some(got) = got {
+            got
+        } else {
+            // No node names a longer sort key than there can be.
+            let Ok(address) = Address::new(table.clone(), key.clone(), sort.clone()) else { continue };
+            let mut got = items.get(GetRequest { address, r, strictness }).await?;
+            if without_values {
+                got.versions.iter_mut().for_each(|version| version.value = Bytes::new());
+            }
+            got
+        };
+        if !got.versions.is_empty() {
+            page.items.push((sort, got));
+        }
+    }
+    page.reach = (!reply.end).then_some(reply.reach);
+    Ok(page)
+}

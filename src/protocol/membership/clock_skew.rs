@@ -1,0 +1,154 @@
+//! Wall clocks: whether this node's agrees with those of most members.
+//!
+//! ```text
+//!   we ask at 10.0 s of our stopwatch, the answer is there at 10.2 s and says 12:00:00
+//!     -> their wall was at 12:00:00 about when our stopwatch was at 10.1 s     (half of the round trip is the error)
+//!     -> their wall was at 11:59:49.9 when our stopwatch was at zero           (that is what is kept)
+//! ```
+//!
+//! What is kept does not depend on this node's own wall clock, so one that jumps is found out at the next look, and
+//! members that do not answer any more still have their say. A clock is right where the median of all of them is, this
+//! node's included; while as many members are with it as against it, it has the benefit of the doubt. So one of two
+//! nodes is never wrong, and one of three is when both others say so.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::types::{Instant, NodeId, WallTime};
+
+/// Half of this is the largest error of what is kept; it is far below what a clock may be off.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
+
+/// What members' wall clocks have said.
+#[derive(Debug, Clone, Default)]
+pub struct Walls {
+    /// Milliseconds since 1970 when this node's stopwatch was at zero, by member.
+    of: BTreeMap<NodeId, i64>,
+}
+
+/// Between which readings a wall clock agrees with most members, each in milliseconds since 1970 when the stopwatch was
+/// at zero.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WallBounds {
+    earliest: i64,
+    latest: i64,
+}
+
+impl Walls {
+    /// A member that was asked at `asked` has answered `now` with the time on its wall. An answer that was long on its
+    /// way, or lay unread while this process slept, says too little.
+    pub fn hear(&mut self, member: NodeId, wall: WallTime, asked: Instant, now: Instant) {
+        if now.since(asked) > ROUND_TRIP_MAX {
+            return;
+        }
+        let middle = asked.after(now.since(asked) / 2);
+        self.of.insert(member, at_zero(middle, wall));
+    }
+
+    /// Where a wall clock has to be.
+    #[must_use]
+    pub fn bounds(&self) -> WallBounds {
+        let mut others: Vec<i64> = self.of.values().copied().collect();
+        others.sort_unstable();
+        // Of an odd number of others, this node included, the median has two neighbours that are as good.
+        let (below, above) = (others.len() / 2, others.len().div_ceil(2));
+        WallBounds {
+            earliest: below.checked_sub(1).and_then(|at| others.get(at)).copied().unwrap_or(i64::MIN),
+            latest: others.get(above).copied().unwrap_or(i64::MAX),
+        }
+    }
+}
+
+impl WallBounds {
+    /// Nobody has said anything: every clock is right.
+    pub const NONE: Self = Self { earliest: i64::MIN, latest: i64::MAX };
+
+    /// Milliseconds that this wall clock is ahead of most members', or behind them when negative; 0 within the bounds.
+    #[must_use]
+    pub fn error(&self, instant: Instant, wall: WallTime) -> i64 {
+        let ours = at_zero(instant, wall);
+        ours.saturating_sub(ours.clamp(self.earliest, self.latest))
+    }
+}
+
+impl Default for WallBounds {
+    fn default() -> Self {
+        Self::NONE
+    }
+}
+
+fn at_zero(instant: Instant, wall: WallTime) -> i64 {
+    let ran = i64::try_from(instant.as_nanos() / 1_000_000).unwrap_or(i64::MAX);
+    i64::try_from(wall.as_millis()).unwrap_or(i64::MAX).saturating_sub(ran)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: i64 = 24 * 3_600 * 1_000;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::from_nanos(seconds * 1_000_000_000)
+    }
+
+    fn wall(ahead: i64) -> WallTime {
+        WallTime::from_millis(u64::try_from(1_700_000_000_000 + ahead).unwrap())
+    }
+
+    /// What a node finds whose clock is so far ahead of the right time, when the others' are so.
+    fn error_of(ours: i64, others: &[i64]) -> i64 {
+        let mut walls = Walls::default();
+        for (id, ahead) in (1..).zip(others) {
+            walls.hear(NodeId::new(id), wall(*ahead), at(100), at(100));
+        }
+        // Later, and the others are not asked again.
+        walls.bounds().error(at(160), wall(ours + 60_000))
+    }
+
+    #[test]
+    fn clock_is_wrong_when_most_members_say_so() {
+        for (ours, others, error) in [
+            (0, &[][..], 0),
+            (DAY, &[], 0),
+            (DAY, &[0], 0),
+            (DAY, &[0, 0], DAY),
+            (-DAY, &[0, 0], -DAY),
+            (0, &[0, DAY], 0),
+            (DAY, &[0, DAY], 0),
+            (0, &[DAY, DAY], -DAY),
+            (DAY, &[0, 0, 0], DAY),
+            (DAY, &[0, 0, DAY], 0),
+            (0, &[0, DAY, DAY], 0),
+            (DAY, &[0, 0, 0, DAY], DAY),
+            (5, &[0, 9], 0),
+            (20, &[0, 9], 11),
+        ] {
+            assert_eq!(error_of(ours, others), error, "{ours} among {others:?}");
+        }
+    }
+
+    #[test]
+    fn half_of_the_round_trip_is_taken_off() {
+        let mut walls = Walls::default();
+        for id in [1, 2] {
+            walls.hear(NodeId::new(id), wall(1_000), at(10), at(12));
+        }
+        assert_eq!(walls.bounds().error(at(11), wall(1_000)), 0);
+        assert_eq!(walls.bounds().error(at(12), wall(2_500)), 500);
+        // This process was stopped for an hour before it read the answers.
+        for id in [1, 2] {
+            walls.hear(NodeId::new(id), wall(21_000), at(20), at(3_620));
+        }
+        assert_eq!(walls.bounds().error(at(3_620), wall(3_610_000)), 0);
+    }
+
+    #[test]
+    fn clocks_at_the_ends_of_time_are_compared_without_overflow() {
+        let mut walls = Walls::default();
+        for id in [1, 2] {
+            walls.hear(NodeId::new(id), WallTime::from_millis(u64::MAX), at(0), at(1));
+        }
+        assert!(walls.bounds().error(Instant::from_nanos(u64::MAX), WallTime::from_millis(0)) < 0);
+    }
+}

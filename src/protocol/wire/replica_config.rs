@@ -1,0 +1,149 @@
+//! What nodes tell each other of who owns a partition.
+//!
+//! ```text
+//!   Hold   partition u16 | from u128 | claim u8 | holding     one's own, and what one says of oneself under its name
+//!   Held   partition u16 | holding                            the other's
+//!   Log        partition u16
+//!   LogReply   count u32 | (write id u128 | dot u128 | mark u64 | hash of the key u64)*
+//! ```
+//!
+//! `Held` is also the answer to any question about a partition that names another holding than the answerer's: then
+//! nothing was applied.
+
+use bytes::Bytes;
+
+use super::WireError;
+use super::body::{Body, Sink};
+use super::codec::Reader;
+use crate::ring::{Claim, Holding};
+use crate::types::{NodeId, PartitionId, WriteId};
+use crate::version::{Mark, WriteUse};
+
+/// Tells a member who owns a partition, as far as the sender knows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HoldRequest {
+    /// Which partition.
+    pub partition: PartitionId,
+    /// Who tells it.
+    pub from: NodeId,
+    /// What it says of itself under the holding's name.
+    pub claim: Option<Claim>,
+    /// By what it goes.
+    pub holding: Holding,
+}
+
+/// What the answerer knows of who owns a partition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HeldReply {
+    /// Which partition.
+    pub partition: PartitionId,
+    /// By what it goes.
+    pub holding: Holding,
+}
+
+/// Asks an owner which writes it has stored lately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogRequest {
+    /// Of which partition.
+    pub partition: PartitionId,
+}
+
+/// Writes that an owner has stored lately.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogReply {
+    /// What their ids were used for.
+    pub uses: Vec<WriteUse>,
+}
+
+impl Body for LogRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u16(self.partition.as_u16());
+    }
+}
+
+impl LogRequest {
+    /// Reads the body.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let out = Self { partition: PartitionId::new(reader.u16("partition")?) };
+        reader.finish()?;
+        Ok(out)
+    }
+}
+
+impl Body for LogReply {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u32(u32::try_from(self.uses.len()).expect("a log of a mebibyte has thousands of writes"));
+        for WriteUse { write_id, dot, mark, key } in &self.uses {
+            out.put_u128(write_id.as_u128());
+            out.put_u128(dot.to_bits());
+            out.put_u64(mark.to_bits());
+            out.put_u64(*key);
+        }
+    }
+}
+
+impl LogReply {
+    /// Reads the body.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let count = reader.u32("writes")? as usize;
+        let mut uses = Vec::new();
+        for _ in 0..count {
+            let write_id = WriteId::new(reader.u128("write id")?);
+            let dot = reader.dot()?;
+            let (mark, key) = (Mark::from_bits(reader.u64("mark")?), reader.u64("key")?);
+            uses.push(WriteUse { write_id, dot, mark, key });
+        }
+        reader.finish()?;
+        Ok(Self { uses })
+    }
+}
+
+impl Body for HoldRequest {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u16(self.partition.as_u16());
+        out.put_u128(self.from.as_u128());
+        out.put_u8(match self.claim {
+            None => 0,
+            Some(Claim::Warm) => 1,
+            Some(Claim::Ready) => 2,
+        });
+        out.put_slice(&self.holding.to_record());
+    }
+}
+
+impl HoldRequest {
+    /// Reads the body.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        let partition = PartitionId::new(reader.u16("partition")?);
+        let from = NodeId::new(reader.u128("node")?);
+        let claim = match reader.u8("claim")? {
+            0 => None,
+            1 => Some(Claim::Warm),
+            2 => Some(Claim::Ready),
+            other => return Err(WireError::Field { what: "claim", found: other.into() }),
+        };
+        Ok(Self { partition, from, claim, holding: holding(reader)? })
+    }
+}
+
+impl Body for HeldReply {
+    fn encode(&self, out: &mut impl Sink) {
+        out.put_u16(self.partition.as_u16());
+        out.put_slice(&self.holding.to_record());
+    }
+}
+
+impl HeldReply {
+    /// Reads the body.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let mut reader = Reader::new(body);
+        Ok(Self { partition: PartitionId::new(reader.u16("partition")?), holding: holding(reader)? })
+    }
+}
+
+fn holding(reader: Reader) -> Result<Holding, WireError> {
+    Ok(Holding::from_record(&reader.rest())?)
+}

@@ -1,0 +1,78 @@
+//! Gossip: the membership machine on the control thread, its datagrams on the control links.
+//!
+//! A standing is advice. It reaches the shards as "do not ask this one now", and an operator as status and metrics; who
+//! is a member is the roster's, and what a node owns the layout's.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_protocol::membership::{GossipOutput, Matter, Standing};
+use quorate_protocol::types::NodeId;
+use quorate_protocol::wire::{Frame, Header, Kind};
+use quorate_transport::Class;
+use tokio::time::Instant as TokioInstant;
+
+use super::membership::Gossip;
+use crate::shard::inbox::Input;
+use crate::state::NodeShared;
+
+/// Lets the machine act when it wants to, for as long as the node runs.
+pub(crate) async fn run(gossip: Gossip, shared: Arc<NodeShared>) {
+    loop {
+        let (outputs, due) = gossip.tick();
+        for output in outputs {
+            carry_out(&shared, output);
+        }
+        // Elapsed or nudged: the next round finds out what there is.
+        drop(tokio::time::timeout_at(TokioInstant::now() + due, gossip.nudged()).await);
+    }
+}
+
+fn carry_out(shared: &NodeShared, output: GossipOutput) {
+    match output {
+        GossipOutput::Send { to, bytes } => {
+            let link = shared.links().get(&to).cloned();
+            // Without a link nothing is sent; the link tries by itself, and the machine knows that it is down.
+            if let Some(Err(error)) = link.map(|link| link.send_datagram(bytes)) {
+                tracing::trace!(%to, %error, "gossip not sent");
+            }
+        }
+        GossipOutput::Changed { node, standing } => changed(shared, node, standing),
+        GossipOutput::Fetch { from, matter: Matter::Table } => ask(shared, from, (Kind::Members, 2), Bytes::new()),
+        // Both are in the charter, and both sides have all of it then. A member that does not answer is told of in the
+        // status and by a metric.
+        GossipOutput::Fetch { from, matter: Matter::MemberIds | Matter::Layout } => tell_charter(shared, from),
+    }
+}
+
+/// Tells a member this node's charter, and asks for its own.
+pub(crate) fn tell_charter(shared: &NodeShared, member: NodeId) {
+    let record = shared.charter().map(|charter| charter.to_record().into()).unwrap_or_default();
+    ask(shared, member, (Kind::Charter, 4), record);
+}
+
+/// Asks a member for a record of its own. It is asked again when it does not answer.
+fn ask(shared: &NodeShared, from: NodeId, (kind, correlation): (Kind, u64), body: Bytes) {
+    let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
+    let frame = Frame::new(Header::new(kind, correlation, 5_000, layout), body).to_bytes();
+    let link = shared.links().get(&from).cloned();
+    if let Some(Err(error)) = link.map(|link| link.send(Class::Normal, frame)) {
+        tracing::debug!(%from, ?kind, %error, "a member is not asked for its record");
+    }
+}
+
+/// A member's standing changed: the shards are told whether to ask it.
+fn changed(shared: &NodeShared, node: NodeId, standing: Standing) {
+    match standing {
+        Standing::Unreachable => {
+            tracing::warn!(member = %node, "member unreachable: it does not answer, nor to others");
+        }
+        Standing::Alive => tracing::info!(member = %node, "member alive"),
+        Standing::Suspect => tracing::info!(member = %node, "member suspected: it does not answer"),
+    }
+    let Some(peer) = shared.view().and_then(|view| view.peer_of(node)) else { return };
+    let reachable = standing != Standing::Unreachable;
+    for inbox in &shared.inboxes {
+        inbox.push(Input::Reachable { peer, reachable });
+    }
+}

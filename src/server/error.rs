@@ -1,0 +1,77 @@
+//! Why a node did not start, or ended by itself.
+
+use std::path::PathBuf;
+
+use quorate_pki::tls::TlsError;
+use quorate_pki::{CredentialsError, Role};
+use quorate_storage::{BootError, CloseError, MetaError, OpenError};
+use quorate_transport::BindError;
+
+/// The node did not start, or ended by itself.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+pub enum NodeError {
+    /// The certificate, its key or its CA.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
+    /// The certificate is a client's or an administrator's.
+    #[error("{path} is the certificate of {role}, not of a node; make one with `quorate cert node`")]
+    NotANode { path: String, role: Role },
+    /// The certificate cannot be used for TLS.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The data directory.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The data directory belongs to another node or cluster.
+    #[error(transparent)]
+    Boot(#[from] BootError),
+    /// The node's own records.
+    #[error(transparent)]
+    Meta(#[from] MetaError),
+    /// The record of the cluster's creation.
+    #[error(
+        "the record of the cluster's creation cannot be used: {0}; this data directory needs another program version"
+    )]
+    Creation(String),
+    /// The node cannot serve what the cluster gave it.
+    #[error("this node cannot take its place in the cluster: {0}")]
+    NoMember(String),
+    /// The process may open too few files. Nothing was begun.
+    #[error(
+        "this process may open {limit} files, and needs {needed} at least: raise the limit (LimitNOFILE= in systemd's \
+         unit, `ulimit -n {needed}` in a shell), then start it again"
+    )]
+    OpenFilesLimit { limit: u64, needed: u64 },
+    /// The process had all files open that it may. Nothing that was not safe was acknowledged.
+    #[error(
+        "this process has all the files open that it may, {limit}: {text}; nothing that was acknowledged as safe is \
+         lost: raise the limit (LimitNOFILE= in systemd's unit, `ulimit -n` in a shell), then start this node again"
+    )]
+    OpenFiles { limit: u64, text: String },
+    /// A UDP port.
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    /// The HTTP door.
+    #[error(transparent)]
+    Http(#[from] quorate_http::BindError),
+    /// A thread or a runtime.
+    #[error("cannot start a thread: {0}")]
+    Thread(#[from] std::io::Error),
+    /// The disk failed; nothing that was not safe was acknowledged.
+    #[error("the disk failed, so the node has ended: {0}")]
+    Disk(String),
+    /// No room on the disk, not even for the log or for a start. Nothing that was safe was lost.
+    #[error(
+        "the disk of {} is full ({free} bytes are free): {text}; nothing that was acknowledged as safe is lost: free \
+         some hundred megabytes on that disk (`du -x` finds the large files; never remove one of the data directory), \
+         then start this node again", path.display()
+    )]
+    DiskFull { path: PathBuf, free: u64, text: String },
+    /// The data directory was not closed cleanly.
+    #[error(transparent)]
+    Close(#[from] CloseError),
+    /// A thread panicked: a mistake of ours.
+    #[error("the control thread panicked")]
+    Panicked,
+}

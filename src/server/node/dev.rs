@@ -1,0 +1,417 @@
+//! `quorate dev`: a cluster in one process, with real QUIC and real certificates between its nodes.
+//!
+//! ```text
+//!   DIR/certs/   ca, n1 n2 n3 .., client, admin   made once
+//!   DIR/n1 n2 .. data directories                 kept between runs
+//!   DIR/client.toml, admin.toml                   profiles for the command line
+//! ```
+//!
+//! The certificates of nodes are the list of them: one that appears while the cluster runs is an order to start its
+//! node (`quorate dev add`). What is left of a node that has left the cluster is removed, and its number is not given
+//! again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use quorate_config::{ConfigError, Profile, ServerConfig};
+use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
+use quorate_pki::{Authority, AuthorityError, CredentialFiles, Moment, Role};
+use quorate_protocol::ring::{LayoutError, Member, Parameters, Roster, RosterError};
+use quorate_protocol::types::ClusterId;
+use quorate_protocol::wire::{AccessKeys, Creation, Failure};
+
+use super::startup_phase::Phases;
+use super::{Node, NodeError, NodeOptions};
+use crate::cluster::key_sync::draw_key;
+
+/// Most nodes of a development cluster.
+pub const NODES_MAX: u16 = 16;
+/// The smallest number that no node has had, in a file beside the certificates.
+const NEXT: &str = "next-node";
+/// Control port of node i is `base + 10 * i`; its shards follow it.
+const PORT_STEP: u16 = 10;
+/// HTTP port of node i is `base + 80 + i`.
+const HTTP_OFFSET: u16 = 80;
+/// The access key that the cluster has from the beginning.
+const S3_KEY: &str = "dev";
+/// How long the nodes may take to find each other.
+const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
+
+/// How to run a development cluster.
+#[derive(Debug, Clone)]
+pub struct DevOptions {
+    /// Where certificates, data and profiles are.
+    pub dir: PathBuf,
+    /// Nodes of a new cluster, 1 to [`NODES_MAX`]. One that is there keeps those that it has.
+    pub nodes: u16,
+    /// The first control port.
+    pub base_port: u16,
+    /// Shards of each node.
+    pub shards: u16,
+    /// `sync`, `interval` or `os`.
+    pub durability: String,
+    /// The commit that the binary was built from, for the metric `quorate_build_info`.
+    pub commit: &'static str,
+}
+
+/// What a development cluster is reached by.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DevCluster {
+    /// The profile of a client.
+    pub profile: PathBuf,
+    /// The profile of an administrator.
+    pub admin_profile: PathBuf,
+    /// Names of the nodes, in their order.
+    pub names: Vec<String>,
+    /// Their control addresses.
+    pub nodes: Vec<SocketAddr>,
+    /// Addresses of their HTTP doors.
+    pub http: Vec<SocketAddr>,
+    /// Where the S3 door of the first node is, and a key for it: its id and its secret.
+    pub s3: Option<(SocketAddr, String, String)>,
+    /// The directory had a cluster from an earlier run.
+    pub kept: bool,
+}
+
+/// A development cluster did not start, or ended by itself.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the text of an error says what its fields are")]
+pub enum DevError {
+    /// A port number beyond 65,535.
+    #[error("base port {0} leaves no room for the ports of the nodes; use 1024 to 65000")]
+    Port(u16),
+    /// As many nodes as there may be.
+    #[error("a development cluster has {NODES_MAX} nodes at most, and n{0} would be another one")]
+    Full(u16),
+    /// A file or directory.
+    #[error("{}: {source}", path.display())]
+    File { path: PathBuf, source: std::io::Error },
+    /// Certificates cannot be made, or those that are there cannot be used.
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    /// A profile or a node's configuration.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// A node did not start, or ended with an error.
+    #[error("node {name}: {source}")]
+    Node { name: String, source: Box<NodeError> },
+    /// The nodes make no roster.
+    #[error(transparent)]
+    Roster(#[from] RosterError),
+    /// The roster makes no layout.
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
+    /// The creation of the cluster.
+    #[error("the cluster was not created: {0}")]
+    Create(Failure),
+    /// The nodes did not find each other.
+    #[error("the nodes did not connect within {} s; `quorate status` shows what each of them sees", .0.as_secs())]
+    NotConnected(Duration),
+}
+
+impl DevError {
+    fn node(name: String, source: NodeError) -> Self {
+        Self::Node { name, source: Box::new(source) }
+    }
+
+    fn file(path: &Path, source: std::io::Error) -> Self {
+        Self::File { path: path.to_owned(), source }
+    }
+}
+
+/// Runs a development cluster until Ctrl-C or SIGTERM; `ready` is called once it takes requests.
+pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), DevError> {
+    if options.base_port < 1024 || options.base_port > 65_000 {
+        return Err(DevError::Port(options.base_port));
+    }
+    let certs = options.dir.join("certs");
+    fs::create_dir_all(&certs).map_err(|source| DevError::file(&certs, source))?;
+    if options.dir.ends_with(".quorate") {
+        // One that others can write is not trusted by whoever finds the profile in it; an older umask left some.
+        let closed = fs::set_permissions(&options.dir, fs::Permissions::from_mode(0o700));
+        closed.map_err(|source| DevError::file(&options.dir, source))?;
+    }
+    let kept = !numbers(&certs)?.is_empty();
+    make_certificates(&certs, if kept { 0 } else { options.nodes })?;
+    let mut running = Running { options, certs, nodes: BTreeMap::new(), s3_key: (String::new(), String::new()) };
+    let started = running.start().and_then(|()| running.found()).and_then(|()| {
+        running.wait_until_connected()?;
+        running.s3_key = running.find_s3_key()?;
+        ready(&running.write_profiles(kept)?);
+        running.wait()
+    });
+    running.nodes.values().for_each(Node::stop);
+    let mut ended = started;
+    for (number, node) in running.nodes {
+        ended = ended.and(node.join().map_err(|source| DevError::node(name(number), source)));
+    }
+    ended
+}
+
+/// Makes a certificate for one more node; whoever runs the cluster in this directory then starts it. Its name.
+pub fn enlist(dir: &Path) -> Result<String, DevError> {
+    let certs = dir.join("certs");
+    let number = next_number(&certs)?;
+    issue_nodes(&Authority::load(&certs)?, &certs, number..number + 1)?;
+    Ok(name(number))
+}
+
+/// The nodes of this process.
+struct Running<'a> {
+    options: &'a DevOptions,
+    certs: PathBuf,
+    /// By number, from 1.
+    nodes: BTreeMap<u16, Node>,
+    /// The key of the S3 door that was made for whoever runs the cluster: its id and its secret.
+    s3_key: (String, String),
+}
+
+impl Running<'_> {
+    /// Starts each node that has a certificate and does not run.
+    fn start(&mut self) -> Result<(), DevError> {
+        let numbers = numbers(&self.certs)?;
+        let nodes = u16::try_from(numbers.len()).unwrap_or(u16::MAX);
+        for number in numbers {
+            if self.nodes.contains_key(&number) {
+                continue;
+            }
+            let config = node_config(self.options, &self.certs, number)?;
+            let options = NodeOptions {
+                config,
+                open_http: true,
+                accept_loss: false,
+                phases: Phases::default(),
+                nodes,
+                commit: self.options.commit,
+            };
+            let node = Node::start(options).map_err(|source| DevError::node(name(number), source))?;
+            self.nodes.insert(number, node);
+        }
+        Ok(())
+    }
+
+    /// Creates the cluster, or takes nodes in again that have lost their directory. One that was never in it waits.
+    fn found(&self) -> Result<(), DevError> {
+        let member = self.nodes.values().find(|node| node.is_member());
+        let present = member.and_then(|node| Some((node.state()?.creation?, node.charter()?)));
+        let Some((creation, charter)) = present else {
+            let creation = new_creation(self.options, Authority::load(&self.certs)?.cluster(), &self.nodes)?;
+            return self
+                .nodes
+                .values()
+                .try_for_each(|node| node.create(creation.clone()).map(drop).map_err(DevError::Create));
+        };
+        let was_member = |node: &&Node| !node.is_member() && charter.roster().member(node.id()).is_some();
+        self.nodes
+            .values()
+            .filter(was_member)
+            .try_for_each(|node| node.join_cluster(&creation, charter.clone()).map(drop).map_err(DevError::Create))
+    }
+
+    fn wait_until_connected(&self) -> Result<(), DevError> {
+        let began = Instant::now();
+        while !self.nodes.values().all(Node::is_connected) {
+            if began.elapsed() > CONNECTED_WITHIN || self.nodes.values().any(Node::is_finished) {
+                return Err(DevError::NotConnected(CONNECTED_WITHIN));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+
+    /// Returns when a signal says to stop, or a node has ended that was not to leave.
+    fn wait(&mut self) -> Result<(), DevError> {
+        let mut ended = Ok(());
+        let waited = super::run::wait_for_stop(|| {
+            ended = self.look();
+            ended.is_err()
+        });
+        ended.and(waited.map_err(|source| DevError::node("dev".to_owned(), source)))
+    }
+
+    /// Starts nodes that were added, and clears up after those that have left.
+    fn look(&mut self) -> Result<(), DevError> {
+        let finished: Vec<u16> =
+            self.nodes.iter().filter(|(_, node)| node.is_finished()).map(|(number, _)| *number).collect();
+        for number in &finished {
+            let Some(node) = self.nodes.remove(number) else { continue };
+            node.join().map_err(|source| DevError::node(name(*number), source))?;
+            self.clear_up(*number)?;
+        }
+        let added = numbers(&self.certs)?.iter().any(|number| !self.nodes.contains_key(number));
+        if added {
+            self.start()?;
+        }
+        if added || !finished.is_empty() {
+            self.write_profiles(true)?;
+        }
+        Ok(())
+    }
+
+    /// A node that has left needs another certificate and another directory to come back.
+    fn clear_up(&self, number: u16) -> Result<(), DevError> {
+        let name = name(number);
+        let data = self.options.dir.join(&name);
+        fs::remove_dir_all(&data).map_err(|source| DevError::file(&data, source))?;
+        for end in ["crt", "key"] {
+            let file = self.certs.join(format!("{name}.{end}"));
+            fs::remove_file(&file).map_err(|source| DevError::file(&file, source))?;
+        }
+        Ok(())
+    }
+
+    fn write_profiles(&self, kept: bool) -> Result<DevCluster, DevError> {
+        let certs = fs::canonicalize(&self.certs).map_err(|source| DevError::file(&self.certs, source))?;
+        let numbers = || self.nodes.keys().copied();
+        let nodes: Vec<SocketAddr> = numbers().map(|number| control_address(self.options, number)).collect();
+        let http: Vec<SocketAddr> = numbers().map(|number| http_address(self.options, number)).collect();
+        let write = |file: &str, who: &str| {
+            let path = self.options.dir.join(file);
+            let profile = Profile {
+                nodes: nodes.clone(),
+                tls: CredentialFiles::named(&certs, who),
+                read_quorum: None,
+                write_quorum: None,
+                timeout: Duration::from_secs(2),
+                http: http.iter().map(|address| format!("http://{address}")).collect(),
+            };
+            profile.write(&path).map(|()| path)
+        };
+        let (profile, admin_profile) = (write("client.toml", "client")?, write("admin.toml", "admin")?);
+        let s3 = numbers().find_map(|number| s3_address(self.options, number));
+        let (id, secret) = self.s3_key.clone();
+        let s3 = s3.map(|address| (address, id, secret));
+        Ok(DevCluster { profile, admin_profile, names: numbers().map(name).collect(), nodes, http, s3, kept })
+    }
+
+    /// The same, made anew unless a node knows it. Nodes that are added hear of it from the others.
+    fn find_s3_key(&self) -> Result<(String, String), DevError> {
+        let mut keys = AccessKeys::default();
+        for node in self.nodes.values() {
+            keys = node.access_keys(keys).map_err(DevError::Create)?;
+        }
+        if keys.iter().all(|(_, key)| key.name != S3_KEY) {
+            let (id, key) = draw_key(S3_KEY, None, false);
+            keys = keys.join(AccessKeys::of(id, key));
+            self.nodes
+                .values()
+                .try_for_each(|node| node.access_keys(keys.clone()).map(drop))
+                .map_err(DevError::Create)?;
+        }
+        let key = keys.iter().find(|(_, key)| key.name == S3_KEY);
+        Ok(key.map(|(id, key)| (id.to_owned(), key.secret.expose().to_owned())).unwrap_or_default())
+    }
+}
+
+fn name(number: u16) -> String {
+    format!("n{number}")
+}
+
+fn control_address(options: &DevOptions, number: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, options.base_port + (number - 1) * PORT_STEP).into()
+}
+
+fn http_address(options: &DevOptions, number: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, options.base_port + HTTP_OFFSET + number - 1).into()
+}
+
+/// The S3 door of a node: the TCP port with the number of its control port, which is UDP. Those of later nodes are
+/// taken by HTTP.
+fn s3_address(options: &DevOptions, number: u16) -> Option<SocketAddr> {
+    (number <= HTTP_OFFSET / PORT_STEP).then(|| control_address(options, number))
+}
+
+/// The numbers of the nodes that have a certificate, rising.
+fn numbers(certs: &Path) -> Result<BTreeSet<u16>, DevError> {
+    let bad = |source| DevError::file(certs, source);
+    let mut numbers = BTreeSet::new();
+    for entry in fs::read_dir(certs).map_err(bad)? {
+        let file = entry.map_err(bad)?.file_name();
+        let name = file.to_str().and_then(|file| file.strip_suffix(".crt")?.strip_prefix('n'));
+        // A leading zero would be another name for the same node.
+        numbers.extend(name.and_then(|number| number.parse::<u16>().ok()).filter(|number| *number > 0));
+    }
+    Ok(numbers)
+}
+
+/// The number of the next node: one that none has had.
+fn next_number(certs: &Path) -> Result<u16, DevError> {
+    let after = |numbers: &BTreeSet<u16>| numbers.last().map_or(1, |last| last + 1);
+    let noted = fs::read_to_string(certs.join(NEXT)).ok().and_then(|text| text.trim().parse().ok());
+    let number = after(&numbers(certs)?).max(noted.unwrap_or(1));
+    if numbers(certs)?.len() >= usize::from(NODES_MAX) || number >= u16::MAX / PORT_STEP {
+        return Err(DevError::Full(number));
+    }
+    Ok(number)
+}
+
+/// Whatever is missing of the certificates; what is there stays. `nodes` are made for a new cluster.
+fn make_certificates(certs: &Path, nodes: u16) -> Result<(), DevError> {
+    let now = Moment::now();
+    let authority = match certs.join(CERTIFICATE_FILE).exists() {
+        true => Authority::load(certs)?,
+        false => Authority::create(certs, random_cluster()?, AUTHORITY_LIFETIME, now)?,
+    };
+    for (name, role) in [("client", Role::Client("dev".to_owned())), ("admin", Role::Admin("dev".to_owned()))] {
+        if !certs.join(format!("{name}.crt")).exists() {
+            authority.issue(name, role, LEAF_LIFETIME, now)?.write(certs, name)?;
+        }
+    }
+    issue_nodes(&authority, certs, 1..nodes + 1)
+}
+
+fn issue_nodes(authority: &Authority, certs: &Path, numbers: std::ops::Range<u16>) -> Result<(), DevError> {
+    for number in numbers {
+        let (name, next) = (name(number), certs.join(NEXT));
+        fs::write(&next, format!("{}\n", number + 1)).map_err(|source| DevError::file(&next, source))?;
+        authority.issue(&name, Role::Node(random_node()?), LEAF_LIFETIME, Moment::now())?.write(certs, &name)?;
+    }
+    Ok(())
+}
+
+/// The configuration that a `quorate server` of this node would have.
+fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<ServerConfig, DevError> {
+    let certs = fs::canonicalize(certs).map_err(|source| DevError::file(certs, source))?;
+    let dir = fs::canonicalize(&options.dir).map_err(|source| DevError::file(&options.dir, source))?;
+    let name = name(number);
+    let files = CredentialFiles::named(&certs, &name);
+    let s3 = s3_address(options, number).map(|address| format!("[s3]\nlisten = \"{address}\"\ntls = \"off\"\n"));
+    // Through the parser, so that a development node and a real one differ in nothing.
+    let text = format!(
+        "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\n\
+         [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\n{}\
+         [storage]\nblock_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n",
+        quoted(&dir.join(&name)),
+        control_address(options, number),
+        options.shards,
+        options.durability,
+        quoted(&files.certificate),
+        quoted(&files.key),
+        quoted(&files.ca),
+        http_address(options, number),
+        s3.unwrap_or_default(),
+    );
+    Ok(ServerConfig::parse(&dir.join(format!("{name}.toml")), &text)?)
+}
+
+/// A path as a TOML string.
+fn quoted(path: &Path) -> String {
+    toml::Value::String(path.display().to_string()).to_string()
+}
+
+fn new_creation(options: &DevOptions, cluster: ClusterId, nodes: &BTreeMap<u16, Node>) -> Result<Creation, DevError> {
+    let member = |(number, node): (&u16, &Node)| Member {
+        id: node.id(),
+        name: name(*number),
+        zone: String::new(),
+        weight: 100,
+        address: control_address(options, *number),
+    };
+    let roster = Roster::new(nodes.iter().map(member).collect())?;
+    let parameters = Parameters { partitions: 64, replicas: 3, hash_seed: crate::entropy::seed_u64() };
+    Ok(Creation::first(cluster, roster, parameters, crate::entropy::random())?)
+}

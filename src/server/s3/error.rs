@@ -1,0 +1,80 @@
+//! What went wrong, in S3's words.
+
+use std::fmt::Display;
+
+use quorate_model::objects::{NameError, ObjectError};
+use quorate_protocol::wire::{Failure, FailureCode};
+use s3s::{S3Error, S3ErrorCode};
+
+use super::checksum::DigestError;
+use super::error_xml;
+
+/// An error of the model as S3 names it.
+pub(super) fn told(error: ObjectError<Failure>) -> S3Error {
+    use S3ErrorCode as Code;
+    let text = error.to_string();
+    let code = match error {
+        ObjectError::NoSuchBucket(name) => {
+            return error_xml::error(
+                Code::NoSuchBucket,
+                "The specified bucket does not exist",
+                &[("BucketName", &name)],
+            );
+        }
+        ObjectError::BucketExists(name) => {
+            let text = "Your previous request to create the named bucket succeeded and you already own it.";
+            return error_xml::error(Code::BucketAlreadyOwnedByYou, text, &[("BucketName", &name)]);
+        }
+        ObjectError::BucketNotEmpty(name) => {
+            let text = "The bucket you tried to delete is not empty";
+            return error_xml::error(Code::BucketNotEmpty, text, &[("BucketName", &name)]);
+        }
+        ObjectError::NoSuchObject(_, name) => {
+            return error_xml::error(Code::NoSuchKey, "The specified key does not exist.", &[("Key", &name.as_str())]);
+        }
+        ObjectError::PartSmall { number, found, least } => {
+            let text = "Your proposed upload is smaller than the minimum allowed object size.";
+            let about: [(_, &dyn Display); 3] =
+                [("ProposedSize", &found), ("MinSizeAllowed", &least), ("PartNumber", &number)];
+            return error_xml::error(Code::EntityTooSmall, text, &about);
+        }
+        ObjectError::Name(NameError::Bucket(_)) => Code::InvalidBucketName,
+        ObjectError::Name(NameError::Long(_)) => Code::KeyTooLongError,
+        ObjectError::Name(_) => Code::InvalidArgument,
+        ObjectError::Labels(_) => Code::MetadataTooLarge,
+        ObjectError::NoSuchUpload | ObjectError::GivenUp => Code::NoSuchUpload,
+        ObjectError::NoSuchPart(_) => Code::InvalidPart,
+        ObjectError::PartOrder => Code::InvalidPartOrder,
+        ObjectError::TooLarge => Code::EntityTooLarge,
+        ObjectError::Source(source) => match source.get_ref().and_then(|inner| inner.downcast_ref::<DigestError>()) {
+            Some(DigestError::Other { .. }) => Code::BadDigest,
+            Some(DigestError::Unreadable { .. }) => Code::InvalidDigest,
+            Some(DigestError::Silent) => Code::RequestTimeout,
+            // What `s3s` finds has no type that others can see.
+            None if source.to_string().contains("Mismatch") => Code::BadDigest,
+            Some(DigestError::Short { .. }) | None => Code::IncompleteBody,
+        },
+        ObjectError::Replaced | ObjectError::Incomplete { .. } => Code::ServiceUnavailable,
+        ObjectError::Record(_) => Code::InternalError,
+        ObjectError::Items(failure) => match failure.code {
+            FailureCode::Overloaded => Code::SlowDown,
+            FailureCode::BadInput | FailureCode::Conflict => Code::InvalidRequest,
+            FailureCode::TooLarge => Code::EntityTooLarge,
+            FailureCode::NotAllowed => Code::AccessDenied,
+            _ => Code::ServiceUnavailable,
+        },
+    };
+    S3Error::with_message(code, text)
+}
+
+/// The same of an upload, which the client names so.
+pub(super) fn told_of_upload(id: &str) -> impl Fn(ObjectError<Failure>) -> S3Error {
+    move |error| match error {
+        ObjectError::NoSuchUpload => no_such_upload(id),
+        error => told(error),
+    }
+}
+
+pub(super) fn no_such_upload(id: &str) -> S3Error {
+    error_xml::error(S3ErrorCode::NoSuchUpload, error_xml::NO_SUCH_UPLOAD, &[("UploadId", &id)])
+}

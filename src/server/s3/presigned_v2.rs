@@ -1,0 +1,134 @@
+//! Links of signature version 2, which boto3 still makes unless it is told a region.
+//!
+//! `s3s` compares their signatures letter by letter and stops at the first that differs, so the time that it takes
+//! tells how many were right. Here they are compared first, in a time that tells nothing.
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_protocol::wire::AccessKeys;
+use ring::hmac::{HMAC_SHA1_FOR_LEGACY_USE_ONLY, Key, verify};
+
+use super::signature::QueryPairs;
+
+/// What a query may say of an operation, in the order of bytes: only that is signed.
+const SIGNED: [&str; 25] = [
+    "acl",
+    "cors",
+    "delete",
+    "lifecycle",
+    "location",
+    "logging",
+    "notification",
+    "partNumber",
+    "policy",
+    "requestPayment",
+    "response-cache-control",
+    "response-content-disposition",
+    "response-content-encoding",
+    "response-content-language",
+    "response-content-type",
+    "response-expires",
+    "restore",
+    "tagging",
+    "torrent",
+    "uploadId",
+    "uploads",
+    "versionId",
+    "versioning",
+    "versions",
+    "website",
+];
+
+/// Takes headers of a request out of its link: whoever made it may have set metadata there, and has signed it as the
+/// headers that it stands for.
+pub(super) fn take_headers(query: &QueryPairs, headers: &mut HeaderMap) {
+    if query.get("Signature").is_none() || query.get("AWSAccessKeyId").is_none() {
+        return;
+    }
+    for (name, value) in query.iter().filter(|(name, _)| name.starts_with("x-amz-")) {
+        if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value))
+            && let Ok(entry) = headers.try_entry(name)
+        {
+            entry.or_insert(value);
+        }
+    }
+}
+
+/// Whether a request is such a link with a signature that its key did not make. One of a key that is not there is none.
+pub(super) fn is_forged(
+    (method, uri): (&Method, &Uri),
+    query: &QueryPairs,
+    headers: &HeaderMap,
+    keys: &AccessKeys,
+) -> bool {
+    let Some(signature) = query.get("Signature") else { return false };
+    let Some(key) = query.get("AWSAccessKeyId").and_then(|id| keys.get(id)) else { return false };
+    let header = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let expires = query.get("Expires").unwrap_or_default();
+    let mut signed = format!("{method}\n{}\n{}\n{expires}\n", header("content-md5"), header("content-type"));
+    let mut names: Vec<&str> = headers.keys().map(axum::http::HeaderName::as_str).collect();
+    names.sort_unstable();
+    for name in names.into_iter().filter(|name| name.starts_with("x-amz-")) {
+        let values = headers.get_all(name).iter().map(|value| value.to_str().unwrap_or_default().trim());
+        signed.extend([name, ":", &values.collect::<Vec<_>>().join(","), "\n"]);
+    }
+    signed += uri.path();
+    let resources = SIGNED.into_iter().filter_map(|name| Some((name, query.get(name)?)));
+    for (number, (name, value)) in resources.enumerate() {
+        signed += if number == 0 { "?" } else { "&" };
+        signed += name;
+        if !value.is_empty() {
+            signed += "=";
+            signed += value;
+        }
+    }
+    let key = Key::new(HMAC_SHA1_FOR_LEGACY_USE_ONLY, key.secret.expose().as_bytes());
+    let signature = STANDARD.decode(signature).unwrap_or_default();
+    verify(&key, signed.as_bytes(), &signature).is_err()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::types::WallTime;
+    use quorate_protocol::wire::{AccessKey, AccessSecret};
+
+    use super::*;
+
+    #[test]
+    fn link_of_boto3_is_right_and_one_that_differs_is_forged() {
+        let key = AccessKey {
+            name: "tests".to_owned(),
+            secret: AccessSecret::new("b".to_owned()),
+            bucket: None,
+            read_only: false,
+            created: WallTime::default(),
+            revoked: false,
+        };
+        let keys = AccessKeys::of("a".to_owned(), key);
+        let forged = |method: &Method, link: &str, header: Option<&'static str>| {
+            let headers = header.map(|name| (name.parse().unwrap(), "x".parse().unwrap()));
+            let uri = link.parse().unwrap();
+            is_forged((method, &uri), &QueryPairs::of(&uri), &headers.into_iter().collect(), &keys)
+        };
+        // boto3.client("s3", .., aws_access_key_id="a", aws_secret_access_key="b").generate_presigned_url(..)
+        let link = "/b/k?AWSAccessKeyId=a&Signature=6AV3J7mOSY2fNRDyK34yeDRA2oo%3D&Expires=1797759294";
+        assert!(!forged(&Method::GET, link, None));
+        assert!(forged(&Method::PUT, link, None));
+        assert!(forged(&Method::GET, link, Some("x-amz-copy-source")));
+        assert!(forged(&Method::GET, &link.replace("=1797", "=2797"), None));
+        assert!(forged(&Method::GET, &link.replace("=6AV", "=7AV"), None));
+        assert!(!forged(&Method::GET, "/b/k?list-type=2", None), "it is signed in another way");
+    }
+
+    #[test]
+    fn link_says_which_metadata_an_upload_has() {
+        let taken = |link: &str| {
+            let mut headers = HeaderMap::new();
+            take_headers(&QueryPairs::of(&link.parse().unwrap()), &mut headers);
+            headers.get("x-amz-meta-venue").map(|value| value.to_str().unwrap().to_owned())
+        };
+        assert_eq!(taken("/b/k?AWSAccessKeyId=a&Signature=x&x-amz-meta-venue=1%2023").as_deref(), Some("1 23"));
+        assert_eq!(taken("/b/k?x-amz-meta-venue=123"), None, "nobody has signed that");
+    }
+}

@@ -1,0 +1,22 @@
+//! A line in the log for each hint that did not go home. The machine bounds them.
+
+use quorate_protocol::view::View;
+use quorate_shard::{StrayHint, Why};
+
+/// Says whose it was, where its item is, and what became of it. The key itself stays out of the log.
+pub(crate) fn tell(view: &View, stray: &StrayHint) {
+    let StrayHint { home, partition, hash, why } = stray;
+    let home = view.roster.name_of(*home);
+    let hash = format!("{:016x}", hash.to_bits());
+    match why {
+        Why::Damaged => tracing::error!(
+            home,
+            %partition,
+            hash,
+            "a hint is damaged: it is kept aside, and its home gets the write from the other owners"
+        ),
+        Why::Homeless => {
+            tracing::warn!(home, %partition, hash, "a hint's home is no member: the owners of its partition get it");
+        }
+    }
+}

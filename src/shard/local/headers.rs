@@ -1,0 +1,80 @@
+//! Heads in place of large copies: what replicas send when the coordinator has the values already, and the fetching of
+//! values that it turns out to lack.
+//!
+//! A read of a large item that R replicas hold then moves the item once, from the coordinator's own disk. A replica
+//! that sends a head has verified the values behind it when it stored or read them last (rule 4). Once it has met
+//! damage it says "unreadable" here too; and asked for values that have rotted since, it takes its head back.
+//!
+//! A node's own copy may be a head as well, which the storage has in memory (`Storage::head`). That is all that a write
+//! needs which replaces every value, and all that a peer needs who asked for a head. Whatever keeps or shows a value
+//! reads the copy.
+//!
+//! The hash of the trees stays one of the whole record, and is kept beside the head. One of the head alone would be
+//! another hash than older programs have, so that their trees would never agree with ours; and it would not tell a
+//! value that has rotted.
+
+use quorate_protocol::coordinator::Replied;
+use quorate_protocol::replica::PartitionClock;
+use quorate_protocol::types::{Address, WriteId};
+use quorate_protocol::version::{ConflictPolicy, Dot, Head, Siblings, Version};
+use quorate_protocol::wire::Header;
+
+/// How much of its copy a replica is to send.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Extent {
+    /// All of it.
+    Whole,
+    /// All of it, or the head when it is large.
+    HeadIfLarge,
+    /// These versions.
+    Only(Vec<Dot>),
+    /// All of it or the head, with what is known of a write that is to replace it.
+    For {
+        /// That write.
+        write_id: WriteId,
+        /// The head will do where it is large.
+        may_be_head: bool,
+    },
+}
+
+impl Extent {
+    /// Whether the head of a large item is answer enough.
+    pub(crate) const fn may_be_head(&self) -> bool {
+        matches!(self, Self::HeadIfLarge | Self::For { may_be_head: true, .. })
+    }
+
+    /// What a request asks for.
+    pub(crate) fn of(header: &Header, wanted: Vec<Dot>) -> Self {
+        match (wanted.is_empty(), header.wants_head()) {
+            (false, _) => Self::Only(wanted),
+            (true, true) => Self::HeadIfLarge,
+            (true, false) => Self::Whole,
+        }
+    }
+}
+
+/// Takes a head. One that does not decode, or whose empty values do not match their checksums, is no answer (rule 5).
+pub(crate) fn head_of(address: &Address, head: &bytes::Bytes, unverified: bool, trusted: bool) -> Replied {
+    let Ok(head) = Head::decode(head) else { return Replied::Unknown };
+    let (item, lacking) = head.into_parts();
+    if trusted {
+        return Replied::Copy { item, unverified };
+    }
+    let intact = item.versions().iter().all(|version| lacking.contains(&version.dot) || version.is_intact(address));
+    if intact { Replied::Head { item, lacking, unverified } } else { Replied::Unknown }
+}
+
+/// Whether no value of `ours` is left when `theirs` is joined to it.
+pub(crate) fn replaces_values(
+    theirs: &Siblings,
+    ours: &Siblings,
+    clock: &PartitionClock,
+    first: ConflictPolicy,
+) -> bool {
+    // Between last writes the stamps decide, whatever the past says; and one that is obsolete is not joined.
+    let is_last = |version: &Version| version.policy(first) == ConflictPolicy::LastWriterWins;
+    let is_new = |version: &Version| !clock.covers(version.dot) && !ours.knows(version.dot);
+    let news = || theirs.versions().iter().filter(|version| is_last(version) && is_new(version));
+    let loses = |version: &Version| !is_last(version) || news().any(|new| new.precedence() > version.precedence());
+    ours.versions().iter().all(|version| version.tombstone || theirs.has_replaced(version.dot) && loses(version))
+}

@@ -1,0 +1,30 @@
+//! The rules of design section 4, on whole clusters of shards in one thread.
+
+mod anti_entropy;
+mod backups;
+mod clock_gaps;
+pub(crate) mod cluster;
+mod disk;
+mod duplicate_dots;
+mod headers;
+mod hinted_handoff;
+mod inspect;
+mod invariants;
+mod known_bugs;
+mod late_messages;
+mod merkle;
+mod node_join;
+mod node_removal;
+mod orphan_hints;
+mod overload;
+mod overwrite;
+mod range;
+mod reaping;
+mod rebalance;
+mod replica;
+mod scan;
+mod slow_log;
+mod stats;
+mod transfer;
+mod ttl;
+mod vector_pruning;

@@ -1,0 +1,78 @@
+//! Change logs that are trimmed a stretch at a time, by a real [`Partition`]: what a start finds of them.
+
+use std::ops::RangeInclusive;
+
+use quorate_protocol::replica::{Partition, Storage, change_sequence};
+use quorate_protocol::types::WallTime;
+
+use super::*;
+use crate::cf_writer::LOGGED_BETWEEN_TRIMS;
+use crate::column_family::FamilyName;
+use crate::flusher;
+
+const ZERO: PartitionId = PartitionId::new(0);
+/// What a log keeps here.
+const LOG_BYTES: usize = 20_000;
+
+/// Its entry in the log has a little more than a thousand bytes.
+fn key(write: u64) -> ItemKey {
+    item_key("t", write, &[b's'; 1_000])
+}
+
+/// One process, with a turn for each write. Returns the most bytes of trimmed entries that a start would have found.
+fn live(home: &Path, writes: RangeInclusive<u64>) -> usize {
+    let store = open(home, Durability::Os);
+    let seat = store.shard_seat(callbacks().0);
+    let mut storage = seat.storage();
+    let mut partition = Partition::load(ZERO, &storage.load(ZERO).unwrap()).unwrap();
+    partition.bound_log(LOG_BYTES);
+    let mut most = 0;
+    for write in writes {
+        let record = record_of(&key(write), write, 10);
+        partition.record(&key(write), &Siblings::decode(&record).unwrap());
+        let mut turn = batch(vec![put(0, &key(write), &record)]);
+        partition.seal(WallTime::default(), &mut turn);
+        storage.commit(&turn).unwrap();
+        // Tombstones meet their rows in the memtable, and in the files below it.
+        if write % 70 == 0 {
+            flusher::flush(&store.database, &store.database.family(FamilyName::Partition(ZERO)).unwrap(), true);
+        }
+
+        let image = storage.load(ZERO).unwrap();
+        let found: Vec<u64> = image.log.iter().map(|(sequence, _)| *sequence).collect();
+        assert_eq!(found, (found[0]..=write).collect::<Vec<_>>());
+        assert!(found.len() >= partition.uses().count(), "an entry that was not trimmed is gone");
+        assert_eq!(Partition::load(ZERO, &image).unwrap().clock(), partition.clock());
+        most = most.max(image.log.iter().map(|(_, entry)| entry.len()).sum::<usize>().saturating_sub(LOG_BYTES));
+    }
+    most
+}
+
+#[test]
+fn disk_has_the_whole_log_and_a_bounded_rest_of_what_was_trimmed() {
+    let home = tempfile::tempdir().unwrap();
+    let most = live(home.path(), 1..=500);
+    assert!((LOGGED_BETWEEN_TRIMS * 9 / 10..=LOGGED_BETWEEN_TRIMS).contains(&most), "{most} bytes");
+
+    let store = open(home.path(), Durability::Os);
+    let handle = store.database.handle(FamilyName::Partition(ZERO)).unwrap();
+    store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
+    assert!((1..=500).all(|write| store.database.db().get_cf(&handle, key(write).as_bytes()).unwrap().is_some()));
+}
+
+/// Each trims what the one before it left, from the oldest on: a tombstone at its first trim alone takes a single row.
+#[test]
+fn processes_that_write_little_do_not_leave_more_and_more_behind() {
+    let home = tempfile::tempdir().unwrap();
+    for first in (1..200).step_by(20) {
+        let most = live(home.path(), first..=first + 19);
+        assert!(most < LOG_BYTES, "{most} bytes from write {first} on");
+    }
+}
+
+#[test]
+fn only_keys_of_the_log_have_a_sequence() {
+    assert_eq!(change_sequence(&change_key(u64::MAX)), Some(u64::MAX));
+    let others = [&b""[..], b"\x03", b"\x031234567", b"\x03123456789", b"\x0112345678"];
+    assert_eq!(others.map(change_sequence), [None; 5]);
+}

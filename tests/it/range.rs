@@ -1,0 +1,194 @@
+//! Ranges of a key by the command line, HTTP and the Rust client, while nodes come and go.
+
+use bytes::Bytes;
+use quorate_client::{Client, Cursor};
+use quorate_protocol::types::Address;
+use tokio::runtime::Runtime;
+
+use crate::support::cluster::{Cluster, Shape, runtime};
+use crate::support::http::Door;
+
+const COUNT: usize = 250;
+
+fn sort(number: usize) -> String {
+    format!("{number:04}")
+}
+
+fn first() -> Address {
+    Address::new("log".into(), "app".into(), "".into()).expect("a short key")
+}
+
+/// All sort keys by HTTP, page by page.
+fn by_http(door: &Door, query: &str) -> Vec<String> {
+    let (mut found, mut after) = (Vec::new(), String::new());
+    loop {
+        let page = door.get(&format!("/v1/range/log/app?limit=70&{query}{after}")).expect(200).json();
+        for item in page["items"].as_array().expect("a list") {
+            assert_eq!(item["versions"].as_array().map(Vec::len), Some(1), "{item}");
+            found.push(item["sort"].as_str().expect("text").to_owned());
+        }
+        match page["next"].as_str() {
+            Some(next) => after = format!("&after={next}"),
+            None => return found,
+        }
+    }
+}
+
+/// The same by the client, one item at a time: the loop of the textbook.
+fn by_client(runtime: &Runtime, client: &Client, mut between: impl FnMut(usize)) -> Vec<String> {
+    let (mut found, mut cursor) = (Vec::new(), None::<Cursor>);
+    loop {
+        let range = client.range(first()).limit(1);
+        let range = if let Some(cursor) = &cursor { range.after(cursor) } else { range };
+        let page = runtime.block_on(range.send()).expect("a range of a cluster with a quorum");
+        for item in page.items {
+            assert_eq!(item.versions.single().map(|value| &value.bytes), Some(&item.sort), "its own value");
+            found.push(String::from_utf8(item.sort.to_vec()).expect("text"));
+            between(found.len());
+        }
+        cursor = page.next;
+        if cursor.is_none() {
+            return found;
+        }
+    }
+}
+
+#[test]
+fn every_way_shows_the_same_range_and_a_cursor_outlives_its_node() {
+    let mut cluster = Cluster::start(Shape::WIDE);
+    let runtime = runtime();
+    let client = cluster.client(&runtime);
+    let mut expected: Vec<String> = (0..COUNT).map(sort).collect();
+    for (number, sort) in expected.iter().enumerate() {
+        let target = format!("/v1/kv/log/app/{sort}");
+        cluster.door(number % 3).put(&target, None, sort.as_bytes()).expect(200);
+    }
+    // Neighbours that do not belong to it.
+    for target in ["/v1/kv/log/ap/x", "/v1/kv/log/app%00/x", "/v1/kv/other/app/x"] {
+        cluster.door(0).put(target, None, b"x").expect(200);
+    }
+    cluster.door(1).ask("DELETE", "/v1/kv/log/app/0007", &[], &[]).expect(200);
+    expected.remove(7);
+    for door in cluster.doors() {
+        assert_eq!(by_http(&door, ""), expected, "at {}", door.address);
+    }
+    let mut turned = by_http(&cluster.door(2), "reverse=true&values=false");
+    turned.reverse();
+    assert_eq!(turned, expected);
+    assert_eq!(by_http(&cluster.door(0), "prefix=00"), expected[..99]);
+    assert_eq!(by_http(&cluster.door(0), "from=0100&until=0103"), ["0100", "0101", "0102"]);
+
+    let quorate = |arguments: &[&str]| cluster.quorate().args(["range", "app", "--table", "log"]).args(arguments).run();
+    let lines = |sorts: &[String]| sorts.iter().map(|sort| format!("{sort}\t{sort}\n")).collect::<Vec<_>>().concat();
+    assert_eq!(quorate(&["--limit", "1000"]).expect_code(0).stdout, lines(&expected).into_bytes());
+    let ran = quorate(&["--prefix", "01", "--limit", "3"]).expect_code(0);
+    assert_eq!(ran.stdout, lines(&expected[99..102]).into_bytes());
+    assert!(ran.stderr.contains("there is more: --after "), "{ran}");
+    quorate(&["--prefix", "none"]).expect_code(4);
+    client_keeps_siblings(&runtime, &client);
+    quorate(&["--from", "0249"]).expect_code(3);
+    cluster.door(0).ask("DELETE", "/v1/kv/log/app/0249", &[], &[]).expect(200);
+    expected.pop();
+
+    // Each node is restarted while the client is on its way.
+    let found = by_client(&runtime, &client, |count| {
+        if count % 80 == 40 {
+            let node = count / 80 % 3;
+            cluster.nodes[node].kill();
+            cluster.start_node(node);
+            cluster.all_connected();
+        }
+    });
+    assert_eq!(found, expected);
+}
+
+fn client_keeps_siblings(runtime: &Runtime, client: &Client) {
+    let last = Address::new("log".into(), "app".into(), Bytes::from(sort(COUNT - 1))).expect("a short key");
+    runtime.block_on(client.put(last, "beside").beside().send()).expect("a write");
+}
+
+#[test]
+fn ranges_that_make_no_sense_are_refused_with_the_way_out() {
+    let cluster = Cluster::start(Shape::SMALL);
+    let door = cluster.door(0);
+    for (target, words) in [
+        ("/v1/range/log", &["names no key", "/v1/range/{table}/{key}"][..]),
+        ("/v1/range/log/app/x", &["/v1/range/{table}/{key}, and no more"]),
+        ("/v1/range/log/app?limit=0", &["use 1 to 1000"]),
+        ("/v1/range/log/app?from=b&until=a", &["ends before it begins"]),
+        ("/v1/range/log/app?prefix=a&from=b", &["prefix stands for both bounds"]),
+        ("/v1/range/log/app?after=x", &["the cursor is none"]),
+        ("/v1/range/log/app?from=b&after=AWE", &["outside of the range"]),
+        ("/v1/range/log/app?after=AWE&after=AWE", &["twice"]),
+        ("/v1/range/log/app?size=7", &["unknown name", "a range knows"]),
+        ("/v1/range/LOG/app", &["table"]),
+    ] {
+        door.get(target).refuses(400, "bad_input", words);
+    }
+    door.put("/v1/range/log/app", None, b"x").refuses(405, "no_such_method", &["GET"]);
+    let empty = door.get("/v1/range/log/app").expect(200).json();
+    assert_eq!(empty, serde_json::json!({"items": [], "next": null}));
+}
+
+/// Every key once, however many items it has, none that is deleted; and a page goes on where the one before has ended.
+/// HTTP says the same at every node, though none of them owns all partitions.
+#[test]
+fn keys_of_a_table_are_listed_each_once_and_in_pages() {
+    let mut cluster = Cluster::start(Shape::FIVE);
+    let door = cluster.door(0);
+    for number in 0..60 {
+        for sort in 0..=number % 3 {
+            door.put(&format!("/v1/kv/log/app%20{number}/{sort}"), None, b"x").expect(200);
+        }
+    }
+    door.put("/v1/kv/other/app", None, b"x").expect(200);
+    for number in 0..5 {
+        (0..=number % 3).for_each(|sort| {
+            drop(door.ask("DELETE", &format!("/v1/kv/log/app%20{number}/{sort}"), &[], &[]).expect(200));
+        });
+    }
+    let keys = |arguments: &[&str]| cluster.quorate().args(["keys", "--table", "log"]).args(arguments).run();
+    let all = keys(&[]).expect_code(0).text();
+    let mut found: Vec<&str> = all.lines().collect();
+    let (mut pages, mut after) = (String::new(), None::<String>);
+    let mut nodes = (0..5).cycle();
+    loop {
+        let arguments = after.iter().flat_map(|after| ["--after", after]);
+        let page = keys(&["--limit", "7"].into_iter().chain(arguments).collect::<Vec<_>>()).expect_code(0);
+        let query = after.as_ref().map_or_else(String::new, |after| format!("&after={after}"));
+        after = page.stderr.split("--after ").nth(1).map(|next| next.trim().to_owned());
+        let door = cluster.door(nodes.next().expect("they go round"));
+        let told = door.get(&format!("/v1/keys/log?limit=7{query}")).expect(200).json();
+        let listed = told["keys"].as_array().expect("a list").iter().map(|key| key["key"].as_str().expect("text"));
+        assert_eq!(listed.collect::<Vec<_>>(), page.text().lines().collect::<Vec<_>>(), "at {}", door.address);
+        assert_eq!(told["next"].as_str(), after.as_deref(), "at {}", door.address);
+        pages.push_str(&page.text());
+        if after.is_none() {
+            break;
+        }
+    }
+    assert_eq!(pages, all, "the order is the same");
+    found.sort_unstable();
+    let mut expected: Vec<String> = (5..60).map(|number| format!("app {number}")).collect();
+    expected.sort_unstable();
+    assert_eq!(found, expected);
+    cluster.quorate().args(["keys", "--table", "none"]).run().expect_code(4);
+    keys(&["--after", "AWE"]).expect_code(2);
+    for (target, words) in [
+        ("/v1/keys/log?limit=0", &["1 to 1000"][..]),
+        ("/v1/keys/log?after=AWE", &["the cursor is none"]),
+        ("/v1/keys/other?after=AmxvZwBhcHA", &["one of the table log"]),
+        ("/v1/keys/log/app", &["/v1/keys/{table}"]),
+        ("/v1/keys/", &["the table name is empty"]),
+    ] {
+        door.get(target).refuses(400, "bad_input", words);
+    }
+    // Nobody can ask all partitions in a millisecond.
+    door.get("/v1/keys/none?timeout_ms=1").refuses(504, "timed_out", &["a longer timeout_ms"]);
+    assert_eq!(door.get("/v1/keys/none").expect(200).json(), serde_json::json!({"keys": [], "next": null}));
+
+    // Two of three owners tell, whichever they are.
+    cluster.nodes[3].kill();
+    let told = door.get("/v1/keys/log?limit=1000&timeout_ms=30000").expect(200).json();
+    assert_eq!(told["keys"].as_array().map(Vec::len), Some(found.len()));
+}

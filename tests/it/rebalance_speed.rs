@@ -1,0 +1,111 @@
+//! What a move costs: how fast copies get to a new node and to a new disk, and what requests notice of it.
+//!
+//! Figures, not promises: `make bench-moves` prints them, and `src/docs/benchmarks.md` has those of one machine.
+
+use std::fs;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use quorate_client::Client;
+use rand_core::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
+
+use crate::rebalance::{ITEMS, MOVED_WITHIN, TABLE, VALUE_BYTES, change, for_all};
+use crate::support::cluster::{Cluster, Shape, runtime};
+use crate::support::workload::address;
+
+/// Between two requests, of which every other one writes.
+const EVERY: Duration = Duration::from_millis(2);
+/// Between two looks at the metrics. Without a pause, looking takes a processor from those who are looked at.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// For so long requests are timed while nothing moves.
+const CALM_FOR: Duration = Duration::from_secs(15);
+
+/// Bytes that do not compress.
+fn noise(key: &str) -> Vec<u8> {
+    let mut value = vec![0; VALUE_BYTES];
+    Xoshiro256PlusPlus::seed_from_u64(xxhash_rust::xxh3::xxh3_64(key.as_bytes())).fill_bytes(&mut value);
+    value
+}
+
+/// Waits until a node has been given its copies and they count, and says how fast that was.
+fn watch(what: &str, cluster: &Cluster, node: usize) {
+    let (began, door) = (Instant::now(), cluster.door(node));
+    let (mut bytes, mut first, mut last) = (0.0, began, began);
+    loop {
+        assert!(began.elapsed() < MOVED_WITHIN, "{what}: {}", cluster.status(node));
+        std::thread::sleep(LOOK_EVERY);
+        let filled = door.metric("quorate_filled_bytes_total");
+        if filled < 1.0 {
+            first = Instant::now();
+        } else if filled > bytes {
+            (bytes, last) = (filled, Instant::now());
+        } else if door.metric("quorate_partitions_moving") < 1.0 && cluster.status(node)["node"]["unverified"] == false
+        {
+            break;
+        }
+    }
+    let (mib, flowed) = (bytes / f64::from(1 << 20), last - first);
+    let rate = mib / flowed.as_secs_f64();
+    eprintln!("{what}: {mib:.0} MiB in {flowed:.1?}, {rate:.0} MiB/s; all of it counts after {:.1?}", began.elapsed());
+}
+
+/// Asks at a steady pace, whether answers come or not. A request's time begins when it was due.
+async fn ask(client: Client, times: Arc<Mutex<Vec<Option<Duration>>>>) {
+    let mut pace = tokio::time::interval(EVERY);
+    for number in 0..usize::MAX {
+        let (due, client, times) = (pace.tick().await, client.clone(), times.clone());
+        tokio::spawn(async move {
+            let key = format!("item {}", number * 7_919 % ITEMS);
+            let is_done = match number % 2 {
+                0 => client.get(address(TABLE, &key)).send().await.is_ok(),
+                _ => client.put(address(TABLE, &key), noise(&key)).send().await.is_ok(),
+            };
+            times.lock().expect("nobody panics with it").push(is_done.then(|| due.elapsed()));
+        });
+    }
+}
+
+#[test]
+#[ignore = "minutes, and wants the machine for itself: make bench-moves"]
+fn what_a_move_costs() {
+    let mut cluster = Cluster::prepare(Shape { durability: "os", ..Shape::FIVE });
+    (0..5).for_each(|node| cluster.start_node(node));
+    cluster.create_of(3, &[]).expect_code(0);
+    cluster.connected(&[0, 1, 2]);
+    let runtime = runtime();
+    let client = cluster.client(&runtime);
+    let (keys, writing): (Vec<String>, _) = ((0..ITEMS).map(|at| format!("item {at}")).collect(), client.clone());
+    for_all(&runtime, &keys, async move |key: &str| {
+        writing.put(address(TABLE, key), noise(key)).beside().send().await.expect("a calm cluster takes writes");
+    });
+
+    cluster.nodes[2].kill();
+    fs::remove_dir_all(cluster.path("n3")).expect("the data directory of a dead node");
+    cluster.start_node(2);
+    cluster.create_of(3, &[]).expect_code(0);
+    watch("a lost disk", &cluster, 2);
+    change(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
+    watch("a fourth node", &cluster, 3);
+
+    let times = Arc::new(Mutex::new(Vec::new()));
+    runtime.spawn(ask(client, times.clone()));
+    let tell = |what: &str| {
+        let all = std::mem::take(&mut *times.lock().expect("nobody panics with it"));
+        let mut all: Vec<Duration> = all.into_iter().collect::<Option<_>>().expect("no request fails");
+        all.sort();
+        eprintln!(
+            "{what}: {} requests, p50 {:.1?}, p99 {:.1?}",
+            all.len(),
+            all[all.len() / 2],
+            all[all.len() * 99 / 100]
+        );
+    };
+    for what in ["warming up", "calm"] {
+        std::thread::sleep(CALM_FOR);
+        tell(what);
+    }
+    change(&cluster, &["--add", &format!("n5={}", cluster.address(4))]);
+    watch("a fifth node, under load", &cluster, 4);
+    tell("meanwhile");
+}

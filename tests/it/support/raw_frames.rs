@@ -1,0 +1,212 @@
+//! Frames by hand, over real QUIC: what a broken or hostile program could send once TLS lets it in.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quinn::{Connection, Endpoint, RecvStream, SendStream, TransportConfig};
+use quorate_pki::tls::{SERVER_NAME, quic_client_config};
+use quorate_pki::{Credentials, Expected, Role};
+use quorate_protocol::ring::LayoutId;
+use quorate_protocol::types::limits::FRAME_BYTES_MAX;
+use quorate_protocol::types::{BootGeneration, DiskId, NodeId};
+use quorate_protocol::wire::{
+    Failure, Frame, FrameDecoder, Header, Hello, Kind, PROTOCOL_VERSION, decode_control, encode_control,
+};
+use quorate_transport::{Offload, Purpose, bind, client_config, explain};
+use tokio::net::UdpSocket;
+
+use crate::DEADLINE;
+
+/// A connection and its first lane.
+pub(crate) struct Wire {
+    pub(crate) connection: Connection,
+    send: SendStream,
+    receive: RecvStream,
+    decoder: FrameDecoder,
+    /// Dropping it ends the connection; a field for that only.
+    _endpoint: Endpoint,
+}
+
+/// What somebody with these credentials says first. The generation and the disk are made up.
+pub(crate) fn hello_of(credentials: &Credentials) -> Hello {
+    let node: Option<NodeId> = match credentials.identity().role {
+        Role::Node(node) => Some(node),
+        Role::Client(_) | Role::Admin(_) => None,
+    };
+    Hello {
+        version_min: PROTOCOL_VERSION,
+        version_max: PROTOCOL_VERSION,
+        cluster: Some(credentials.cluster()),
+        node,
+        generation: BootGeneration::new(1_000_000),
+        disk: DiskId::new(7),
+        process: 0,
+        shard_ports: Vec::new(),
+        layouts: Vec::new(),
+        features: 0,
+    }
+}
+
+pub(crate) fn frame(kind: Kind, correlation: u64, body: impl Into<Bytes>) -> Frame {
+    Frame::new(Header::new(kind, correlation, 1000, LayoutId::default()), body.into())
+}
+
+/// A free UDP port to connect from.
+pub(crate) fn a_port() -> Endpoint {
+    bind((Ipv4Addr::LOCALHOST, 0).into(), None, None).expect("a free port")
+}
+
+/// What begins connections with which nobody goes on: the first packet of each. Anybody could send them, for nothing of
+/// the certificate is in there.
+pub(crate) async fn first_packets(credentials: &Credentials, count: usize) -> Vec<Vec<u8>> {
+    let nobody = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
+    let address = nobody.local_addr().expect("a port that was just opened");
+    let crypto = quic_client_config(credentials, Expected::AnyNode).expect("credentials that were loaded");
+    let (endpoint, config) = (a_port(), client_config(crypto, Purpose::Client, Offload::Off));
+    let mut packets = BTreeMap::new();
+    let mut buffer = vec![0; 2048];
+    while packets.len() < count {
+        let connecting =
+            endpoint.connect_with(config.clone(), address, SERVER_NAME).expect("an address of this machine");
+        let before = packets.len();
+        while packets.len() == before {
+            let length = within("a first packet", nobody.recv(&mut buffer)).await.expect("a socket of our own");
+            // RFC 9000, 17.2: flags, a version of four bytes, and the id that is made up for the other end. Those that
+            // come later of the same connection have the same.
+            let id_bytes = usize::from(buffer[5]);
+            packets.entry(buffer[6..6 + id_bytes].to_vec()).or_insert_with(|| buffer[..length].to_vec());
+        }
+        drop(connecting);
+    }
+    packets.into_values().collect()
+}
+
+impl Wire {
+    /// Connects, up to TLS. The error is what an operator of this end would be told.
+    pub(crate) async fn dial(credentials: &Credentials, address: SocketAddr) -> Result<Self, String> {
+        Self::dial_with(&a_port(), credentials, address, None).await
+    }
+
+    async fn dial_with(
+        endpoint: &Endpoint,
+        credentials: &Credentials,
+        address: SocketAddr,
+        window: Option<u32>,
+    ) -> Result<Self, String> {
+        let crypto = quic_client_config(credentials, Expected::AnyNode).expect("credentials that were loaded");
+        let mut config = client_config(crypto, Purpose::Client, Offload::On);
+        if let Some(window) = window {
+            let mut transport = TransportConfig::default();
+            transport.stream_receive_window(window.into()).receive_window(window.into());
+            config.transport_config(Arc::new(transport));
+        }
+        let connecting = endpoint.connect_with(config, address, SERVER_NAME).expect("an address of this machine");
+        let connection = within("TLS", connecting).await.map_err(|error| explain(&error))?;
+        let (send, receive) = connection.open_bi().await.map_err(|error| explain(&error))?;
+        Ok(Self { connection, send, receive, decoder: FrameDecoder::new(FRAME_BYTES_MAX), _endpoint: endpoint.clone() })
+    }
+
+    /// Connects and greets, and takes no more than so many bytes that it has not read.
+    pub(crate) async fn greet_narrowly(
+        credentials: &Credentials,
+        address: SocketAddr,
+        window: u32,
+    ) -> Result<Self, String> {
+        let wire = Self::dial_with(&a_port(), credentials, address, Some(window)).await?;
+        wire.say(&hello_of(credentials)).await
+    }
+
+    /// Connects and greets from a port that others use as well.
+    pub(crate) async fn greet_from(
+        endpoint: &Endpoint,
+        credentials: &Credentials,
+        address: SocketAddr,
+    ) -> Result<Self, String> {
+        Self::dial_with(endpoint, credentials, address, None).await?.say(&hello_of(credentials)).await
+    }
+
+    /// Connects and greets.
+    pub(crate) async fn greet(credentials: &Credentials, address: SocketAddr) -> Result<Self, String> {
+        Self::greet_saying(credentials, address, &hello_of(credentials)).await
+    }
+
+    /// Connects and greets with this hello.
+    pub(crate) async fn greet_saying(
+        credentials: &Credentials,
+        address: SocketAddr,
+        hello: &Hello,
+    ) -> Result<Self, String> {
+        Self::dial(credentials, address).await?.say(hello).await
+    }
+
+    async fn say(mut self, hello: &Hello) -> Result<Self, String> {
+        self.send(&frame(Kind::Hello, 0, encode_control(hello))).await;
+        let answer = self.next().await?;
+        assert_eq!(answer.kind(), Some(Kind::Hello), "the first frame is a hello");
+        Ok(self)
+    }
+
+    /// Sends a frame as it should be.
+    pub(crate) async fn send(&mut self, frame: &Frame) {
+        self.send_raw(&frame.to_bytes()).await;
+    }
+
+    /// Sends bytes that need not be frames. The other end may have closed already: what it says is what counts.
+    pub(crate) async fn send_raw(&mut self, bytes: &[u8]) {
+        if let Err(error) = within("room in the lane", self.send.write_all(bytes)).await {
+            assert!(self.connection.close_reason().is_some(), "the lane takes nothing: {error}");
+        }
+    }
+
+    /// Ends this lane in the middle of whatever was sent.
+    pub(crate) fn finish(&mut self) {
+        self.send.finish().expect("a lane is finished once");
+    }
+
+    /// The next frame, or why there is none.
+    pub(crate) async fn next(&mut self) -> Result<Frame, String> {
+        within("a frame", async {
+            loop {
+                if let Some(frame) = self.decoder.next_frame().map_err(|error| error.to_string())? {
+                    return Ok(frame);
+                }
+                match self.receive.read_chunk(64 * 1024, true).await {
+                    Ok(Some(chunk)) => self.decoder.extend(&chunk.bytes),
+                    Ok(None) => return Err("the lane was finished".to_owned()),
+                    Err(quinn::ReadError::ConnectionLost(error)) => return Err(explain(&error)),
+                    Err(error) => return Err(error.to_string()),
+                }
+            }
+        })
+        .await
+    }
+
+    /// Asks, and expects a refusal.
+    pub(crate) async fn refused(&mut self, frame: &Frame) -> Failure {
+        self.send(frame).await;
+        let answer = self.next().await.unwrap_or_else(|error| panic!("no answer to {frame:?}: {error}"));
+        assert_eq!(answer.kind(), Some(Kind::Error), "to {frame:?}: {answer:?}");
+        assert_eq!(answer.header.correlation, frame.header.correlation, "{answer:?}");
+        decode_control(&answer.body, "error").expect("a failure of our own program")
+    }
+
+    /// Waits until the other end has closed the connection, and says why it did.
+    pub(crate) async fn closed(&self) -> String {
+        explain(&within("the end of the connection", self.connection.closed()).await)
+    }
+}
+
+impl Drop for Wire {
+    fn drop(&mut self) {
+        // So that the node need not find out by itself; one that has closed before is not told twice.
+        self.connection.close(0_u32.into(), b"the test is done with it");
+    }
+}
+
+/// Fails with this text when the future takes too long.
+async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
+    let output = tokio::time::timeout(DEADLINE, future).await;
+    output.unwrap_or_else(|_| panic!("not within {DEADLINE:?}: {what}"))
+}
