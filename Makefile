@@ -1,7 +1,5 @@
-# Two commands: `make run` starts three nodes in one process, `make test` is everything that must pass.
-#
-# ONE cargo profile, release, for the program, clippy, the docs, the tests and the benches: RocksDB's C++ takes
-# minutes, belongs to a profile, and is compiled once.
+# `make run` starts a local cluster and `make test` runs the quick test tier. `src/docs/testing.md` describes the tiers
+# and the Cargo profiles.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -10,9 +8,11 @@ SHELL := /bin/bash
 .ONESHELL:
 MAKEFLAGS += --no-print-directory
 
-# Where CI or QUORATE_CACHE is set, what was built lies outside the checkout, so that the next checkout finds RocksDB and
-# the tools there. A place that cannot be written, or a CARGO_TARGET_DIR that is set, leaves cargo its own way.
-ifneq ($(QUORATE_CACHE)$(filter-out 0 false,$(CI)),)
+IN_CI := $(filter-out 0 false,$(CI))
+
+# If CI or QUORATE_CACHE is set, build outside the checkout, so that the next checkout reuses dependencies and tools.
+# An explicit CARGO_TARGET_DIR or an unwritable cache directory disables this.
+ifneq ($(QUORATE_CACHE)$(IN_CI),)
 ifndef CARGO_TARGET_DIR
 QUORATE_CACHE_USED := $(shell cache="$${QUORATE_CACHE:-$${XDG_CACHE_HOME:-$$HOME/.cache}/quorate}"; \
 	mkdir -p "$$cache/target" 2>/dev/null && [[ -w "$$cache/target" ]] && cd "$$cache" && pwd)
@@ -23,91 +23,116 @@ export QUORATE_CACHE_USED
 export CARGO_TARGET_DIR := $(QUORATE_CACHE_USED)/target
 export PATH := $(QUORATE_CACHE_USED)/tools/bin:$(PATH)
 endif
-# With a C++ compiler in front that takes RocksDB's files in batches.
-export PATH := $(CURDIR)/.cargo/unity:$(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
+export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-# The cache is emptied above this size: first of what is ours, and only then of RocksDB.
-CACHE_GIB_MAX ?= 12
-
-# In CI all tests run to the end, and Cargo.lock is what it says.
-ifneq ($(filter-out 0 false,$(CI)),)
+# CI runs all tests even after a failure, never updates Cargo.lock, and has no use for incremental state.
+ifneq ($(IN_CI),)
 LOCKED := --locked
 NEXTEST_PROFILE := ci
+export CARGO_INCREMENTAL := 0
 endif
 NEXTEST_PROFILE ?= default
 
-.PHONY: help run test soak soak-upgrade soak-s3 checks deps deps-build deps-package build package fmt clippy doc unit nextest doctest deny bench bench-moves clean trim-cache
+NEXTEST := cargo nextest run $(LOCKED) --profile $(NEXTEST_PROFILE)
+# The simulator is built on its own, because Cargo would unify its `fault-injection` feature into the server.
+DEV := --workspace --exclude quorate-sim
+SIM := --cargo-profile sim --package quorate-sim --package quorate-protocol
+RELEASE := --release --package quorate --test it
+# The default filter in .config/nextest.toml selects the quick tier. The system tier runs everything else.
+ALL := --ignore-default-filter
 
-help: ## this list
-	@echo 'make TARGET; the first two are all that one needs:'
-	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-9s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+.PHONY: help run test test-system build package soak soak-upgrade soak-s3 bench bench-moves clean \
+	deps deps-test deps-system deps-package fmt clippy build-dev unit doctest build-sim sim process \
+	deny doc sim-system build-release process-system
 
-run: deps-build ## three nodes in one process on this machine; ARGS='--ephemeral' and the like go to `quorate dev`
-	@exec cargo run --release -- dev $(ARGS)
+help: ## list the targets
+	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
-# With a cache, two runs would replace each other's program under test: the second waits for the first.
-test: ## everything that must pass; CI runs this
-ifneq ($(QUORATE_CACHE_USED),)
-	@exec 9>"$(QUORATE_CACHE_USED)/lock"
-	flock -n 9 || { echo 'test: another run uses $(QUORATE_CACHE_USED); waiting for it to end'; flock 9; }
-	$(MAKE) trim-cache checks 9>&-
-else
-	@$(MAKE) checks
-endif
+run: deps ## start three nodes in one process; ARGS go to `quorate dev`, such as ARGS=--ephemeral
+	@exec cargo run --release $(LOCKED) -- dev $(ARGS)
 
-checks: deps fmt deny clippy doc unit doctest
-	@echo 'test: all passed'
+test: ## the quick tier: lints, unit tests, the simulator and a process test per feature
+	@.ci/stages $@ deps-test fmt clippy build-dev unit doctest process build-sim sim
 
-deps: ## install what is missing to build and to test, saying what and why
-	@.ci/deps test
+test-system: ## the system tier: all process tests on the release binary, third-party clients, containers; needs root
+	@.ci/stages $@ deps-system deny doc sim-system build-release process-system
 
-deps-build:
-	@.ci/deps build
-
-deps-package:
-	@.ci/deps package
-
-build: deps-build ## compile the program
+build: deps ## build `quorate` and `quorate-sim` in target/release
 	cargo build --release $(LOCKED)
+	cargo build --release $(LOCKED) --package quorate-sim
 
-package: build deps-package ## a Debian package of it, in target/debian
-	@mkdir -p target/debian
+package: deps-package ## build a Debian package in target/debian
+	cargo build --release $(LOCKED)
+	mkdir -p target/debian
 	deploy/package "$(or $(CARGO_TARGET_DIR),target)/release/quorate" target/debian
 
-fmt: ## is the code formatted? (`cargo fmt` mends it)
-	cargo fmt --check
+deps: ## install missing compilers and compile RocksDB, once per machine
+	@.ci/deps build
 
-clippy: ## lints, warnings are errors
-	cargo clippy --release $(LOCKED) --all-targets -- -D warnings
+deps-test deps-system deps-package:
+	@.ci/deps $(@:deps-%=%)
 
-doc: ## the documentation builds, warnings are errors
-	RUSTDOCFLAGS='-D warnings' cargo doc --release $(LOCKED) --no-deps
+# Stages of `make test`. Each can be run alone; ARGS go to nextest.
 
-unit: ## all tests but the documentation's; ARGS='-E "binary(tidy)"' picks some
-	cargo nextest run --release $(LOCKED) --profile $(NEXTEST_PROFILE) $(ARGS)
+fmt:
+	cargo fmt --all --check
 
-nextest: unit ## the same
+# The second command covers the code that is compiled only without `fault-injection`.
+clippy:
+	cargo clippy $(LOCKED) --workspace --all-targets -- -D warnings
+	cargo clippy $(LOCKED) --package quorate-shard -- -D warnings
 
-doctest: ## the examples in the documentation
-	cargo test --release $(LOCKED) --doc
+build-dev:
+	$(NEXTEST) $(DEV) --no-run
 
-# The advisories are in a git repository; without the network the check is left out, and that is said.
-deny: ## licences, sources and versions of dependencies, and known vulnerabilities when their list can be fetched
+# The tests of `quorate-protocol` run in the `sim` stage, because the planner is slow without optimization.
+unit:
+	$(NEXTEST) $(DEV) -E 'not binary(=it) and not package(=quorate-protocol)' $(ARGS)
+
+doctest:
+	cargo test $(LOCKED) $(DEV) --doc
+
+process:
+	$(NEXTEST) $(DEV) -E 'binary(=it)' $(ARGS)
+
+build-sim:
+	$(NEXTEST) $(SIM) --no-run
+
+sim:
+	$(NEXTEST) $(SIM) $(ARGS)
+
+# Stages of `make test-system`.
+
+# The advisory database is a git repository. Without network access that check is skipped, with a message.
+deny:
 	@echo 'cargo deny check bans licenses sources'
-	cargo deny --log-level error check bans licenses sources
+	cargo deny --log-level error --workspace check bans licenses sources
 	if timeout 60 cargo deny --log-level off fetch db 2>/dev/null; then
 	  echo 'cargo deny check advisories'
-	  cargo deny --log-level error check advisories
+	  cargo deny --log-level error --workspace check advisories
 	else
 	  echo '*** deny: SKIPPED the check for known vulnerabilities: github.com/RustSec/advisory-db cannot be fetched'
 	fi
 
-soak: deps-build ## simulated clusters with fresh seeds until Ctrl-C; ARGS='--minutes 30' and the like go to `quorate sim`
-	@exec cargo run --release $(LOCKED) -- sim --soak $(ARGS)
+doc:
+	RUSTDOCFLAGS='-D warnings' cargo doc $(LOCKED) --workspace --no-deps
 
-# It is built with the same RocksDB, so that this takes minutes.
+sim-system:
+	$(NEXTEST) $(SIM) $(ALL) -E 'not default()' $(ARGS)
+
+build-release:
+	$(NEXTEST) $(RELEASE) --no-run
+
+process-system:
+	$(NEXTEST) $(RELEASE) $(ALL) $(ARGS)
+
+# Open-ended runs.
+
+soak: ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
+	@exec cargo run --release $(LOCKED) --package quorate-sim -- --soak $(ARGS)
+
 OLD := 6655903
-soak-upgrade: deps-build ## replaces nodes of version 0.1 one by one under load; builds that version first
+soak-upgrade: deps ## build version 0.1 and replace its nodes one by one under load
 	built="$(or $(CARGO_TARGET_DIR),$(CURDIR)/target)"; old="$$built/quorate-0.1"
 	if [[ ! -x "$$old" ]]; then
 	  source="$$(mktemp -d)"; trap 'git worktree remove --force "$$source"' EXIT
@@ -115,32 +140,19 @@ soak-upgrade: deps-build ## replaces nodes of version 0.1 one by one under load;
 	  CARGO_TARGET_DIR="$$built" cargo build --release --locked --manifest-path "$$source/Cargo.toml" --bin quorate
 	  mv "$$built/release/quorate" "$$old"
 	fi
-	OLD_QUORATE="$$old" cargo test --release $(LOCKED) --test it -- --ignored --nocapture upgrading
+	OLD_QUORATE="$$old" cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture upgrading
 
-soak-s3: deps ## backs up 500 MiB to the S3 door while nodes die, and has moto's tests and s3s-e2e ask it
+soak-s3: deps-system ## back up 500 MiB over S3 while nodes are killed, and run the test suites of moto and s3s
 	@tools="$$(realpath -m "$${CARGO_TARGET_DIR:-target}")/tools"
 	cargo install --quiet --locked --version 0.14.1 --root "$$tools" s3s-e2e
 	export PATH="$$tools/bin:$$PATH"
-	cargo test --release $(LOCKED) --test it -- --ignored --nocapture s3::
+	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture s3::
 
-# The benches of single parts are `cargo bench`.
-bench: deps-build ## three minutes of load on a local cluster; ARGS='--quick' and the like go to `quorate bench suite`
+bench: deps ## three minutes of load on a local cluster; ARGS go to `quorate bench suite`, such as ARGS=--quick
 	@exec cargo run --release $(LOCKED) -- bench suite $(ARGS)
 
-bench-moves: deps-build ## how fast a new node and a new disk are filled, and what requests notice of it
-	cargo test --release $(LOCKED) --test it -- --ignored --nocapture pace::
+bench-moves: deps ## measure the speed of rebalancing and its effect on requests
+	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture rebalance_speed::
 
-clean: ## remove what was built in this checkout, RocksDB too
-	rm -rf target
-
-trim-cache:
-	@over() { (( $$(du -sm "$(CARGO_TARGET_DIR)" | cut -f1) > $(CACHE_GIB_MAX) * 1024 )); }
-	if over; then
-	  echo 'cache: $(QUORATE_CACHE_USED)/target is over $(CACHE_GIB_MAX) GiB; removing what is ours and keeping the dependencies'
-	  cargo clean --quiet --release --package quorate
-	  rm -rf "$(CARGO_TARGET_DIR)/doc" "$(CARGO_TARGET_DIR)/nextest"
-	fi
-	if over; then
-	  echo 'cache: still over; removing all, RocksDB too'
-	  cargo clean --quiet
-	fi
+clean: ## remove what was built in this checkout; the RocksDB archive stays in the cache
+	rm -rf target .cargo/local.toml

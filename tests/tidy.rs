@@ -1,0 +1,182 @@
+//! Repository checks that neither the compiler nor clippy can make.
+
+#![expect(clippy::panic, reason = "clippy exempts only functions marked #[test]")]
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+/// The names allowed at the top level, besides hidden files.
+const TOP_LEVEL: &str = "CHANGELOG.md Cargo.lock Cargo.toml LICENSE Makefile README.md certs deploy grafana src tests";
+
+/// The direct dependencies of `protocol` and `shard`. The parts that we call use no clock, I/O, thread or entropy.
+const DETERMINISTIC_DEPENDENCIES: &str = "quorate-protocol base64 bytes hashbrown postcard rand_core rand_xoshiro \
+                                          serde siphasher slab thiserror xxhash-rust";
+
+/// Words that standard terms have replaced (`src/docs/glossary.md`).
+const RETIRED_WORDS: &str = "charter crew desk disappoint door errand guest holdings lane mend pinboard purse rot \
+                             rotted rotten rumour somebody stranger tally tenure visitor whoever";
+
+/// The files and directories whose comments are checked for retired words. Elsewhere only names are checked.
+const CHECKED_COMMENTS: &[&str] = &["src/shard/requests/", "src/client/examples/"];
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("cannot read {path}: {error}"))
+}
+
+/// Runs a program in the repository root. Returns its output if it succeeds.
+fn output_of(program: &str, arguments: &[&str]) -> Option<String> {
+    let output = Command::new(program).args(arguments).current_dir(root()).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns the files that git tracks or, in a tarball, all files outside `target`. Paths are relative to the root.
+fn files() -> Vec<String> {
+    let listing = output_of("git", &["ls-files"]).filter(|listing| !listing.is_empty());
+    let listing = listing.or_else(|| output_of("find", &[".", "-type", "f", "-not", "-path", "./target/*"]));
+    let listing = listing.expect("git or find lists the files");
+    let paths = listing.lines().map(|path| path.trim_start_matches("./").to_owned());
+    paths.filter(|path| root().join(path).exists()).collect()
+}
+
+/// Returns the path and text of every file with this extension.
+fn texts(extension: &str) -> Vec<(String, String)> {
+    let paths = files().into_iter().filter(|path| path.ends_with(extension));
+    let texts: Vec<_> = paths.map(|path| (path.clone(), read(&path))).collect();
+    assert!(!texts.is_empty(), "no {extension} files found");
+    texts
+}
+
+/// Returns the names of the crates that `package` needs at run time, to the given depth.
+fn dependencies(package: &str, depth: &str) -> BTreeSet<String> {
+    let arguments = ["tree", "--offline", "--edges=normal", "--prefix=none", "--depth", depth, "--package", package];
+    let tree = output_of(env!("CARGO"), &arguments).expect("`cargo tree` succeeds");
+    let names: BTreeSet<_> = tree.lines().skip(1).filter_map(|line| line.split(' ').next()).map(String::from).collect();
+    assert!(names.contains("bytes"), "unexpected output of `cargo tree`: {tree}");
+    names
+}
+
+fn identifiers(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| !word.is_empty())
+}
+
+/// Returns the first retired word in `text`. Splits `snake_case` and `CamelCase`, and ignores a plural "s".
+fn retired_word(text: &str) -> Option<&'static str> {
+    let mut spaced = String::new();
+    for (previous, c) in " ".chars().chain(text.chars()).zip(text.chars()) {
+        if previous.is_ascii_lowercase() && c.is_ascii_uppercase() {
+            spaced.push(' ');
+        }
+        spaced.push(if c.is_ascii_alphabetic() { c.to_ascii_lowercase() } else { ' ' });
+    }
+    let is_used = |word: &&str| spaced.split(' ').any(|used| used == *word || used.strip_suffix('s') == Some(word));
+    RETIRED_WORDS.split(' ').find(is_used)
+}
+
+fn assert_none(violations: &[String]) {
+    assert!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
+}
+
+#[test]
+fn top_level_has_only_the_allowed_names() {
+    let is_allowed = |path: &str| TOP_LEVEL.split(' ').any(|name| path.split('/').next() == Some(name));
+    assert_none(&files().into_iter().filter(|path| !path.starts_with('.') && !is_allowed(path)).collect::<Vec<_>>());
+}
+
+#[test]
+fn deterministic_crates_have_only_deterministic_dependencies() {
+    let names = ["quorate-protocol", "quorate-shard"].into_iter().flat_map(|package| dependencies(package, "1"));
+    let is_allowed = |name: &String| DETERMINISTIC_DEPENDENCIES.split(' ').any(|allowed| allowed == name);
+    assert_none(&names.filter(|name| !is_allowed(name)).collect::<Vec<_>>());
+}
+
+#[test]
+fn client_does_not_depend_on_the_server_stack() {
+    let mut names = dependencies("quorate-client", "99");
+    names.retain(|name| ["librocksdb-sys", "axum", "s3s", "prometheus"].contains(&name.as_str()));
+    assert_none(&Vec::from_iter(names));
+}
+
+#[test]
+fn deterministic_clippy_settings_include_the_general_ones() {
+    assert!(read("src/protocol/.clippy.toml").contains(&read(".clippy.toml")));
+}
+
+/// Covers Markdown links, paths in backticks (which may omit leading directories), and `path.rs:function`.
+#[test]
+fn paths_cited_in_documents_exist() {
+    let files = files();
+    let mut violations = Vec::new();
+    for (page, text) in texts(".md") {
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
+        let is_dead = |link: &&str| !link.contains("://") && !root().join(&page).with_file_name(link).exists();
+        violations.extend(links.filter(is_dead).map(|link| format!("{page}: dead link {link}")));
+
+        for cited in text.split('`').filter(|span| !span.contains([' ', '\n', '*'])) {
+            let (path, function) = cited.split_once(':').unwrap_or((cited, ""));
+            let is_directory = path.starts_with("src/") || path.starts_with("tests/");
+            let exists = match Path::new(path).extension() {
+                Some(extension) if extension == "rs" && path != ".rs" => files
+                    .iter()
+                    .filter(|file| Path::new(file).ends_with(path))
+                    .any(|file| function.is_empty() || identifiers(&read(file)).any(|name| name == function)),
+                _ => !is_directory || root().join(path).exists(),
+            };
+            if !exists {
+                violations.push(format!("{page}: `{cited}` does not exist"));
+            }
+        }
+    }
+    assert_none(&violations);
+}
+
+/// A lower-case name of four or more words in backticks is taken to be a test, and a trailing `*` a wildcard.
+#[test]
+fn tests_cited_in_documents_exist() {
+    let sources = texts(".rs");
+    let code = sources.iter().flat_map(|(_, text)| text.lines()).filter(|line| !line.trim_start().starts_with("//"));
+    let names: BTreeSet<&str> = code.flat_map(identifiers).collect();
+    let known_bugs = sources.iter().filter(|(path, _)| path.ends_with("/known_bugs.rs"));
+    let mut violations = Vec::new();
+    for (page, text) in texts(".md").iter().chain(known_bugs) {
+        let is_name = |span: &&str| span.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'*'));
+        for cited in text.split('`').filter(is_name).filter(|name| !name.starts_with("quorate_")) {
+            let exists = match cited.strip_suffix('*') {
+                Some(prefix) => names.iter().any(|name| name.starts_with(prefix)),
+                None => cited.matches('_').count() < 3 || names.contains(cited),
+            };
+            if !exists {
+                violations.push(format!("{page}: `{cited}` does not exist"));
+            }
+        }
+    }
+    assert_none(&violations);
+}
+
+#[test]
+fn file_and_type_names_use_no_retired_word() {
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        violations.extend(retired_word(&path).map(|word| format!("{path}: \"{word}\" in the file name")));
+        let checks_comments = CHECKED_COMMENTS.iter().any(|checked| path.starts_with(checked));
+        for (number, line) in (1..).zip(text.lines()) {
+            let (code, comment) = line.split_once("//").unwrap_or((line, ""));
+            let mut words = identifiers(code).skip_while(|word| !["struct", "enum", "trait"].contains(word));
+            let word = words.nth(1).and_then(retired_word).or(retired_word(comment).filter(|_| checks_comments));
+            violations.extend(word.map(|word| format!("{path}:{number}: \"{word}\"; see src/docs/glossary.md")));
+        }
+    }
+    assert_none(&violations);
+}
+
+#[test]
+fn retired_words_are_found_in_any_case_but_not_inside_other_words() {
+    assert_eq!(retired_word("NodeDoor"), Some("door"));
+    assert_eq!(retired_word("OPEN_CREWS_MAX"), Some("crew"));
+    assert_eq!(retired_word("the protocol rotates keys on the control plane"), None);
+}
