@@ -6,9 +6,9 @@
 //! 1. it is improbable between equals: Welch's t-test (`statistics`) at a chance of one in a thousand that *any* of all
 //!    the metrics of all the runs compared raises a false alarm (Holm). One in a hundred looks strict and is not: who
 //!    compares twice a day would be sent to look for nothing twice a year;
-//! 2. it is large enough to matter: [`EFFECT_OF_REPETITIONS`], or [`EFFECT_OF_ONE`] when one of the sides is a single
+//! 2. it is large enough to matter: [`MIN_EFFECT_REPEATED`], or [`MIN_EFFECT_SINGLE_RUN`] when one of the sides is a single
 //!    run, for nothing inside a run tells how much whole runs differ from each other;
-//! 3. the machine was theirs: when other processes took more than [`OTHERS_MAX`] of it in some run, nothing is said.
+//! 3. the machine was theirs: when other processes took more than [`BACKGROUND_LOAD_MAX`] of it in some run, nothing is said.
 //!
 //! The noise of a side comes from its repetitions, or else from its seconds. A single run has one figure for its CPU,
 //! so that is judged between repetitions only. Where repetitions lie within 2 % of each other, three a side find a
@@ -16,20 +16,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::report::{Cluster, Report, Run};
-use crate::settings::Settings;
+use crate::report::{ClusterInfo, Report, RunReport};
+use crate::settings::RunSettings;
 use crate::statistics::{Estimate, holm, mean};
 
 /// The chance that a comparison of equal reports calls anything different.
-pub const FALSE_ALARM: f64 = 0.001;
+pub const SIGNIFICANCE_LEVEL: f64 = 0.001;
 /// The smallest relative difference between repeated runs that counts.
-pub const EFFECT_OF_REPETITIONS: f64 = 0.03;
+pub const MIN_EFFECT_REPEATED: f64 = 0.03;
 /// The smallest relative difference that counts when a side is one run.
-pub const EFFECT_OF_ONE: f64 = 0.10;
+pub const MIN_EFFECT_SINGLE_RUN: f64 = 0.10;
 /// The smallest difference between shares of failed operations that counts: a tenth of a per cent, as a search does.
-pub const EFFECT_OF_ERRORS: f64 = 0.001;
+pub const MIN_EFFECT_ERRORS: f64 = 0.001;
 /// The most of the machine that other processes may have used.
-pub const OTHERS_MAX: f64 = 0.10;
+pub const BACKGROUND_LOAD_MAX: f64 = 0.10;
 
 /// What is compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,162 +60,168 @@ pub enum Verdict {
     /// No difference beyond noise.
     Same,
     /// Nothing can be said, and why.
-    Unclear(&'static str),
+    Inconclusive(&'static str),
 }
 
 /// One side of one line.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Side {
+pub struct Measurement {
     /// Mean over the repetitions.
     pub mean: f64,
     /// Standard error of the mean, when it is known.
-    pub error: Option<f64>,
+    pub std_error: Option<f64>,
 }
 
 /// One metric of one run.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Line {
+pub struct MetricComparison {
     /// What was measured.
     pub metric: Metric,
     /// The first report's.
-    pub a: Side,
+    pub before: Measurement,
     /// The second report's.
-    pub b: Side,
+    pub after: Measurement,
     /// How much larger the second is, relative to the first; infinite from zero.
     pub change: f64,
     /// The chance of such a difference between equals, raised for the number of lines.
-    pub chance: Option<f64>,
+    pub p_value: Option<f64>,
     /// What that says.
     pub verdict: Verdict,
 }
 
 /// One run, in both reports.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Case {
+pub struct RunComparison {
     /// The runs' name.
     pub name: String,
     /// Repetitions in the first and in the second report.
     pub repetitions: (usize, usize),
     /// A line for each metric that both reports have.
-    pub lines: Vec<Line>,
+    pub metrics: Vec<MetricComparison>,
     /// What a reader has to know.
-    pub remarks: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// What two reports have to say about each other.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Comparison {
     /// Runs that both have, in the order of the first.
-    pub cases: Vec<Case>,
+    pub cases: Vec<RunComparison>,
     /// What a reader has to know: runs that only one of them has, different machines.
-    pub remarks: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl Comparison {
     /// Compares two reports.
     #[must_use]
-    pub fn of(a: &Report, b: &Report) -> Self {
-        let mut remarks = differences(a, b);
-        let (a, b) = (valid(a, "first", &mut remarks), valid(b, "second", &mut remarks));
+    pub fn from_reports(a: &Report, b: &Report) -> Self {
+        let mut warnings = environment_differences(a, b);
+        let (a, b) = (valid_runs_by_name(a, "first", &mut warnings), valid_runs_by_name(b, "second", &mut warnings));
         for (has, lacks, which) in [(&a, &b, "first"), (&b, &a, "second")] {
-            let alone = has.iter().filter(|(name, _)| !lacks.iter().any(|(other, _)| other == name));
-            remarks.extend(alone.map(|(name, _)| format!("only the {which} report has {name:?}")));
+            let unmatched = has.iter().filter(|(name, _)| !lacks.iter().any(|(other, _)| other == name));
+            warnings.extend(unmatched.map(|(name, _)| format!("only the {which} report has {name:?}")));
         }
         let both = a.iter().filter_map(|(name, ours)| {
             let (_, theirs) = b.iter().find(|(other, _)| other == name)?;
-            Some(Case::of(name, ours, theirs))
+            Some(RunComparison::new(name, ours, theirs))
         });
-        let mut cases: Vec<Case> = both.collect();
-        judge(&mut cases);
-        Self { cases, remarks }
+        let mut cases: Vec<RunComparison> = both.collect();
+        assign_verdicts(&mut cases);
+        Self { cases, warnings }
     }
 
     /// Compares runs that were made in turn, pair by pair: what the machine did meanwhile, it did to both.
     #[must_use]
-    pub fn of_pairs(pairs: &[[Run; 2]]) -> Self {
-        let (mut named, mut remarks) = (Vec::<(&str, Vec<&[Run; 2]>)>::new(), Vec::new());
+    pub fn from_pairs(pairs: &[[RunReport; 2]]) -> Self {
+        let (mut named, mut warnings) = (Vec::<(&str, Vec<&[RunReport; 2]>)>::new(), Vec::new());
         for pair in pairs {
             let name = &pair[0].name;
             if let Some(reason) = pair.iter().find_map(|run| run.invalid.first()) {
-                remarks.push(format!("a pair of {name:?} is left out, for it says nothing: {reason}"));
+                warnings.push(format!("a pair of {name:?} is left out, for it says nothing: {reason}"));
             } else if let Some((_, others)) = named.iter_mut().find(|(other, _)| other == name) {
                 others.push(pair);
             } else {
                 named.push((name, vec![pair]));
             }
         }
-        let mut cases: Vec<Case> = named.iter().map(|(name, pairs)| Case::of_pairs(name, pairs)).collect();
-        judge(&mut cases);
-        Self { cases, remarks }
+        let mut cases: Vec<RunComparison> =
+            named.iter().map(|(name, pairs)| RunComparison::from_pairs(name, pairs)).collect();
+        assign_verdicts(&mut cases);
+        Self { cases, warnings }
     }
 
     /// Lines with this verdict.
     #[must_use]
     pub fn count(&self, verdict: Verdict) -> usize {
-        self.cases.iter().flat_map(|case| &case.lines).filter(|line| line.verdict == verdict).count()
+        self.cases.iter().flat_map(|case| &case.metrics).filter(|line| line.verdict == verdict).count()
     }
 }
 
-impl Case {
-    fn of(name: &str, a: &[&Run], b: &[&Run]) -> Self {
-        let mut remarks = BTreeSet::new();
+impl RunComparison {
+    fn new(name: &str, a: &[&RunReport], b: &[&RunReport]) -> Self {
+        let mut warnings = BTreeSet::new();
         // Repetitions differ in their random choices.
-        let settings = |run: &&Run| Settings { seed: 0, ..run.settings.clone() };
+        let settings = |run: &&RunReport| RunSettings { seed: 0, ..run.settings.clone() };
         let first = a.first().map(settings);
         if a.iter().chain(b).any(|run| Some(settings(run)) != first) {
-            remarks.insert("the settings differ".to_owned());
+            warnings.insert("the settings differ".to_owned());
         }
-        let others = a.iter().chain(b).filter_map(|run| run.others).fold(0.0, f64::max);
-        let busy = others > OTHERS_MAX;
+        let background_load = a.iter().chain(b).filter_map(|run| run.background_load).fold(0.0, f64::max);
+        let busy = background_load > BACKGROUND_LOAD_MAX;
         if busy {
-            remarks.insert(format!(
+            warnings.insert(format!(
                 "other processes used up to {:.0} % of the machine: no verdict; repeat the runs on a quiet one",
-                others * 100.0
+                background_load * 100.0
             ));
         }
         for warning in a.iter().chain(b).flat_map(|run| &run.warnings) {
-            remarks.insert(warning.clone());
+            warnings.insert(warning.clone());
         }
-        let lines = Metric::ALL.iter().filter_map(|metric| Line::of(*metric, a, b, busy)).collect();
-        Self { name: name.to_owned(), repetitions: (a.len(), b.len()), lines, remarks: remarks.into_iter().collect() }
+        let lines = Metric::ALL.iter().filter_map(|metric| MetricComparison::new(*metric, a, b, busy)).collect();
+        Self {
+            name: name.to_owned(),
+            repetitions: (a.len(), b.len()),
+            metrics: lines,
+            warnings: warnings.into_iter().collect(),
+        }
     }
 
-    fn of_pairs(name: &str, pairs: &[&[Run; 2]]) -> Self {
-        let [a, b] = [0, 1].map(|side| pairs.iter().map(|pair| &pair[side]).collect::<Vec<&Run>>());
-        let mut case = Self::of(name, &a, &b);
-        for line in case.lines.iter_mut().filter(|line| line.chance.is_some()) {
-            let ratio = |[before, after]: &&[Run; 2]| {
-                let (before, after) = (line.metric.of(before)?, line.metric.of(after)?);
+    fn from_pairs(name: &str, pairs: &[&[RunReport; 2]]) -> Self {
+        let [a, b] = [0, 1].map(|side| pairs.iter().map(|pair| &pair[side]).collect::<Vec<&RunReport>>());
+        let mut case = Self::new(name, &a, &b);
+        for line in case.metrics.iter_mut().filter(|line| line.p_value.is_some()) {
+            let ratio = |[before, after]: &&[RunReport; 2]| {
+                let (before, after) = (line.metric.value(before)?, line.metric.value(after)?);
                 (before > 0.0).then(|| after / before)
             };
             let ratios: Option<Vec<f64>> = pairs.iter().map(ratio).collect();
             // Errors are none as a rule, and nothing is a multiple of none: they stay as they were compared.
-            if let Some(ratios) = ratios.as_deref().and_then(Estimate::of_repetitions) {
+            if let Some(ratios) = ratios.as_deref().and_then(Estimate::from_repetitions) {
                 line.change = ratios.mean - 1.0;
-                line.chance = Some(ratios.chance_of_equal(&Estimate::EQUAL));
+                line.p_value = Some(ratios.p_value(&Estimate::EQUAL));
             }
         }
         case
     }
 
     /// The smallest difference that counts.
-    fn effect(&self, line: &Line) -> f64 {
+    fn min_effect(&self, line: &MetricComparison) -> f64 {
         match line.metric {
-            Metric::Errors => EFFECT_OF_ERRORS,
-            _ if self.repetitions.0 >= 2 && self.repetitions.1 >= 2 => EFFECT_OF_REPETITIONS,
-            _ => EFFECT_OF_ONE,
+            Metric::Errors => MIN_EFFECT_ERRORS,
+            _ if self.repetitions.0 >= 2 && self.repetitions.1 >= 2 => MIN_EFFECT_REPEATED,
+            _ => MIN_EFFECT_SINGLE_RUN,
         }
     }
 }
 
-impl Line {
-    fn of(metric: Metric, a: &[&Run], b: &[&Run], busy: bool) -> Option<Self> {
-        let values = |runs: &[&Run]| runs.iter().map(|run| metric.of(run)).collect::<Option<Vec<f64>>>();
+impl MetricComparison {
+    fn new(metric: Metric, a: &[&RunReport], b: &[&RunReport], busy: bool) -> Option<Self> {
+        let values = |runs: &[&RunReport]| runs.iter().map(|run| metric.value(run)).collect::<Option<Vec<f64>>>();
         let (ours, theirs) = (values(a)?, values(b)?);
         let estimates = (estimate(metric, a, &ours), estimate(metric, b, &theirs));
-        let side = |values: &[f64], estimate: Option<Estimate>| Side {
+        let side = |values: &[f64], estimate: Option<Estimate>| Measurement {
             mean: mean(values),
-            error: estimate.map(|estimate| estimate.error),
+            std_error: estimate.map(|estimate| estimate.std_error),
         };
         let (first, second) = (side(&ours, estimates.0), side(&theirs, estimates.1));
         let change = match (first.mean, second.mean) {
@@ -223,22 +229,22 @@ impl Line {
             (_, after) if after > 0.0 => f64::INFINITY,
             _ => 0.0,
         };
-        let probability = match (busy, estimates) {
-            (false, (Some(ours), Some(theirs))) => Some(ours.chance_of_equal(&theirs)),
+        let p_value = match (busy, estimates) {
+            (false, (Some(ours), Some(theirs))) => Some(ours.p_value(&theirs)),
             _ => None,
         };
-        let verdict = match (busy, probability) {
-            (true, _) => Verdict::Unclear("the machine was busy"),
-            (false, None) => Verdict::Unclear("repeat the runs"),
+        let verdict = match (busy, p_value) {
+            (true, _) => Verdict::Inconclusive("the machine was busy"),
+            (false, None) => Verdict::Inconclusive("repeat the runs"),
             (false, Some(_)) => Verdict::Same,
         };
-        Some(Self { metric, a: first, b: second, change, chance: probability, verdict })
+        Some(Self { metric, before: first, after: second, change, p_value, verdict })
     }
 
     /// How much the sides differ, in the metric's own way: errors by their share of all operations.
     fn difference(&self) -> f64 {
         match self.metric {
-            Metric::Errors => self.b.mean - self.a.mean,
+            Metric::Errors => self.after.mean - self.before.mean,
             _ => self.change,
         }
     }
@@ -265,7 +271,7 @@ impl Metric {
 
     /// A value as people read it, in the unit of its name.
     #[must_use]
-    pub fn shown(self, value: f64) -> String {
+    pub fn format(self, value: f64) -> String {
         match self {
             Self::Rate => format!("{value:.0}"),
             Self::Median | Self::P99 | Self::P999 => format!("{:.2}", value / 1000.0),
@@ -276,12 +282,12 @@ impl Metric {
 
     /// Whether more is better.
     #[must_use]
-    pub const fn rises(self) -> bool {
+    pub const fn higher_is_better(self) -> bool {
         matches!(self, Self::Rate)
     }
 
     /// The figure of a whole run; `None` when it has none.
-    fn of(self, run: &Run) -> Option<f64> {
+    fn value(self, run: &RunReport) -> Option<f64> {
         let all = run.all().ok().filter(|all| all.count > 0)?;
         let measured = |servers: bool| {
             let is_known = run.processes.iter().any(|process| process.is_server == servers && process.cpu_us > 0);
@@ -299,10 +305,10 @@ impl Metric {
     }
 
     /// The figure of each whole second of a run, where seconds have one.
-    fn by_second(self, run: &Run) -> Option<Vec<f64>> {
+    fn by_second(self, run: &RunReport) -> Option<Vec<f64>> {
         // The last second may be a part of one.
-        let whole = run.timeline.iter().filter(|second| (second.at + 1) as f64 <= run.seconds + 0.01);
-        let values = whole.map(|second| match self {
+        let full_seconds = run.timeline.iter().filter(|second| (second.at + 1) as f64 <= run.seconds + 0.01);
+        let values = full_seconds.map(|second| match self {
             Self::Rate => Some(second.operations.saturating_sub(second.errors) as f64),
             Self::Median => Some(second.p50_us as f64),
             Self::P99 => Some(second.p99_us as f64),
@@ -314,41 +320,45 @@ impl Metric {
 }
 
 /// What a side knows of its noise.
-fn estimate(metric: Metric, runs: &[&Run], values: &[f64]) -> Option<Estimate> {
+fn estimate(metric: Metric, runs: &[&RunReport], values: &[f64]) -> Option<Estimate> {
     match runs {
-        [run] => Estimate::of_series(&metric.by_second(run)?),
-        _ => Estimate::of_repetitions(values),
+        [run] => Estimate::from_series(&metric.by_second(run)?),
+        _ => Estimate::from_repetitions(values),
     }
 }
 
 /// Turns chances into verdicts, all lines being one family.
-fn judge(cases: &mut [Case]) {
-    let chances: Vec<f64> = cases.iter().flat_map(|case| &case.lines).filter_map(|line| line.chance).collect();
-    let mut raised = holm(&chances).into_iter();
+fn assign_verdicts(cases: &mut [RunComparison]) {
+    let p_values: Vec<f64> = cases.iter().flat_map(|case| &case.metrics).filter_map(|line| line.p_value).collect();
+    let mut adjusted = holm(&p_values).into_iter();
     for case in cases {
-        let mut lines = std::mem::take(&mut case.lines);
-        for line in lines.iter_mut().filter(|line| line.chance.is_some()) {
-            line.chance = raised.next();
-            let improbable = line.chance.is_some_and(|chance| chance < FALSE_ALARM);
+        let mut lines = std::mem::take(&mut case.metrics);
+        for line in lines.iter_mut().filter(|line| line.p_value.is_some()) {
+            line.p_value = adjusted.next();
+            let is_significant = line.p_value.is_some_and(|p_value| p_value < SIGNIFICANCE_LEVEL);
             let difference = line.difference();
-            if improbable && difference.abs() >= case.effect(line) {
-                line.verdict = match (difference > 0.0) == line.metric.rises() {
+            if is_significant && difference.abs() >= case.min_effect(line) {
+                line.verdict = match (difference > 0.0) == line.metric.higher_is_better() {
                     true => Verdict::Better,
                     false => Verdict::Worse,
                 };
             }
         }
-        case.lines = lines;
+        case.metrics = lines;
     }
 }
 
 /// The valid runs of a report by name, in the order in which the names come.
-fn valid<'a>(report: &'a Report, which: &str, remarks: &mut Vec<String>) -> Vec<(&'a str, Vec<&'a Run>)> {
+fn valid_runs_by_name<'a>(
+    report: &'a Report,
+    which: &str,
+    warnings: &mut Vec<String>,
+) -> Vec<(&'a str, Vec<&'a RunReport>)> {
     let mut order: Vec<&str> = Vec::new();
-    let mut named: BTreeMap<&str, Vec<&Run>> = BTreeMap::new();
+    let mut named: BTreeMap<&str, Vec<&RunReport>> = BTreeMap::new();
     for run in &report.runs {
         if let Some(reason) = run.invalid.first() {
-            remarks
+            warnings
                 .push(format!("a run {:?} of the {which} report is left out, for it says nothing: {reason}", run.name));
             continue;
         }
@@ -362,26 +372,26 @@ fn valid<'a>(report: &'a Report, which: &str, remarks: &mut Vec<String>) -> Vec<
 }
 
 /// What makes two reports hard to compare.
-fn differences(a: &Report, b: &Report) -> Vec<String> {
-    let mut remarks = Vec::new();
+fn environment_differences(a: &Report, b: &Report) -> Vec<String> {
+    let mut warnings = Vec::new();
     if a.machine != b.machine {
-        remarks.push(format!(
+        warnings.push(format!(
             "the machines differ: {} x {} with {}, and {} x {} with {}",
             a.machine.cores, a.machine.cpu, a.machine.kernel, b.machine.cores, b.machine.cpu, b.machine.kernel
         ));
     }
     let shape = |report: &Report| {
         let cluster = &report.cluster;
-        let Cluster { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions: _ } = cluster;
+        let ClusterInfo { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions: _ } = cluster;
         format!(
             "{nodes} nodes, {partitions} partitions, N={replicas} R={read_quorum} W={write_quorum}, durability {}",
             durability.join(" and ")
         )
     };
     if shape(a) != shape(b) {
-        remarks.push(format!("the clusters differ: {}, and {}", shape(a), shape(b)));
+        warnings.push(format!("the clusters differ: {}, and {}", shape(a), shape(b)));
     }
-    remarks
+    warnings
 }
 
 #[cfg(test)]

@@ -14,69 +14,70 @@ use procfs::{CpuInfo, Current as _, Meminfo};
 use quorate_client::{Client, ClientError};
 use quorate_protocol::ring::Roster;
 
-use crate::observer::Watched;
-use crate::report::{Cluster, Machine, REPORT_FORMAT, Report, Run};
+use crate::observer::MonitoredProcess;
+use crate::report::{ClusterInfo, MachineInfo, REPORT_FORMAT, Report, RunReport};
 
 /// The server processes of a roster that run on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Located {
+pub struct LocalServers {
     /// Those that were found, by name.
-    pub watched: Vec<Watched>,
+    pub monitored: Vec<MonitoredProcess>,
     /// What a reader has to know: nodes elsewhere, several nodes in one process.
-    pub remarks: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
-impl Located {
+impl LocalServers {
     /// Looks for the processes behind the addresses of a roster.
     #[must_use]
-    pub fn of(roster: &Roster) -> Self {
+    pub fn discover(roster: &Roster) -> Self {
         let mut nodes: Vec<(String, SocketAddr)> =
             roster.members().iter().map(|member| (member.name.clone(), member.address)).collect();
         nodes.sort();
-        let (here, elsewhere): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|(_, address)| is_here(address.ip()));
-        let mut remarks = Vec::new();
-        if !elsewhere.is_empty() {
-            let names: Vec<String> = elsewhere.iter().map(|(name, address)| format!("{name} ({address})")).collect();
-            remarks.push(format!(
+        let (local_nodes, remote_nodes): (Vec<_>, Vec<_>) =
+            nodes.into_iter().partition(|(_, address)| is_local(address.ip()));
+        let mut warnings = Vec::new();
+        if !remote_nodes.is_empty() {
+            let names: Vec<String> = remote_nodes.iter().map(|(name, address)| format!("{name} ({address})")).collect();
+            warnings.push(format!(
                 "{} not on this machine: what it costs there is not counted; watch quorate_* and process_* metrics of \
                  these nodes",
-                they_are(&names)
+                names_with_verb(&names)
             ));
         }
         let sockets = UdpSockets::read();
         let wanted: BTreeMap<u64, &str> =
-            here.iter().filter_map(|(name, address)| Some((sockets.inode(*address)?, name.as_str()))).collect();
-        let owners = owners_of(&wanted);
-        let unseen: Vec<String> = here
+            local_nodes.iter().filter_map(|(name, address)| Some((sockets.inode(*address)?, name.as_str()))).collect();
+        let owners = socket_owners(&wanted);
+        let hidden: Vec<String> = local_nodes
             .iter()
             .filter(|(name, _)| !owners.values().any(|names| names.contains(&name.as_str())))
             .map(|(name, address)| format!("{name} ({address})"))
             .collect();
-        if !unseen.is_empty() {
-            remarks.push(format!(
+        if !hidden.is_empty() {
+            warnings.push(format!(
                 "{} not charged: the process cannot be seen; run this command as the user of the nodes, or as root",
-                they_are(&unseen)
+                names_with_verb(&hidden)
             ));
         }
-        let mut watched = Vec::new();
+        let mut monitored = Vec::new();
         for (pid, names) in owners {
             let name = names.join("+");
             if names.len() > 1 {
-                remarks.push(format!("{} are one process ({pid}): they are charged together", names.join(", ")));
+                warnings.push(format!("{} are one process ({pid}): they are charged together", names.join(", ")));
             }
-            watched.push(Watched { name, pid, is_server: true });
+            monitored.push(MonitoredProcess { name, pid, is_server: true });
         }
-        watched.sort_by(|a, b| a.name.cmp(&b.name));
-        Self { watched, remarks }
+        monitored.sort_by(|a, b| a.name.cmp(&b.name));
+        Self { monitored, warnings }
     }
 }
 
-fn they_are(names: &[String]) -> String {
+fn names_with_verb(names: &[String]) -> String {
     format!("{} {}", names.join(", "), if names.len() == 1 { "is" } else { "are" })
 }
 
 /// Whether an address is one of this machine's: only then a socket can be bound to it.
-fn is_here(ip: IpAddr) -> bool {
+fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok()
 }
 
@@ -102,7 +103,7 @@ impl UdpSockets {
 }
 
 /// Whose sockets they are: process to names, sorted. Processes that may not be looked into are left out.
-fn owners_of<'a>(wanted: &BTreeMap<u64, &'a str>) -> BTreeMap<u32, Vec<&'a str>> {
+fn socket_owners<'a>(wanted: &BTreeMap<u64, &'a str>) -> BTreeMap<u32, Vec<&'a str>> {
     let mut owners: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
     for process in all_processes().into_iter().flatten().flatten() {
         for file in process.fd().into_iter().flatten().flatten() {
@@ -119,10 +120,10 @@ fn owners_of<'a>(wanted: &BTreeMap<u64, &'a str>) -> BTreeMap<u32, Vec<&'a str>>
     owners
 }
 
-impl Machine {
+impl MachineInfo {
     /// The machine that this program runs on.
     #[must_use]
-    pub fn this() -> Self {
+    pub fn detect() -> Self {
         let cpu = CpuInfo::current().ok().and_then(|cpus| cpus.model_name(0).map(str::to_owned));
         let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         Self {
@@ -134,26 +135,26 @@ impl Machine {
     }
 }
 
-impl Cluster {
+impl ClusterInfo {
     /// Asks every node how it is set. What one that does not answer has is `unknown`: a cluster may be measured while a
     /// node of it is down.
-    pub async fn ask(client: &Client) -> Self {
+    pub async fn query(client: &Client) -> Self {
         let view = client.view();
         let (mut durability, mut versions) = (Vec::new(), Vec::new());
         for member in view.roster.members() {
-            let asked = async { client.control(member.address).await?.status().await };
+            let request = async { client.admin(member.address).await?.status().await };
             let unknown = |error: ClientError| {
                 tracing::warn!(node = member.name, %error, "a node does not say how it is set");
                 ("unknown".to_owned(), "unknown".to_owned())
             };
-            let status = asked.await.map(|status| (status.durability, status.version));
+            let status = request.await.map(|status| (status.durability, status.version));
             let (durable, version) = status.unwrap_or_else(unknown);
             durability.push(durable);
             versions.push(version);
         }
-        for answers in [&mut durability, &mut versions] {
-            answers.sort();
-            answers.dedup();
+        for values in [&mut durability, &mut versions] {
+            values.sort();
+            values.dedup();
         }
         Self {
             nodes: view.roster.members().len(),
@@ -170,16 +171,16 @@ impl Cluster {
 impl Report {
     /// A report of runs that this program has just made on this machine, without a floor. `commit` identifies the build.
     #[must_use]
-    pub fn new(cluster: Cluster, runs: Vec<Run>, commit: &str) -> Self {
+    pub fn new(cluster: ClusterInfo, runs: Vec<RunReport>, commit: &str) -> Self {
         Self {
             format: REPORT_FORMAT,
             made_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             command: std::env::args().collect(),
             program: format!("quorate {} ({commit})", env!("CARGO_PKG_VERSION")),
-            machine: Machine::this(),
+            machine: MachineInfo::detect(),
             cluster,
             runs,
-            floor: None,
+            baseline: None,
         }
     }
 }
@@ -215,17 +216,17 @@ mod tests {
             address: *address,
         };
         let roster = Roster::new(members.iter().map(member).collect()).unwrap();
-        let located = Located::of(&roster);
-        assert_eq!(located.watched.len(), 1, "{located:?}");
-        assert_eq!(located.watched[0].pid, std::process::id());
-        assert!(located.watched[0].name.starts_with("n1+n2"), "{located:?}");
-        assert!(located.remarks.iter().any(|remark| remark.contains("n9 (192.0.2.9:7400) is not on this machine")));
-        assert!(located.remarks.iter().any(|remark| remark.contains("one process")), "{located:?}");
+        let servers = LocalServers::discover(&roster);
+        assert_eq!(servers.monitored.len(), 1, "{servers:?}");
+        assert_eq!(servers.monitored[0].pid, std::process::id());
+        assert!(servers.monitored[0].name.starts_with("n1+n2"), "{servers:?}");
+        assert!(servers.warnings.iter().any(|warning| warning.contains("n9 (192.0.2.9:7400) is not on this machine")));
+        assert!(servers.warnings.iter().any(|warning| warning.contains("one process")), "{servers:?}");
     }
 
     #[test]
     fn machine_has_a_name() {
-        let machine = Machine::this();
+        let machine = MachineInfo::detect();
         assert!(machine.cores >= 1 && machine.memory_bytes > 0 && machine.kernel.len() > 5, "{machine:?}");
     }
 }

@@ -20,12 +20,12 @@ pub enum LoadError {
     },
     /// Values are to be checked, and a key that is kept has one that no checked run wrote. Nothing was written.
     #[error("key {key} has a value that no run with --verify wrote; load the keys anew, without --keep")]
-    Foreign { key: u64 },
+    ForeignValue { key: u64 },
     /// This machine could not do what the generator needs of it. Whose fault: the machine's.
     #[error("{what}: {source}")]
-    Machine { what: String, source: std::io::Error },
+    Io { what: String, source: std::io::Error },
     /// One of the other processes of the generator failed, so the run is incomplete.
-    #[error("client process {index} {what}{}", said(.stderr))]
+    #[error("client process {index} {what}{}", format_stderr(.stderr))]
     Process {
         /// Which, from 1; the first is 0.
         index: u16,
@@ -47,7 +47,7 @@ pub enum SettingsError {
 }
 
 impl SettingsError {
-    pub(crate) fn of(field: &'static str, reason: impl Into<String>) -> Self {
+    pub(crate) fn field(field: &'static str, reason: impl Into<String>) -> Self {
         Self::Field { field, reason: reason.into() }
     }
 }
@@ -60,13 +60,13 @@ impl LoadError {
 
     /// A worker's task was lost.
     pub(crate) fn panicked(source: tokio::task::JoinError) -> Self {
-        Self::Machine { what: "a worker of the generator ended".to_owned(), source: std::io::Error::other(source) }
+        Self::Io { what: "a worker of the generator ended".to_owned(), source: std::io::Error::other(source) }
     }
 }
 
-fn said(stderr: &str) -> String {
+fn format_stderr(stderr: &str) -> String {
     match stderr.trim() {
         "" => "; it said nothing".to_owned(),
-        words => format!("; it said: {words}"),
+        text => format!("; it said: {text}"),
     }
 }

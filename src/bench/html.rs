@@ -4,16 +4,16 @@
 //! system. Plots are SVG in coordinates of their own and grow with the window; a reader who cannot see them finds their
 //! numbers in the tables, and a title on each.
 //!
-//! Everything that comes from a report is text to this module, escaped in one place (`markup::text`): the names of
+//! Everything that comes from a report is text to this module, escaped in one place (`markup::escape`): the names of
 //! nodes and of errors are chosen by whoever was asked. Numbers that are no numbers are drawn as zero, never written.
 //!
 //! *Invariant.* The page is well-formed XML too: that is how the tests know that nothing was left open.
 
 use std::fmt::Write as _;
 
-use markup::{Page, text};
+use markup::{HtmlPage, escape};
 
-use crate::report::{Report, Run};
+use crate::report::{Report, RunReport};
 
 mod cpu;
 mod latency;
@@ -25,21 +25,21 @@ mod timeline;
 /// Draws a report.
 #[must_use]
 pub fn render(report: &Report) -> String {
-    let mut page = Page::default();
-    head(&mut page, report);
+    let mut page = HtmlPage::default();
+    write_header(&mut page, report);
     summary::runs(&mut page, report);
-    summary::floor(&mut page, report);
+    summary::baseline(&mut page, report);
     cpu::section(&mut page, report);
     for run in &report.runs {
         section(&mut page, run);
     }
-    foot(&mut page, report);
+    write_footer(&mut page, report);
     page.finish()
 }
 
 const STYLE: &str = include_str!("html/page.css");
 
-fn head(page: &mut Page, report: &Report) {
+fn write_header(page: &mut HtmlPage, report: &Report) {
     let title = match report.runs.as_slice() {
         [run] => format!("Load test: {}", run.name),
         _ => "Load test".to_owned(),
@@ -50,15 +50,15 @@ fn head(page: &mut Page, report: &Report) {
     page.line("<meta charset=\"utf-8\"/>");
     page.line("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"/>");
     page.line("<meta name=\"color-scheme\" content=\"light dark\"/>");
-    page.line(&format!("<title>{}</title>", text(&title)));
+    page.line(&format!("<title>{}</title>", escape(&title)));
     page.line(&format!("<style>\n{STYLE}</style>"));
     page.line("</head>");
     page.line("<body>");
     page.line("<header>");
-    page.line(&format!("<h1>{}</h1>", text(&title)));
+    page.line(&format!("<h1>{}</h1>", escape(&title)));
     page.line("<dl class=\"facts\">");
     for (name, value) in facts(report) {
-        page.line(&format!("<div><dt>{name}</dt><dd>{}</dd></div>", text(&value)));
+        page.line(&format!("<div><dt>{name}</dt><dd>{}</dd></div>", escape(&value)));
     }
     page.line("</dl>");
     page.line("</header>");
@@ -91,14 +91,14 @@ fn facts(report: &Report) -> Vec<(&'static str, String)> {
 }
 
 /// One run: its plots, and what there is to say.
-fn section(page: &mut Page, run: &Run) {
+fn section(page: &mut HtmlPage, run: &RunReport) {
     page.line("<section>");
-    page.line(&format!("<h2>{}</h2>", text(&run.name)));
+    page.line(&format!("<h2>{}</h2>", escape(&run.name)));
     for reason in &run.invalid {
-        page.line(&format!("<p class=\"invalid\">This run says nothing: {}</p>", text(reason)));
+        page.line(&format!("<p class=\"invalid\">This run says nothing: {}</p>", escape(reason)));
     }
     for warning in &run.warnings {
-        page.line(&format!("<p class=\"warning\">{}</p>", text(warning)));
+        page.line(&format!("<p class=\"warning\">{}</p>", escape(warning)));
     }
     summary::errors(page, run);
     page.line("<div class=\"figures\">");
@@ -108,17 +108,17 @@ fn section(page: &mut Page, run: &Run) {
     page.line("</section>");
 }
 
-fn foot(page: &mut Page, report: &Report) {
+fn write_footer(page: &mut HtmlPage, report: &Report) {
     page.line("</main>");
-    let mut how = String::from("Latencies count from the time at which a request was meant to be sent");
+    let mut footnote = String::from("Latencies count from the time at which a request was meant to be sent");
     if report.runs.iter().all(|run| run.schedule.is_none()) {
-        how = String::from(
+        footnote = String::from(
             "Closed loops send the next request when the last is answered, so their latencies are those of ",
         );
-        how.push_str("a saturated cluster");
+        footnote.push_str("a saturated cluster");
     }
-    write!(how, "; errors are in them. CPU is of all processes on this machine.").unwrap_or_default();
-    page.line(&format!("<footer><p>{}</p></footer>", text(&how)));
+    write!(footnote, "; errors are in them. CPU is of all processes on this machine.").unwrap_or_default();
+    page.line(&format!("<footer><p>{}</p></footer>", escape(&footnote)));
     page.line("</body>");
     page.line("</html>");
 }

@@ -22,14 +22,14 @@ use bytes::{BufMut, Bytes};
 use quorate_client::{Context, Page, Versions};
 use quorate_protocol::types::{Address, TableName};
 
-use crate::contexts::{Contexts, Marks};
+use crate::contexts::{ContextCache, KeyBitmap};
 use crate::error::SettingsError;
-use crate::keys::KeyChoice;
-use crate::rng::Chance;
-use crate::settings::Settings;
-use crate::values::{Arena, Values};
-use crate::verify::{Acked, Change, Ledger, Shown};
-use crate::worker_share::Share;
+use crate::keys::KeySampler;
+use crate::rng::WorkloadRng;
+use crate::settings::RunSettings;
+use crate::values::{Arena, ValueGenerator};
+use crate::verify::{AckedSequence, ObservedVersion, Verifier, WriteKind};
+use crate::worker_share::WorkerShare;
 
 /// A draw is repeated so often, until its key is free and ours; then the next such key in the order of numbers is
 /// taken. With Zipf's law and one process of four it happens once in a hundred million draws.
@@ -37,70 +37,70 @@ const DRAWS_MAX: u32 = 64;
 
 /// The items of a run. Made by [`prepare`](crate::run::prepare), used by runs one after the other.
 #[derive(Debug)]
-pub struct Items(pub(crate) Rc<RefCell<State>>);
+pub struct SharedItemState(pub(crate) Rc<RefCell<ItemState>>);
 
 /// What is remembered.
 #[derive(Debug)]
-pub(crate) struct State {
+pub(crate) struct ItemState {
     table: TableName,
-    pub(crate) share: Share,
+    pub(crate) share: WorkerShare,
     /// Keys that were loaded.
     loaded: u64,
     /// Items that have a key in common.
     per_key: u64,
     /// Inserts that were begun here, in this run and, as far as they were found, before.
-    begun: u64,
+    inserts_started: u64,
     /// Inserts that have ended, all before them too: these keys are read.
     inserted: u64,
     /// Inserts that have ended before an earlier one has.
-    ahead: BTreeSet<u64>,
-    contexts: Contexts,
-    busy: Marks,
+    inserted_out_of_order: BTreeSet<u64>,
+    contexts: ContextCache,
+    busy: KeyBitmap,
     /// Only when values are checked.
-    ledger: Option<Ledger>,
+    verifier: Option<Verifier>,
     arena: Arena,
 }
 
 /// What was drawn for a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Drawn {
+pub(crate) struct SampledKey {
     pub(crate) key: u64,
     /// The key that was drawn first was being written.
-    pub(crate) is_moved: bool,
+    pub(crate) is_redrawn: bool,
 }
 
-impl State {
+impl ItemState {
     /// Nothing remembered yet.
-    pub(crate) fn new(settings: &Settings, share: Share) -> Result<Self, SettingsError> {
+    pub(crate) fn new(settings: &RunSettings, share: WorkerShare) -> Result<Self, SettingsError> {
         Ok(Self {
             table: TableName::new(Bytes::copy_from_slice(settings.table.as_bytes()))?,
             share,
             loaded: settings.key_count,
             per_key: settings.items_per_key.max(1).into(),
-            begun: 0,
+            inserts_started: 0,
             inserted: 0,
-            ahead: BTreeSet::new(),
-            contexts: Contexts::new(),
-            busy: Marks::default(),
-            ledger: settings.verify.then(|| Ledger::new(share)),
+            inserted_out_of_order: BTreeSet::new(),
+            contexts: ContextCache::new(),
+            busy: KeyBitmap::default(),
+            verifier: settings.verify.then(|| Verifier::new(share)),
             arena: Arena::default(),
         })
     }
 
     /// Refuses to be used for a run that needs others.
-    pub(crate) fn check(&self, settings: &Settings) -> Result<(), SettingsError> {
-        let wrong = |field, reason: String| Err(SettingsError::of(field, reason));
+    pub(crate) fn check(&self, settings: &RunSettings) -> Result<(), SettingsError> {
+        let invalid = |field, reason: String| Err(SettingsError::field(field, reason));
         if settings.table != self.table.as_str() {
-            return wrong("table", format!("the keys were prepared in {}; prepare them anew", self.table.as_str()));
+            return invalid("table", format!("the keys were prepared in {}; prepare them anew", self.table.as_str()));
         }
         if settings.key_count != self.loaded {
-            return wrong("keys", format!("{} keys were prepared; prepare them anew", self.loaded));
+            return invalid("keys", format!("{} keys were prepared; prepare them anew", self.loaded));
         }
         if u64::from(settings.items_per_key) != self.per_key {
-            return wrong("items-per-key", format!("{} were prepared; prepare them anew", self.per_key));
+            return invalid("items-per-key", format!("{} were prepared; prepare them anew", self.per_key));
         }
-        if settings.verify != self.ledger.is_some() {
-            return wrong("verify", "the keys were prepared without it, or with it; prepare them anew".to_owned());
+        if settings.verify != self.verifier.is_some() {
+            return invalid("verify", "the keys were prepared without it, or with it; prepare them anew".to_owned());
         }
         Ok(())
     }
@@ -120,77 +120,77 @@ impl State {
     }
 
     /// Keys that reads choose from.
-    pub(crate) const fn known(&self) -> u64 {
+    pub(crate) const fn readable_count(&self) -> u64 {
         self.loaded + self.inserted
     }
 
     /// The keys that this process writes: loaded, then inserted.
-    pub(crate) fn owned(&self) -> impl Iterator<Item = u64> + Clone + use<> {
+    pub(crate) fn owned_keys(&self) -> impl Iterator<Item = u64> + Clone + use<> {
         let (first, step) = (self.first_insert(), self.share.count());
-        self.share.keys(self.loaded).chain((0..self.begun).map(move |number| first + number * step))
+        self.share.keys(self.loaded).chain((0..self.inserts_started).map(move |number| first + number * step))
     }
 
-    fn at(&self, place: u64) -> u64 {
-        if place < self.loaded { place } else { self.insert_key(place - self.loaded) }
+    fn key_at(&self, index: u64) -> u64 {
+        if index < self.loaded { index } else { self.insert_key(index - self.loaded) }
     }
 
     /// A key to read. Where values are checked, one of ours: only whoever writes a key knows what it has to show.
-    pub(crate) fn draw(&self, choice: &KeyChoice, chance: &mut Chance) -> u64 {
-        let key = self.at(choice.draw(chance));
-        if self.ledger.is_none() || self.share.owns(key) {
+    pub(crate) fn sample(&self, sampler: &KeySampler, rng: &mut WorkloadRng) -> u64 {
+        let key = self.key_at(sampler.sample(rng));
+        if self.verifier.is_none() || self.share.owns(key) {
             return key;
         }
-        let mut draws = (1..DRAWS_MAX).map(|_| self.at(choice.draw(chance)));
-        draws.find(|key| self.share.owns(*key)).unwrap_or_else(|| self.neighbour(key))
+        let mut draws = (1..DRAWS_MAX).map(|_| self.key_at(sampler.sample(rng)));
+        draws.find(|key| self.share.owns(*key)).unwrap_or_else(|| self.nearest_owned(key))
     }
 
     /// The key of ours beside this one; the first one beside the last.
-    fn neighbour(&self, key: u64) -> u64 {
-        let key = self.share.key(self.share.place(key));
-        let place_after = |first: u64| self.share.place(key) - self.share.place(first);
-        let is_inserted = |first: u64| key >= first && place_after(first) < self.inserted;
+    fn nearest_owned(&self, key: u64) -> u64 {
+        let key = self.share.key(self.share.local_index(key));
+        let offset_from = |first: u64| self.share.local_index(key) - self.share.local_index(first);
+        let is_inserted = |first: u64| key >= first && offset_from(first) < self.inserted;
         if key < self.loaded || is_inserted(self.first_insert()) { key } else { self.share.key(0) }
     }
 
     /// A key to write, which is taken until it is [released](Self::release). Blind writes take any.
-    pub(crate) fn draw_free(&mut self, choice: &KeyChoice, chance: &mut Chance, is_blind: bool) -> Drawn {
+    pub(crate) fn sample_free(&mut self, sampler: &KeySampler, rng: &mut WorkloadRng, is_blind: bool) -> SampledKey {
         if is_blind {
-            return Drawn { key: self.at(choice.draw(chance)), is_moved: false };
+            return SampledKey { key: self.key_at(sampler.sample(rng)), is_redrawn: false };
         }
-        let mut is_moved = false;
+        let mut is_redrawn = false;
         let mut last = 0;
         for _ in 0..DRAWS_MAX {
-            last = self.at(choice.draw(chance));
+            last = self.key_at(sampler.sample(rng));
             if !self.share.owns(last) {
                 continue;
             }
-            if self.busy.set(self.share.place(last)) {
-                return Drawn { key: last, is_moved };
+            if self.busy.set(self.share.local_index(last)) {
+                return SampledKey { key: last, is_redrawn };
             }
-            is_moved = true;
+            is_redrawn = true;
         }
         // Settings promise more keys than requests in flight, so one of them is free.
-        let mut key = self.neighbour(last);
-        while !self.busy.set(self.share.place(key)) {
-            key = self.neighbour(key + self.share.count());
+        let mut key = self.nearest_owned(last);
+        while !self.busy.set(self.share.local_index(key)) {
+            key = self.nearest_owned(key + self.share.count());
         }
-        Drawn { key, is_moved }
+        SampledKey { key, is_redrawn }
     }
 
     /// A key to insert, taken until it is released: its number among the inserts, and the key.
     pub(crate) fn begin_insert(&mut self) -> (u64, u64) {
-        let number = self.begun;
-        self.begun += 1;
+        let number = self.inserts_started;
+        self.inserts_started += 1;
         let key = self.insert_key(number);
-        self.busy.set(self.share.place(key));
+        self.busy.set(self.share.local_index(key));
         (number, key)
     }
 
     /// An insert has ended. How many keys more may be read now.
     pub(crate) fn end_insert(&mut self, number: u64) -> u64 {
-        self.ahead.insert(number);
+        self.inserted_out_of_order.insert(number);
         let before = self.inserted;
-        while self.ahead.remove(&self.inserted) {
+        while self.inserted_out_of_order.remove(&self.inserted) {
             self.inserted += 1;
         }
         self.inserted - before
@@ -198,35 +198,35 @@ impl State {
 
     /// A key is free again.
     pub(crate) fn release(&mut self, key: u64) {
-        self.busy.clear(self.share.place(key));
+        self.busy.clear(self.share.local_index(key));
     }
 
     /// Whether a key is being written.
     pub(crate) fn is_busy(&self, key: u64) -> bool {
-        self.busy.has(self.share.place(key))
+        self.busy.contains(self.share.local_index(key))
     }
 
     /// Where a key's item is.
     pub(crate) fn address(&mut self, key: u64) -> Address {
         let prefix = if key < self.loaded { b"key-" } else { b"new-" };
-        let (number, place) = (key / self.per_key, key % self.per_key);
-        let name = self.arena.lay(24, |out| {
+        let (number, index) = (key / self.per_key, key % self.per_key);
+        let name = self.arena.alloc(24, |out| {
             out.put_slice(prefix);
             out.put_slice(&digits(number));
         });
         let sort = match self.per_key {
             1 => Bytes::new(),
-            _ => self.arena.lay(DIGITS, |out| out.put_slice(&digits(place))),
+            _ => self.arena.alloc(DIGITS, |out| out.put_slice(&digits(index))),
         };
         Address::new(self.table.as_bytes().clone(), name, sort).expect("a table that was checked, short keys")
     }
 
     /// What a range from this item on has to show at least of each item of ours, if values are checked.
-    pub(crate) fn begin_range(&self, first: u64) -> Vec<(u64, Option<Acked>)> {
+    pub(crate) fn begin_range(&self, first: u64) -> Vec<(u64, Option<AckedSequence>)> {
         let end = (first / self.per_key + 1) * self.per_key;
         // Keys that were loaded and keys that are inserted have different names.
         let end = if first < self.loaded { end.min(self.loaded) } else { end };
-        match self.ledger {
+        match self.verifier {
             None => Vec::new(),
             Some(_) => {
                 (first..end).filter(|key| self.share.owns(*key)).map(|key| (key, self.begin_read(key))).collect()
@@ -235,38 +235,46 @@ impl State {
     }
 
     /// Checks what it showed: every item that it went over, those too that it left out.
-    pub(crate) fn end_range(&mut self, floors: Vec<(u64, Option<Acked>)>, page: &Page, values: &Values) {
+    pub(crate) fn end_range(
+        &mut self,
+        min_acked_by_key: Vec<(u64, Option<AckedSequence>)>,
+        page: &Page,
+        values: &ValueGenerator,
+    ) {
         let per_key = self.per_key;
-        let place =
+        let sort_index =
             |sort: &Bytes| std::str::from_utf8(sort).ok().and_then(|sort| sort.parse::<u64>().ok()).unwrap_or(0);
         let items: BTreeMap<u64, &Versions> =
-            page.items.iter().map(|item| (place(&item.sort), &item.versions)).collect();
+            page.items.iter().map(|item| (sort_index(&item.sort), &item.versions)).collect();
         let last = match &page.next {
             None => Some(u64::MAX),
             Some(_) => items.keys().next_back().copied(),
         };
-        let Some(ledger) = &mut self.ledger else { return };
-        for (key, floor) in floors.into_iter().filter(|(key, _)| last.is_some_and(|last| key % per_key <= last)) {
-            let shown = items.get(&(key % per_key)).map(|read| shown(key, read, values)).unwrap_or_default();
-            if let Some(floor) = floor {
-                ledger.end_read(key, floor, &shown);
+        let Some(verifier) = &mut self.verifier else { return };
+        for (key, min_acked) in
+            min_acked_by_key.into_iter().filter(|(key, _)| last.is_some_and(|last| key % per_key <= last))
+        {
+            let observed =
+                items.get(&(key % per_key)).map(|read| observed_versions(key, read, values)).unwrap_or_default();
+            if let Some(min_acked) = min_acked {
+                verifier.end_read(key, min_acked, &observed);
             }
         }
     }
 
     /// The context that the next write of a key carries; none when it has to be read first.
     pub(crate) fn context(&mut self, key: u64) -> Option<Context> {
-        let token = self.contexts.token(self.share.place(key))?;
-        Some(Context::from_token(self.arena.lay(token.len(), |out| out.put_slice(token))))
+        let token = self.contexts.token(self.share.local_index(key))?;
+        Some(Context::from_token(self.arena.alloc(token.len(), |out| out.put_slice(token))))
     }
 
     /// Remembers the context of a write, unless siblings stand beside it: the context does not know them, so the next
     /// write has to read and replace them.
-    pub(crate) fn keep_context(&mut self, key: u64, context: &Context, versions: usize) {
-        let place = self.share.place(key);
+    pub(crate) fn store_context(&mut self, key: u64, context: &Context, versions: usize) {
+        let index = self.share.local_index(key);
         match versions {
-            0 | 1 => self.contexts.keep(place, context.as_token()),
-            _ => self.contexts.forget(place),
+            0 | 1 => self.contexts.insert(index, context.as_token()),
+            _ => self.contexts.remove(index),
         }
     }
 
@@ -275,73 +283,79 @@ impl State {
         if !self.share.owns(key) || self.is_busy(key) {
             return;
         }
-        let place = self.share.place(key);
+        let index = self.share.local_index(key);
         match read.values.len() {
-            0 | 1 => self.contexts.offer(place, read.context.as_token()),
-            _ => self.contexts.forget(place),
+            0 | 1 => self.contexts.insert_if_vacant(index, read.context.as_token()),
+            _ => self.contexts.remove(index),
         }
     }
 
     /// The next write of the key reads first.
     pub(crate) fn forget_context(&mut self, key: u64) {
-        self.contexts.forget(self.share.place(key));
+        self.contexts.remove(self.share.local_index(key));
     }
 
     /// Whether every key's context can be remembered.
-    pub(crate) fn remembers_all(&self) -> bool {
-        Contexts::are_kept_of(self.known().div_ceil(self.share.count()))
+    pub(crate) fn caches_all_contexts(&self) -> bool {
+        ContextCache::can_hold(self.readable_count().div_ceil(self.share.count()))
     }
 
     /// The checks that a key's write goes through: its number, if values are checked.
-    pub(crate) fn begin_write(&mut self, key: u64, change: Change) -> Option<u64> {
-        self.ledger.as_mut().map(|ledger| ledger.begin_write(key, change))
+    pub(crate) fn begin_write(&mut self, key: u64, change: WriteKind) -> Option<u64> {
+        self.verifier.as_mut().map(|verifier| verifier.begin_write(key, change))
     }
 
     /// The write was acknowledged, or not.
-    pub(crate) fn end_write(&mut self, key: u64, number: Option<u64>, is_done: bool) {
-        if let (Some(ledger), Some(number)) = (&mut self.ledger, number) {
-            match is_done {
-                true => ledger.acknowledge(key, number),
-                false => ledger.give_up(key, number),
+    pub(crate) fn end_write(&mut self, key: u64, number: Option<u64>, is_acked: bool) {
+        if let (Some(verifier), Some(number)) = (&mut self.verifier, number) {
+            match is_acked {
+                true => verifier.acknowledge(key, number),
+                false => verifier.mark_indeterminate(key, number),
             }
         }
     }
 
     /// What a read that begins now has to show at least, if values are checked.
-    pub(crate) fn begin_read(&self, key: u64) -> Option<Acked> {
-        Some(self.ledger.as_ref()?.begin_read(key))
+    pub(crate) fn begin_read(&self, key: u64) -> Option<AckedSequence> {
+        Some(self.verifier.as_ref()?.begin_read(key))
     }
 
     /// Checks what it showed.
-    pub(crate) fn end_read(&mut self, key: u64, floor: Option<Acked>, read: &Versions, values: &Values) {
-        if let (Some(ledger), Some(floor)) = (&mut self.ledger, floor) {
-            ledger.end_read(key, floor, &shown(key, read, values));
+    pub(crate) fn end_read(
+        &mut self,
+        key: u64,
+        min_acked: Option<AckedSequence>,
+        read: &Versions,
+        values: &ValueGenerator,
+    ) {
+        if let (Some(verifier), Some(min_acked)) = (&mut self.verifier, min_acked) {
+            verifier.end_read(key, min_acked, &observed_versions(key, read, values));
         }
     }
 
     /// Checks what the last read showed.
-    pub(crate) fn end_last_read(&mut self, key: u64, read: &Versions, values: &Values) {
-        if let Some(ledger) = &mut self.ledger {
-            ledger.end_last_read(key, &shown(key, read, values));
+    pub(crate) fn end_final_read(&mut self, key: u64, read: &Versions, values: &ValueGenerator) {
+        if let Some(verifier) = &mut self.verifier {
+            verifier.end_final_read(key, &observed_versions(key, read, values));
         }
     }
 
     /// Takes what is there for the beginning. False when values are checked and it is none of ours.
-    pub(crate) fn adopt(&mut self, key: u64, read: &Versions, values: &Values) -> bool {
+    pub(crate) fn adopt(&mut self, key: u64, read: &Versions, values: &ValueGenerator) -> bool {
         // The first write replaces all that is there, siblings too.
-        self.contexts.keep(self.share.place(key), read.context.as_token());
-        self.ledger.as_mut().is_none_or(|ledger| ledger.adopt(key, &shown(key, read, values)))
+        self.contexts.insert(self.share.local_index(key), read.context.as_token());
+        self.verifier.as_mut().is_none_or(|verifier| verifier.adopt(key, &observed_versions(key, read, values)))
     }
 
     /// An item that an earlier run inserted was found.
     pub(crate) const fn adopt_insert(&mut self) {
-        self.begun += 1;
+        self.inserts_started += 1;
         self.inserted += 1;
     }
 
     /// The ledger, if values are checked.
-    pub(crate) const fn ledger_mut(&mut self) -> Option<&mut Ledger> {
-        self.ledger.as_mut()
+    pub(crate) const fn verifier_mut(&mut self) -> Option<&mut Verifier> {
+        self.verifier.as_mut()
     }
 
     /// Where pieces of requests are laid.
@@ -363,8 +377,8 @@ fn digits(mut number: u64) -> [u8; DIGITS] {
 }
 
 /// What a read shows of a key's writes.
-fn shown(key: u64, read: &Versions, values: &Values) -> Vec<Shown> {
-    let number = |bytes: &[u8]| values.read(bytes).filter(|mark| mark.key == key).map(|mark| mark.sequence);
+fn observed_versions(key: u64, read: &Versions, values: &ValueGenerator) -> Vec<ObservedVersion> {
+    let number = |bytes: &[u8]| values.decode_tag(bytes).filter(|tag| tag.key == key).map(|tag| tag.sequence);
     read.values.iter().map(|value| number(&value.bytes)).collect()
 }
 

@@ -4,48 +4,48 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_client::{Client, ClientError, Context, Versions, Written};
+use quorate_client::{Client, ClientError, Context, Versions, WriteResult};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use crate::error::LoadError;
-use crate::item_state::State;
-use crate::observer::{Phase, Progress, Watch};
-use crate::rng::Chance;
-use crate::values::{Mark, Values};
-use crate::verify::Change;
+use crate::item_state::ItemState;
+use crate::observer::{RunObserver, RunPhase, RunProgress};
+use crate::rng::WorkloadRng;
+use crate::values::{ValueGenerator, ValueTag};
+use crate::verify::WriteKind;
 
 /// Keys under way at once: enough for full batches, not so many that timeouts are met on a slow machine.
 const IN_FLIGHT: usize = 64;
 /// A key is tried so often before the run is given up; each try has its timeout, and the client's own retries in it.
-const TRIES: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 /// Between two tries.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Keys that are looked at together when earlier inserts are looked for; it ends where none of them is there.
-const PAGE: u64 = 64;
+const PROBE_BATCH: u64 = 64;
 /// Between two words of progress.
-pub(crate) const TICK: Duration = Duration::from_secs(1);
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the tasks of a sweep share.
-pub(crate) struct Sweep {
+pub(crate) struct KeyScan {
     pub(crate) client: Client,
     pub(crate) timeout: Duration,
-    pub(crate) items: Rc<RefCell<State>>,
-    pub(crate) values: Values,
-    pub(crate) chance: RefCell<Chance>,
+    pub(crate) items: Rc<RefCell<ItemState>>,
+    pub(crate) values: ValueGenerator,
+    pub(crate) rng: RefCell<WorkloadRng>,
 }
 
-impl Sweep {
+impl KeyScan {
     /// Writes every key.
-    pub(crate) async fn load(self: &Rc<Self>, watch: &mut dyn Watch) -> Result<(), LoadError> {
-        let (keys, sweep) = (self.items.borrow().owned(), self.clone());
-        over(Phase::Loading, keys, async move |key| sweep.load_key(key).await, watch).await
+    pub(crate) async fn load(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<(), LoadError> {
+        let (keys, scan) = (self.items.borrow().owned_keys(), self.clone());
+        for_each_key(RunPhase::Loading, keys, async move |key| scan.load_key(key).await, observer).await
     }
 
     /// Reads every key, for its context.
-    pub(crate) async fn adopt(self: &Rc<Self>, watch: &mut dyn Watch) -> Result<(), LoadError> {
-        let (keys, sweep) = (self.items.borrow().owned(), self.clone());
-        over(Phase::Reading, keys, async move |key| sweep.adopt_key(key).await.map(drop), watch).await
+    pub(crate) async fn adopt(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<(), LoadError> {
+        let (keys, scan) = (self.items.borrow().owned_keys(), self.clone());
+        for_each_key(RunPhase::Reading, keys, async move |key| scan.adopt_key(key).await.map(drop), observer).await
     }
 
     /// Looks for keys that earlier runs inserted: a second insert would leave siblings.
@@ -53,18 +53,18 @@ impl Sweep {
         let (mut first, mut found) = (0, 0);
         loop {
             let mut page = JoinSet::new();
-            for number in first..first + PAGE {
-                let (sweep, key) = (self.clone(), self.items.borrow().insert_key(number));
-                page.spawn_local(async move { sweep.adopt_key(key).await.map(|is_there| (number, is_there)) });
+            for number in first..first + PROBE_BATCH {
+                let (scan, key) = (self.clone(), self.items.borrow().insert_key(number));
+                page.spawn_local(async move { scan.adopt_key(key).await.map(|exists| (number, exists)) });
             }
-            while let Some(looked) = page.join_next().await {
-                let (number, is_there) = looked.map_err(LoadError::panicked)??;
-                if is_there {
+            while let Some(joined) = page.join_next().await {
+                let (number, exists) = joined.map_err(LoadError::panicked)??;
+                if exists {
                     found = found.max(number + 1);
                 }
             }
-            first += PAGE;
-            if found + PAGE <= first {
+            first += PROBE_BATCH;
+            if found + PROBE_BATCH <= first {
                 break;
             }
         }
@@ -74,12 +74,12 @@ impl Sweep {
     }
 
     /// Reads every key and checks it against all that was acknowledged. Returns how many could not be read.
-    pub(crate) async fn check(self: &Rc<Self>, watch: &mut dyn Watch) -> Result<u64, LoadError> {
+    pub(crate) async fn verify(self: &Rc<Self>, observer: &mut dyn RunObserver) -> Result<u64, LoadError> {
         let unread = Rc::new(Cell::new(0));
-        let (keys, sweep, missed) = (self.items.borrow().owned(), self.clone(), unread.clone());
+        let (keys, scan, missed) = (self.items.borrow().owned_keys(), self.clone(), unread.clone());
         let check = async move |key| {
-            match sweep.read(key).await {
-                Ok(read) => sweep.items.borrow_mut().end_last_read(key, &read, &sweep.values),
+            match scan.read(key).await {
+                Ok(read) => scan.items.borrow_mut().end_final_read(key, &read, &scan.values),
                 Err(error) => {
                     tracing::warn!(key, %error, "a key could not be read at the end");
                     missed.set(missed.get() + 1);
@@ -87,7 +87,7 @@ impl Sweep {
             }
             Ok(())
         };
-        over(Phase::Checking, keys, check, watch).await?;
+        for_each_key(RunPhase::Checking, keys, check, observer).await?;
         Ok(unread.get())
     }
 
@@ -102,14 +102,14 @@ impl Sweep {
         self.write(key, Some(&read.context)).await.map(drop).map_err(failed)
     }
 
-    async fn write(&self, key: u64, context: Option<&Context>) -> Result<Written, ClientError> {
+    async fn write(&self, key: u64, context: Option<&Context>) -> Result<WriteResult, ClientError> {
         let (address, value, number) = {
-            let (items, chance) = (&mut *self.items.borrow_mut(), &mut *self.chance.borrow_mut());
-            let size = self.values.draw_size(chance);
-            let number = items.begin_write(key, Change::Value);
+            let (items, rng) = (&mut *self.items.borrow_mut(), &mut *self.rng.borrow_mut());
+            let size = self.values.sample_size(rng);
+            let number = items.begin_write(key, WriteKind::Put);
             let value = match number {
-                Some(sequence) => self.values.marked(Mark { key, sequence }, size, items.arena()),
-                None => self.values.plain(size, chance),
+                Some(sequence) => self.values.tagged(ValueTag { key, sequence }, size, items.arena()),
+                None => self.values.plain(size, rng),
             };
             (items.address(key), value, number)
         };
@@ -119,15 +119,15 @@ impl Sweep {
             let put = self.client.put(address.clone(), value.clone()).write_id(id);
             let put = match context {
                 Some(context) => put.context(context),
-                None => put.beside(),
+                None => put.sibling(),
             };
             put.timeout(self.timeout).send().await
         };
-        let written = tried(put).await;
+        let written = with_retries(put).await;
         let mut items = self.items.borrow_mut();
         items.end_write(key, number, written.is_ok());
         let written = written?;
-        items.keep_context(key, &written.context, usize::from(written.versions));
+        items.store_context(key, &written.context, usize::from(written.versions));
         Ok(written)
     }
 
@@ -136,30 +136,30 @@ impl Sweep {
         let read = self.read(key).await.map_err(|source| LoadError::prepare(key, "read", source))?;
         match self.items.borrow_mut().adopt(key, &read, &self.values) {
             true => Ok(!read.context.has_seen_nothing()),
-            false => Err(LoadError::Foreign { key }),
+            false => Err(LoadError::ForeignValue { key }),
         }
     }
 
     async fn read(&self, key: u64) -> Result<Versions, ClientError> {
         let address = self.items.borrow_mut().address(key);
-        tried(async || self.client.get(address.clone()).timeout(self.timeout).send().await).await
+        with_retries(async || self.client.get(address.clone()).timeout(self.timeout).send().await).await
     }
 }
 
-/// Tries until it succeeds, [`TRIES`] times.
-async fn tried<T>(request: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
-    for _ in 1..TRIES {
+/// Tries until it succeeds, [`ATTEMPTS_MAX`] times.
+async fn with_retries<T>(request: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
+    for _ in 1..ATTEMPTS_MAX {
         match request().await {
             Ok(done) => return Ok(done),
             Err(error) => tracing::debug!(%error, "tried again in a moment"),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     request().await
 }
 
 /// Does something with every key, [`IN_FLIGHT`] at a time. The first error ends it.
-async fn over<K, F>(phase: Phase, keys: K, task: F, watch: &mut dyn Watch) -> Result<(), LoadError>
+async fn for_each_key<K, F>(phase: RunPhase, keys: K, task: F, observer: &mut dyn RunObserver) -> Result<(), LoadError>
 where
     K: Iterator<Item = u64> + Clone + 'static,
     F: AsyncFn(u64) -> Result<(), LoadError> + 'static,
@@ -178,17 +178,17 @@ where
             }
         });
     }
-    let mut tick = tokio::time::interval(TICK);
+    let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            ended = workers.join_next() => match ended {
-                Some(ended) => ended.map_err(LoadError::panicked)??,
+            joined = workers.join_next() => match joined {
+                Some(joined) => joined.map_err(LoadError::panicked)??,
                 None => break,
             },
-            _ = tick.tick() => watch.progress(&Progress { phase, done: done.get(), total, second: None }),
+            _ = tick.tick() => observer.on_progress(&RunProgress { phase, done: done.get(), total, second: None }),
         }
     }
-    watch.progress(&Progress { phase, done: done.get(), total, second: None });
+    observer.on_progress(&RunProgress { phase, done: done.get(), total, second: None });
     Ok(())
 }

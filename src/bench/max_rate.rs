@@ -1,7 +1,7 @@
 //! The highest rate that a cluster serves with a bounded latency.
 //!
 //! Open loop, for a closed one slows down with the cluster and hides what its users would have waited. A rate counts
-//! only when its run met all of [`Terms`]: the bound on the 99th percentile of the time from the *intended* send time,
+//! only when its run met all of [`Slo`]: the bound on the 99th percentile of the time from the *intended* send time,
 //! few errors, and a generator that kept its schedule, without which the rate was never offered.
 //!
 //! ```text
@@ -12,15 +12,15 @@
 //! A rate that fails is tried once more: one hiccup of a neighbour would otherwise end the doubling far too low, and
 //! nothing above it would be tried again. A rate that succeeds is not, so the result leans to the high side by a step.
 //!
-//! [`Search`] is the decision alone: it says which rate is next and is told what came of it.
+//! [`RateSearch`] is the decision alone: it says which rate is next and is told what came of it.
 
 use std::time::Duration;
 
-use crate::report::Run;
+use crate::report::RunReport;
 
 /// What a rate has to meet.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Terms {
+pub struct Slo {
     /// The most that the 99th percentile may be.
     pub p99_max: Duration,
     /// The largest share of operations that may fail.
@@ -30,7 +30,7 @@ pub struct Terms {
     pub late_max: f64,
 }
 
-impl Terms {
+impl Slo {
     /// With this bound, at most one error in a thousand and one late request in a hundred.
     #[must_use]
     pub const fn new(p99_max: Duration) -> Self {
@@ -39,42 +39,42 @@ impl Terms {
 
     /// What came of a run under these terms.
     #[must_use]
-    pub fn judge(&self, run: &Run) -> Outcome {
-        let Ok(all) = run.all() else { return Outcome::Failed("nothing was counted".to_owned()) };
+    pub fn evaluate(&self, run: &RunReport) -> SloOutcome {
+        let Ok(all) = run.all() else { return SloOutcome::Failed("nothing was counted".to_owned()) };
         if let Some(reason) = run.invalid.first() {
-            return Outcome::Failed(reason.clone());
+            return SloOutcome::Failed(reason.clone());
         }
         if all.count == 0 {
-            return Outcome::Failed("nothing was answered".to_owned());
+            return SloOutcome::Failed("nothing was answered".to_owned());
         }
         let errors = all.errors.values().sum::<u64>() as f64 / all.count as f64;
         if errors > self.errors_max {
-            return Outcome::Failed(format!("{:.2} % errors", errors * 100.0));
+            return SloOutcome::Failed(format!("{:.2} % errors", errors * 100.0));
         }
-        let Some(schedule) = run.schedule else { return Outcome::Failed("the run had no schedule".to_owned()) };
+        let Some(schedule) = run.schedule else { return SloOutcome::Failed("the run had no schedule".to_owned()) };
         let intended = (all.count + schedule.unsent) as f64;
         let (late, unsent) = (schedule.late as f64 / intended, schedule.unsent as f64 / intended);
         if unsent > self.errors_max {
-            return Outcome::Failed(format!("{:.1} % of the requests were never sent", unsent * 100.0));
+            return SloOutcome::Failed(format!("{:.1} % of the requests were never sent", unsent * 100.0));
         }
         let latest = Duration::from_micros(schedule.late_max_us);
         if late > self.late_max && latest > self.p99_max / 2 {
             let (late, latest) = (late * 100.0, latest.as_secs_f64() * 1000.0);
-            return Outcome::Failed(format!(
+            return SloOutcome::Failed(format!(
                 "{late:.1} % of the requests were sent late, the latest by {latest:.1} ms"
             ));
         }
         let p99 = Duration::from_micros(all.latency.quantile(0.99));
         if p99 > self.p99_max {
-            return Outcome::Failed(format!("p99 of {:.2} ms", p99.as_secs_f64() * 1000.0));
+            return SloOutcome::Failed(format!("p99 of {:.2} ms", p99.as_secs_f64() * 1000.0));
         }
-        Outcome::Met
+        SloOutcome::Met
     }
 }
 
 /// What came of one step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum SloOutcome {
     /// The terms were met.
     Met,
     /// They were not, and why.
@@ -85,25 +85,25 @@ pub enum Outcome {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SearchPlan {
     /// The first rate, per second.
-    pub begin: f64,
+    pub initial_rate: f64,
     /// The search ends when the best and the worst rate lie within this share of each other.
     pub precision: f64,
 }
 
 impl Default for SearchPlan {
     fn default() -> Self {
-        Self { begin: 1000.0, precision: 0.05 }
+        Self { initial_rate: 1000.0, precision: 0.05 }
     }
 }
 
 /// A search under way.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Search {
+pub struct RateSearch {
     plan: SearchPlan,
     best: Option<f64>,
-    worst: Option<f64>,
+    lowest_failed: Option<f64>,
     /// A rate that has failed once, and is tried again.
-    doubted: Option<f64>,
+    retry_rate: Option<f64>,
     steps: u32,
 }
 
@@ -114,11 +114,11 @@ const RATE_MAX: f64 = 10_000_000.0;
 /// Twice the doublings and halvings between the two, and the bisections of the finest precision.
 const STEPS_MAX: u32 = 64;
 
-impl Search {
+impl RateSearch {
     /// A search that has not begun.
     #[must_use]
     pub const fn new(plan: SearchPlan) -> Self {
-        Self { plan, best: None, worst: None, doubted: None, steps: 0 }
+        Self { plan, best: None, lowest_failed: None, retry_rate: None, steps: 0 }
     }
 
     /// The rate to try next; none when the search is over.
@@ -127,29 +127,31 @@ impl Search {
         if self.steps >= STEPS_MAX {
             return None;
         }
-        if self.doubted.is_some() {
-            return self.doubted;
+        if self.retry_rate.is_some() {
+            return self.retry_rate;
         }
-        match (self.best, self.worst) {
-            (None, None) => Some(self.plan.begin.clamp(RATE_MIN, RATE_MAX)),
+        match (self.best, self.lowest_failed) {
+            (None, None) => Some(self.plan.initial_rate.clamp(RATE_MIN, RATE_MAX)),
             (Some(best), None) => (best < RATE_MAX).then(|| (best * 2.0).min(RATE_MAX)),
-            (None, Some(worst)) => (worst > RATE_MIN).then(|| (worst / 2.0).max(RATE_MIN)),
-            (Some(best), Some(worst)) => (worst > best * (1.0 + self.plan.precision)).then(|| (best * worst).sqrt()),
+            (None, Some(lowest_failed)) => (lowest_failed > RATE_MIN).then(|| (lowest_failed / 2.0).max(RATE_MIN)),
+            (Some(best), Some(lowest_failed)) => {
+                (lowest_failed > best * (1.0 + self.plan.precision)).then(|| (best * lowest_failed).sqrt())
+            }
         }
     }
 
     /// Notes what came of the rate that was next.
-    pub fn record(&mut self, rate: f64, outcome: &Outcome) {
+    pub fn record(&mut self, rate: f64, outcome: &SloOutcome) {
         self.steps += 1;
         match outcome {
-            Outcome::Met => {
+            SloOutcome::Met => {
                 self.best = Some(self.best.map_or(rate, |best| best.max(rate)));
-                self.doubted = None;
+                self.retry_rate = None;
             }
-            Outcome::Failed(_) if self.doubted.is_none() => self.doubted = Some(rate),
-            Outcome::Failed(_) => {
-                self.worst = Some(self.worst.map_or(rate, |worst| worst.min(rate)));
-                self.doubted = None;
+            SloOutcome::Failed(_) if self.retry_rate.is_none() => self.retry_rate = Some(rate),
+            SloOutcome::Failed(_) => {
+                self.lowest_failed = Some(self.lowest_failed.map_or(rate, |lowest_failed| lowest_failed.min(rate)));
+                self.retry_rate = None;
             }
         }
     }

@@ -6,11 +6,11 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::error::SettingsError;
-use crate::rng::Chance;
+use crate::rng::WorkloadRng;
 
 /// What an operation is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Kind {
+pub enum OpKind {
     /// Reads an item.
     Get,
     /// Writes an item.
@@ -27,7 +27,7 @@ pub enum Kind {
     Insert,
 }
 
-impl Kind {
+impl OpKind {
     /// All of them, in the order of reports.
     pub const ALL: [Self; 7] =
         [Self::Get, Self::Put, Self::Delete, Self::Scan, Self::Range, Self::ReadModifyWrite, Self::Insert];
@@ -62,7 +62,7 @@ impl Kind {
 
 /// Shares of the operations, in any unit: 95 and 5 are the same as 19 and 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Mix {
+pub struct OpMix {
     /// Reads of one item.
     pub get: u32,
     /// Writes of one item, with the context of its last read or write unless blind or replacing.
@@ -80,91 +80,91 @@ pub struct Mix {
     pub insert: u32,
 }
 
-impl Mix {
+impl OpMix {
     /// The share of a kind.
     #[must_use]
-    pub const fn share(&self, kind: Kind) -> u32 {
+    pub const fn weight(&self, kind: OpKind) -> u32 {
         match kind {
-            Kind::Get => self.get,
-            Kind::Put => self.put,
-            Kind::Delete => self.delete,
-            Kind::Scan => self.scan,
-            Kind::Range => self.range,
-            Kind::ReadModifyWrite => self.read_modify_write,
-            Kind::Insert => self.insert,
+            OpKind::Get => self.get,
+            OpKind::Put => self.put,
+            OpKind::Delete => self.delete,
+            OpKind::Scan => self.scan,
+            OpKind::Range => self.range,
+            OpKind::ReadModifyWrite => self.read_modify_write,
+            OpKind::Insert => self.insert,
         }
     }
 
-    const fn share_mut(&mut self, kind: Kind) -> &mut u32 {
+    const fn weight_mut(&mut self, kind: OpKind) -> &mut u32 {
         match kind {
-            Kind::Get => &mut self.get,
-            Kind::Put => &mut self.put,
-            Kind::Delete => &mut self.delete,
-            Kind::Scan => &mut self.scan,
-            Kind::Range => &mut self.range,
-            Kind::ReadModifyWrite => &mut self.read_modify_write,
-            Kind::Insert => &mut self.insert,
+            OpKind::Get => &mut self.get,
+            OpKind::Put => &mut self.put,
+            OpKind::Delete => &mut self.delete,
+            OpKind::Scan => &mut self.scan,
+            OpKind::Range => &mut self.range,
+            OpKind::ReadModifyWrite => &mut self.read_modify_write,
+            OpKind::Insert => &mut self.insert,
         }
     }
 
     /// The sum of the shares.
     #[must_use]
-    pub fn sum(&self) -> u64 {
-        Kind::ALL.into_iter().map(|kind| u64::from(self.share(kind))).sum()
+    pub fn total_weight(&self) -> u64 {
+        OpKind::ALL.into_iter().map(|kind| u64::from(self.weight(kind))).sum()
     }
 
     /// The kinds that occur, in the order of reports.
-    pub fn kinds(&self) -> impl Iterator<Item = Kind> + use<'_> {
-        Kind::ALL.into_iter().filter(|kind| self.share(*kind) > 0)
+    pub fn kinds(&self) -> impl Iterator<Item = OpKind> + use<'_> {
+        OpKind::ALL.into_iter().filter(|kind| self.weight(*kind) > 0)
     }
 
     /// Whether items are written that a later operation reads.
     #[must_use]
-    pub const fn writes(&self) -> bool {
+    pub const fn has_writes(&self) -> bool {
         self.put > 0 || self.delete > 0 || self.read_modify_write > 0 || self.insert > 0
     }
 
     /// A kind, each as often as its share says.
-    pub(crate) fn draw(&self, chance: &mut Chance) -> Kind {
-        let mut left = chance.below(self.sum());
+    pub(crate) fn sample(&self, rng: &mut WorkloadRng) -> OpKind {
+        let mut left = rng.below(self.total_weight());
         for kind in self.kinds() {
-            let share = u64::from(self.share(kind));
-            if left < share {
+            let weight = u64::from(self.weight(kind));
+            if left < weight {
                 return kind;
             }
-            left -= share;
+            left -= weight;
         }
         // Settings without any share are refused before.
-        Kind::Get
+        OpKind::Get
     }
 }
 
 /// `get=95,put=5`.
-impl FromStr for Mix {
+impl FromStr for OpMix {
     type Err = SettingsError;
 
     fn from_str(text: &str) -> Result<Self, SettingsError> {
-        let names = || Kind::ALL.map(Kind::name).join(", ");
-        let wrong = |reason: String| SettingsError::of("mix", reason);
+        let names = || OpKind::ALL.map(OpKind::name).join(", ");
+        let invalid = |reason: String| SettingsError::field("mix", reason);
         let mut mix = Self::default();
         for part in text.split(',') {
-            let (name, share) = part.split_once('=').unwrap_or((part, "1"));
-            let kind = Kind::ALL.into_iter().find(|kind| kind.name() == name.trim());
-            let kind = kind.ok_or_else(|| wrong(format!("{name:?} is no operation; there is {}", names())))?;
-            let share: u32 = share.trim().parse().map_err(|_| {
-                wrong(format!("{share:?} is no share of {name}; use whole numbers, such as get=95,put=5"))
+            let (name, weight) = part.split_once('=').unwrap_or((part, "1"));
+            let kind = OpKind::ALL.into_iter().find(|kind| kind.name() == name.trim());
+            let kind = kind.ok_or_else(|| invalid(format!("{name:?} is no operation; there is {}", names())))?;
+            let weight: u32 = weight.trim().parse().map_err(|_| {
+                invalid(format!("{weight:?} is no share of {name}; use whole numbers, such as get=95,put=5"))
             })?;
-            let place = mix.share_mut(kind);
-            if *place > 0 {
-                return Err(wrong(format!("{name} is there twice; give each operation one share")));
+            let slot = mix.weight_mut(kind);
+            if *slot > 0 {
+                return Err(invalid(format!("{name} is there twice; give each operation one share")));
             }
-            *place = share;
+            *slot = weight;
         }
         Ok(mix)
     }
 }
 
-impl fmt::Display for Mix {
+impl fmt::Display for OpMix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut kinds = self.kinds();
         // One kind alone needs no share.
@@ -173,7 +173,7 @@ impl fmt::Display for Mix {
         }
         for (at, kind) in self.kinds().enumerate() {
             let comma = if at > 0 { "," } else { "" };
-            write!(f, "{comma}{}={}", kind.name(), self.share(kind))?;
+            write!(f, "{comma}{}={}", kind.name(), self.weight(kind))?;
         }
         Ok(())
     }

@@ -5,32 +5,32 @@ use std::time::Instant;
 
 use hdrhistogram::Histogram;
 
-use crate::operations::Kind;
-use crate::report::{Distribution, LATENCY_MAX_US, Operations, Second, Versions};
-use crate::schedule::Turn;
+use crate::operations::OpKind;
+use crate::report::{LATENCY_MAX_US, LatencyDistribution, OpStats, SecondStats, VersionStats};
+use crate::schedule::SendSlot;
 
 /// Whether the real send time is recorded beside the intended one, which are the same in a closed loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Loop {
+pub(crate) enum LoopKind {
     Closed,
     Open,
 }
 
 /// Whether the latencies of each second are kept, to be added to those of other processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Detail {
+pub(crate) enum LatencyDetail {
     Percentiles,
     Distributions,
 }
 
 /// An operation that was answered.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Answer {
-    pub(crate) kind: Kind,
-    pub(crate) turn: Turn,
+pub(crate) struct CompletedOp {
+    pub(crate) kind: OpKind,
+    pub(crate) slot: SendSlot,
     /// When it was really sent.
     pub(crate) sent: Instant,
-    pub(crate) answered: Instant,
+    pub(crate) completed: Instant,
     /// The error's name.
     pub(crate) error: Option<&'static str>,
 }
@@ -38,50 +38,56 @@ pub(crate) struct Answer {
 /// Counts of one process.
 #[derive(Debug)]
 pub(crate) struct Recorder {
-    pace: Loop,
-    /// By [`Kind::index`].
-    kinds: [Option<Counts>; Kind::ALL.len()],
-    warmup: Seconds,
-    measured: Seconds,
-    pub(crate) versions: Versions,
+    loop_kind: LoopKind,
+    /// By [`OpKind::index`].
+    kinds: [Option<OpHistograms>; OpKind::ALL.len()],
+    warmup: TimelineRecorder,
+    measured: TimelineRecorder,
+    pub(crate) versions: VersionStats,
 }
 
 #[derive(Debug)]
-struct Counts {
+struct OpHistograms {
     latency: Histogram<u64>,
     service: Histogram<u64>,
     errors: BTreeMap<&'static str, u64>,
 }
 
 impl Recorder {
-    /// For a warmup that begins at `began` and a measured time of so many seconds from `measured_from` on.
-    pub(crate) fn new(pace: Loop, detail: Detail, began: Instant, measured_from: Instant, seconds: u64) -> Self {
+    /// For a warmup that begins at `started_at` and a measured time of so many seconds from `measured_from` on.
+    pub(crate) fn new(
+        loop_kind: LoopKind,
+        detail: LatencyDetail,
+        started_at: Instant,
+        measured_from: Instant,
+        seconds: u64,
+    ) -> Self {
         Self {
-            pace,
-            kinds: [const { None }; Kind::ALL.len()],
-            warmup: Seconds::new(began, u64::MAX, Detail::Percentiles),
-            measured: Seconds::new(measured_from, seconds, detail),
-            versions: Versions::default(),
+            loop_kind,
+            kinds: [const { None }; OpKind::ALL.len()],
+            warmup: TimelineRecorder::new(started_at, u64::MAX, LatencyDetail::Percentiles),
+            measured: TimelineRecorder::new(measured_from, seconds, detail),
+            versions: VersionStats::default(),
         }
     }
 
     /// Counts an answer.
-    pub(crate) fn note(&mut self, answer: Answer) {
-        let Answer { kind, turn, sent, answered, error } = answer;
-        let latency = micros(turn.intended, answered);
-        if !turn.is_measured {
-            return self.warmup.note(answered, latency, error.is_some());
+    pub(crate) fn record(&mut self, op: CompletedOp) {
+        let CompletedOp { kind, slot, sent, completed, error } = op;
+        let latency = micros(slot.intended, completed);
+        if !slot.is_measured {
+            return self.warmup.record(completed, latency, error.is_some());
         }
-        self.measured.note(answered, latency, error.is_some());
+        self.measured.record(completed, latency, error.is_some());
         let counts = self.kinds.get_mut(kind.index()).expect("every kind has a place");
-        let counts = counts.get_or_insert_with(|| Counts {
+        let counts = counts.get_or_insert_with(|| OpHistograms {
             latency: histogram(),
             service: histogram(),
             errors: BTreeMap::new(),
         });
         counts.latency.saturating_record(latency);
-        if self.pace == Loop::Open {
-            counts.service.saturating_record(micros(sent, answered));
+        if self.loop_kind == LoopKind::Open {
+            counts.service.saturating_record(micros(sent, completed));
         }
         if let Some(name) = error {
             *counts.errors.entry(name).or_default() += 1;
@@ -89,8 +95,8 @@ impl Recorder {
     }
 
     /// Counts the versions that an answer told of an item; one that has none is no item.
-    pub(crate) fn note_versions(&mut self, turn: Turn, versions: usize) {
-        if turn.is_measured && versions > 0 {
+    pub(crate) fn record_versions(&mut self, slot: SendSlot, versions: usize) {
+        if slot.is_measured && versions > 0 {
             let versions = u64::try_from(versions).unwrap_or(u64::MAX);
             self.versions.answers += 1;
             self.versions.sum += versions;
@@ -99,21 +105,21 @@ impl Recorder {
     }
 
     /// The last whole second of the warmup, or of the measured time.
-    pub(crate) fn last_second(&mut self, is_measured: bool, now: Instant) -> Second {
+    pub(crate) fn last_second(&mut self, is_measured: bool, now: Instant) -> SecondStats {
         if is_measured { self.measured.last(now) } else { self.warmup.last(now) }
     }
 
     /// All that was counted: operations by kind, and second by second.
-    pub(crate) fn finish(self) -> (BTreeMap<String, Operations>, Vec<Second>, Vec<Distribution>) {
-        let operations = Kind::ALL.into_iter().zip(self.kinds).filter_map(|(kind, counts)| {
-            let Counts { latency, service, errors } = counts?;
-            let latency = Distribution::of(&latency);
-            let service = match self.pace {
-                Loop::Closed => latency.clone(),
-                Loop::Open => Distribution::of(&service),
+    pub(crate) fn finish(self) -> (BTreeMap<String, OpStats>, Vec<SecondStats>, Vec<LatencyDistribution>) {
+        let operations = OpKind::ALL.into_iter().zip(self.kinds).filter_map(|(kind, counts)| {
+            let OpHistograms { latency, service, errors } = counts?;
+            let latency = LatencyDistribution::from_histogram(&latency);
+            let service = match self.loop_kind {
+                LoopKind::Closed => latency.clone(),
+                LoopKind::Open => LatencyDistribution::from_histogram(&service),
             };
             let errors = errors.into_iter().map(|(name, count)| (name.to_owned(), count)).collect();
-            Some((kind.name().to_owned(), Operations { count: latency.count(), errors, latency, service }))
+            Some((kind.name().to_owned(), OpStats { count: latency.count(), errors, latency, service }))
         });
         let operations = operations.collect();
         let (seconds, distributions) = self.measured.finish();
@@ -124,32 +130,32 @@ impl Recorder {
 /// Second by second. Answers after the last one count in it: they were asked for in the measured time, and a row for
 /// the few milliseconds of the end would look like a dip.
 #[derive(Debug)]
-struct Seconds {
-    began: Instant,
+struct TimelineRecorder {
+    started_at: Instant,
     limit: u64,
     current: u64,
     latency: Histogram<u64>,
     errors: u64,
-    done: Vec<Second>,
-    detail: Detail,
-    distributions: Vec<Distribution>,
+    done: Vec<SecondStats>,
+    detail: LatencyDetail,
+    distributions: Vec<LatencyDistribution>,
 }
 
-impl Seconds {
-    fn new(began: Instant, limit: u64, detail: Detail) -> Self {
+impl TimelineRecorder {
+    fn new(started_at: Instant, limit: u64, detail: LatencyDetail) -> Self {
         let (latency, limit) = (histogram(), limit.max(1));
-        Self { began, limit, current: 0, latency, errors: 0, done: Vec::new(), detail, distributions: Vec::new() }
+        Self { started_at, limit, current: 0, latency, errors: 0, done: Vec::new(), detail, distributions: Vec::new() }
     }
 
-    fn note(&mut self, answered: Instant, latency: u64, is_error: bool) {
-        self.advance(answered);
+    fn record(&mut self, completed: Instant, latency: u64, is_error: bool) {
+        self.advance(completed);
         self.latency.saturating_record(latency);
         self.errors += u64::from(is_error);
     }
 
     /// Closes the seconds that are over.
     fn advance(&mut self, now: Instant) {
-        let second = now.saturating_duration_since(self.began).as_secs().min(self.limit - 1);
+        let second = now.saturating_duration_since(self.started_at).as_secs().min(self.limit - 1);
         while self.current < second {
             self.close();
         }
@@ -157,7 +163,7 @@ impl Seconds {
 
     fn close(&mut self) {
         let Self { latency, errors, .. } = self;
-        self.done.push(Second {
+        self.done.push(SecondStats {
             at: self.current,
             operations: latency.len(),
             errors: std::mem::take(errors),
@@ -165,19 +171,19 @@ impl Seconds {
             p99_us: latency.value_at_quantile(0.99),
             max_us: latency.max(),
         });
-        if self.detail == Detail::Distributions {
-            self.distributions.push(Distribution::of(latency));
+        if self.detail == LatencyDetail::Distributions {
+            self.distributions.push(LatencyDistribution::from_histogram(latency));
         }
         latency.reset();
         self.current += 1;
     }
 
-    fn last(&mut self, now: Instant) -> Second {
+    fn last(&mut self, now: Instant) -> SecondStats {
         self.advance(now);
         self.done.last().cloned().unwrap_or_default()
     }
 
-    fn finish(mut self) -> (Vec<Second>, Vec<Distribution>) {
+    fn finish(mut self) -> (Vec<SecondStats>, Vec<LatencyDistribution>) {
         while self.current < self.limit {
             self.close();
         }
@@ -200,32 +206,32 @@ mod tests {
 
     use super::*;
 
-    fn answer(began: Instant, intended_ms: u64, sent_ms: u64, answered_ms: u64) -> Answer {
-        let at = |ms| began + Duration::from_millis(ms);
-        let turn = Turn { intended: at(intended_ms), taken: at(sent_ms), is_measured: true };
-        Answer { kind: Kind::Put, turn, sent: at(sent_ms), answered: at(answered_ms), error: None }
+    fn completed_op(started_at: Instant, intended_ms: u64, sent_ms: u64, completed_ms: u64) -> CompletedOp {
+        let at = |ms| started_at + Duration::from_millis(ms);
+        let slot = SendSlot { intended: at(intended_ms), taken: at(sent_ms), is_measured: true };
+        CompletedOp { kind: OpKind::Put, slot, sent: at(sent_ms), completed: at(completed_ms), error: None }
     }
 
     #[test]
     fn latency_counts_from_the_intended_time_and_service_from_the_real_one() {
-        let began = Instant::now();
-        let mut recorder = Recorder::new(Loop::Open, Detail::Percentiles, began, began, 10);
-        recorder.note(answer(began, 100, 900, 950));
+        let started_at = Instant::now();
+        let mut recorder = Recorder::new(LoopKind::Open, LatencyDetail::Percentiles, started_at, started_at, 10);
+        recorder.record(completed_op(started_at, 100, 900, 950));
         let (operations, ..) = recorder.finish();
         let put = &operations["put"];
         assert!(put.latency.max().abs_diff(850_000) < 1000 && put.service.max().abs_diff(50_000) < 100, "{put:?}");
-        let mut recorder = Recorder::new(Loop::Closed, Detail::Percentiles, began, began, 10);
-        recorder.note(answer(began, 100, 100, 150));
+        let mut recorder = Recorder::new(LoopKind::Closed, LatencyDetail::Percentiles, started_at, started_at, 10);
+        recorder.record(completed_op(started_at, 100, 100, 150));
         let (operations, ..) = recorder.finish();
         assert_eq!(operations["put"].latency, operations["put"].service);
     }
 
     #[test]
     fn errors_are_latencies_too_and_have_names() {
-        let began = Instant::now();
-        let mut recorder = Recorder::new(Loop::Closed, Detail::Percentiles, began, began, 2);
-        recorder.note(Answer { error: Some("unanswered"), ..answer(began, 0, 0, 1500) });
-        recorder.note(answer(began, 0, 0, 10));
+        let started_at = Instant::now();
+        let mut recorder = Recorder::new(LoopKind::Closed, LatencyDetail::Percentiles, started_at, started_at, 2);
+        recorder.record(CompletedOp { error: Some("unanswered"), ..completed_op(started_at, 0, 0, 1500) });
+        recorder.record(completed_op(started_at, 0, 0, 10));
         let (operations, seconds, _) = recorder.finish();
         let put = &operations["put"];
         assert_eq!((put.count, put.errors["unanswered"]), (2, 1));
@@ -235,10 +241,10 @@ mod tests {
 
     #[test]
     fn a_standstill_is_seconds_of_nothing_and_the_end_is_no_dip() {
-        let began = Instant::now();
-        let mut recorder = Recorder::new(Loop::Closed, Detail::Distributions, began, began, 4);
-        for answered in [10, 20, 3_100, 4_600] {
-            recorder.note(answer(began, 0, 0, answered));
+        let started_at = Instant::now();
+        let mut recorder = Recorder::new(LoopKind::Closed, LatencyDetail::Distributions, started_at, started_at, 4);
+        for completed in [10, 20, 3_100, 4_600] {
+            recorder.record(completed_op(started_at, 0, 0, completed));
         }
         let (_, seconds, distributions) = recorder.finish();
         let counts: Vec<(u64, u64)> = seconds.iter().map(|second| (second.at, second.operations)).collect();
@@ -249,14 +255,14 @@ mod tests {
 
     #[test]
     fn warmup_is_shown_and_not_counted() {
-        let began = Instant::now();
-        let from = began + Duration::from_secs(2);
-        let mut recorder = Recorder::new(Loop::Closed, Detail::Percentiles, began, from, 1);
-        let mut early = answer(began, 0, 0, 300);
-        early.turn.is_measured = false;
-        recorder.note(early);
-        recorder.note_versions(early.turn, 5);
-        assert_eq!(recorder.last_second(false, began + Duration::from_millis(1001)).operations, 1);
+        let started_at = Instant::now();
+        let from = started_at + Duration::from_secs(2);
+        let mut recorder = Recorder::new(LoopKind::Closed, LatencyDetail::Percentiles, started_at, from, 1);
+        let mut early = completed_op(started_at, 0, 0, 300);
+        early.slot.is_measured = false;
+        recorder.record(early);
+        recorder.record_versions(early.slot, 5);
+        assert_eq!(recorder.last_second(false, started_at + Duration::from_millis(1001)).operations, 1);
         let (operations, seconds, _) = recorder.finish();
         assert!(operations.is_empty() && seconds.iter().all(|second| second.operations == 0));
     }

@@ -11,13 +11,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-pub(super) use connection::Connection;
+pub(super) use connection::RedisConnection;
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, random_cluster, random_node};
 use quorate_pki::tls::{TlsError, client_config};
-use quorate_pki::{Authority, Expected, Moment, Role};
+use quorate_pki::{Authority, CertTime, ExpectedNode, Role};
 
-use crate::cluster::{LocalError, OwnDirectory, Ports, SERVING_WITHIN, Server, TRY_AGAIN, credentials, watched};
-use crate::observer::Watched;
+use crate::cluster::{
+    LocalClusterError, PortBlock, RETRY_INTERVAL, STARTUP_TIMEOUT, ScratchDir, ServerProcess, issue_credentials,
+    monitored_process,
+};
+use crate::observer::MonitoredProcess;
 
 mod connection;
 
@@ -41,7 +44,7 @@ pub enum RedisError {
     Missing { program: PathBuf, source: io::Error },
     /// Processes, files and certificates.
     #[error(transparent)]
-    Local(#[from] LocalError),
+    Local(#[from] LocalClusterError),
     /// The client's side of TLS.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -58,45 +61,47 @@ const SERVERS: usize = 3;
 
 /// A primary and its replicas. Fields are dropped in this order: processes, files, ports.
 #[derive(Debug)]
-pub struct Redis {
-    servers: Vec<Server>,
-    _dir: OwnDirectory,
+pub struct RedisCluster {
+    servers: Vec<ServerProcess>,
+    _dir: ScratchDir,
     primary: SocketAddr,
     tls: Arc<rustls::ClientConfig>,
-    _ports: Ports,
+    _ports: PortBlock,
 }
 
-impl Redis {
+impl RedisCluster {
     /// Starts the servers, and returns when a write has reached both replicas.
     ///
     /// # Errors
     /// See [`RedisError`].
     pub async fn start(options: &RedisOptions) -> Result<Self, RedisError> {
-        let ports = Ports::take().ok_or(LocalError::Ports)?;
-        let dir = OwnDirectory::make(options.dir.as_deref())?;
+        let ports = PortBlock::reserve().ok_or(LocalClusterError::NoFreePorts)?;
+        let dir = ScratchDir::create(options.dir.as_deref())?;
         let path = dir.path().to_owned();
-        let now = Moment::now();
-        let authority = Authority::create(&path, random_cluster().map_err(LocalError::from)?, AUTHORITY_LIFETIME, now)
-            .map_err(LocalError::from)?;
+        let now = CertTime::now();
+        let authority =
+            Authority::create(&path, random_cluster().map_err(LocalClusterError::from)?, AUTHORITY_LIFETIME, now)
+                .map_err(LocalClusterError::from)?;
         let addresses: Vec<SocketAddr> = (0..SERVERS).map(|server| ports.http(server)).collect();
-        let primary = addresses.first().copied().ok_or(LocalError::Ports)?;
+        let primary = addresses.first().copied().ok_or(LocalClusterError::NoFreePorts)?;
         let mut servers = Vec::new();
         for (address, number) in addresses.iter().zip(1..) {
             let name = format!("r{number}");
-            credentials(&authority, &dir, &name, Role::Node(random_node().map_err(LocalError::from)?))?;
-            let own = path.join(format!("{name}.data"));
-            std::fs::create_dir(&own).map_err(|source| LocalError::File { path: own.clone(), source })?;
+            issue_credentials(&authority, &dir, &name, Role::Node(random_node().map_err(LocalClusterError::from)?))?;
+            let data_dir = path.join(format!("{name}.data"));
+            std::fs::create_dir(&data_dir)
+                .map_err(|source| LocalClusterError::File { path: data_dir.clone(), source })?;
             let primary = (*address != primary).then_some(primary);
-            dir.write(&format!("{name}.conf"), &configuration(&path, &name, *address, primary, options.fsync))?;
+            dir.write(&format!("{name}.conf"), &render_config(&path, &name, *address, primary, options.fsync))?;
             let config = path.join(format!("{name}.conf"));
-            servers.push(Server::other(&name, &options.program, vec![config.into()], &path));
+            servers.push(ServerProcess::with_arguments(&name, &options.program, vec![config.into()], &path));
         }
-        let client = credentials(&authority, &dir, "client", Role::Client("bench".to_owned()))?;
-        let tls = Arc::new(client_config(&client, b"redis", Expected::AnyNode)?);
+        let client = issue_credentials(&authority, &dir, "client", Role::Client("bench".to_owned()))?;
+        let tls = Arc::new(client_config(&client, b"redis", ExpectedNode::AnyNode)?);
         let mut redis = Self { servers, _dir: dir, primary, tls, _ports: ports };
         for server in &mut redis.servers {
             server.start().map_err(|error| match error {
-                LocalError::Start { program, source } => RedisError::Missing { program, source },
+                LocalClusterError::Start { program, source } => RedisError::Missing { program, source },
                 error => error.into(),
             })?;
         }
@@ -105,21 +110,21 @@ impl Redis {
     }
 
     async fn wait_until_serving(&mut self) -> Result<(), RedisError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let replicas = u8::try_from(SERVERS - 1).unwrap_or(u8::MAX);
         loop {
-            self.check()?;
-            let asked = async { self.connect().await?.set(b"ready", &Bytes::from_static(b"?"), replicas).await };
-            let last = match asked.await {
+            self.check_alive()?;
+            let probe = async { self.connect().await?.set(b"ready", &Bytes::from_static(b"?"), replicas).await };
+            let last = match probe.await {
                 Ok(count) if count == u64::from(replicas) => return Ok(()),
                 Ok(count) => format!("{count} of {replicas} replicas had a write"),
                 Err(error) => error.to_string(),
             };
-            if began.elapsed() > SERVING_WITHIN {
-                let log = self.servers.iter().map(Server::last_words).collect::<Vec<_>>().join("; ");
-                return Err(RedisError::NotServing { within: SERVING_WITHIN, last, log });
+            if started_at.elapsed() > STARTUP_TIMEOUT {
+                let log = self.servers.iter().map(ServerProcess::log_tail).collect::<Vec<_>>().join("; ");
+                return Err(RedisError::NotServing { within: STARTUP_TIMEOUT, last, log });
             }
-            tokio::time::sleep(TRY_AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -127,31 +132,32 @@ impl Redis {
     ///
     /// # Errors
     /// What it said last.
-    pub fn check(&mut self) -> Result<(), LocalError> {
-        self.servers.iter_mut().try_for_each(Server::check)
+    pub fn check_alive(&mut self) -> Result<(), LocalClusterError> {
+        self.servers.iter_mut().try_for_each(ServerProcess::check_alive)
     }
 
     /// The processes that run.
     #[must_use]
-    pub fn watched(&self) -> Vec<Watched> {
-        self.servers.iter().filter_map(watched).collect()
+    pub fn monitored_processes(&self) -> Vec<MonitoredProcess> {
+        self.servers.iter().filter_map(monitored_process).collect()
     }
 
     /// A connection to the primary.
-    pub(crate) async fn connect(&self) -> io::Result<Connection> {
-        Connection::open(self.primary, self.tls.clone()).await
+    pub(crate) async fn connect(&self) -> io::Result<RedisConnection> {
+        RedisConnection::open(self.primary, self.tls.clone()).await
     }
 }
 
 /// No snapshots beside the log: ours makes none either.
-fn configuration(dir: &Path, name: &str, address: SocketAddr, primary: Option<SocketAddr>, fsync: &str) -> String {
+fn render_config(dir: &Path, name: &str, address: SocketAddr, primary: Option<SocketAddr>, fsync: &str) -> String {
     let (dir, port, ip) = (dir.display(), address.port(), address.ip());
-    let follows = primary.map(|primary| format!("replicaof {} {}\n", primary.ip(), primary.port())).unwrap_or_default();
+    let replica_of =
+        primary.map(|primary| format!("replicaof {} {}\n", primary.ip(), primary.port())).unwrap_or_default();
     format!(
         "bind {ip}\nport 0\ntls-port {port}\ntls-cert-file {dir}/{name}.crt\ntls-key-file {dir}/{name}.key\n\
          tls-ca-cert-file {dir}/{CERTIFICATE_FILE}\ntls-auth-clients yes\ntls-replication yes\ndaemonize no\n\
          logfile /dev/stderr\nloglevel warning\ndir {dir}/{name}.data\nsave \"\"\nappendonly yes\n\
-         appendfsync {fsync}\nrepl-diskless-sync-delay 0\n{follows}"
+         appendfsync {fsync}\nrepl-diskless-sync-delay 0\n{replica_of}"
     )
 }
 
@@ -162,8 +168,8 @@ mod tests {
     #[tokio::test]
     async fn missing_redis_says_how_to_get_it() {
         let program = PathBuf::from("/nonexistent/redis-server");
-        let refused = Redis::start(&RedisOptions { program, dir: None, fsync: "everysec" }).await;
-        let text = refused.expect_err("there is none").to_string();
+        let result = RedisCluster::start(&RedisOptions { program, dir: None, fsync: "everysec" }).await;
+        let text = result.expect_err("there is none").to_string();
         assert!(text.contains("/nonexistent/redis-server") && text.contains("apt install redis-server"), "{text}");
     }
 }

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use crate::settings::Settings;
+use crate::settings::RunSettings;
 
 /// Raised when a field changes its meaning.
 pub const REPORT_FORMAT: u32 = 1;
 /// Longest latency that is told apart, microseconds: a minute, the longest that a request may take.
 pub const LATENCY_MAX_US: u64 = 60_000_000;
 /// The kind under which the sum over all kinds of operations stands.
-pub const ALL: &str = "all";
+pub const ALL_OPERATIONS: &str = "all";
 
 /// One report: what was measured where, in one or several runs.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -29,18 +29,19 @@ pub struct Report {
     /// Version and commit of the generator.
     pub program: String,
     /// What it ran on.
-    pub machine: Machine,
+    pub machine: MachineInfo,
     /// What was asked.
-    pub cluster: Cluster,
+    pub cluster: ClusterInfo,
     /// The runs, in the order in which they were made.
-    pub runs: Vec<Run>,
+    pub runs: Vec<RunReport>,
     /// The limit of this machine, measured beside the runs.
-    pub floor: Option<Floor>,
+    #[serde(rename = "floor")]
+    pub baseline: Option<Baseline>,
 }
 
 /// The machine of the generator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
+pub struct MachineInfo {
     /// The processor's name.
     pub cpu: String,
     /// Processors that the generator may use.
@@ -53,7 +54,7 @@ pub struct Machine {
 
 /// The cluster that was asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cluster {
+pub struct ClusterInfo {
     /// Nodes on its roster.
     pub nodes: usize,
     /// Partitions of the cluster's keys.
@@ -72,30 +73,31 @@ pub struct Cluster {
 
 /// What one run was asked to do, and what came of it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Run {
+pub struct RunReport {
     /// Such as `put 1024 B, 256 in flight`: what a comparison matches by.
     pub name: String,
     /// What was asked for.
-    pub settings: Settings,
+    pub settings: RunSettings,
     /// Measured time, seconds.
     pub seconds: f64,
-    /// What became of the operations, by kind; [`ALL`] is their sum.
-    pub operations: BTreeMap<String, Operations>,
+    /// What became of the operations, by kind; [`ALL_OPERATIONS`] is their sum.
+    pub operations: BTreeMap<String, OpStats>,
     /// Every process that worked for the run: servers on this machine, and the generator.
-    pub processes: Vec<Process>,
+    pub processes: Vec<ProcessStats>,
     /// Share of the machine's processor time that anything else took, 0 to 1, as far as the system tells.
     #[serde(default)]
-    pub others: Option<f64>,
+    #[serde(rename = "others")]
+    pub background_load: Option<f64>,
     /// Second by second.
-    pub timeline: Vec<Second>,
+    pub timeline: Vec<SecondStats>,
     /// What was done to the cluster meanwhile.
-    pub events: Vec<Event>,
+    pub events: Vec<FaultEvent>,
     /// Versions per item, as reads and writes found them.
-    pub versions: Versions,
+    pub versions: VersionStats,
     /// What checking the values found.
-    pub verification: Option<Verification>,
+    pub verification: Option<VerificationStats>,
     /// Whether an open loop kept its schedule.
-    pub schedule: Option<Schedule>,
+    pub schedule: Option<ScheduleStats>,
     /// Why the run says nothing; empty for a valid one.
     pub invalid: Vec<String>,
     /// What a reader should know.
@@ -104,25 +106,25 @@ pub struct Run {
 
 /// What became of the operations of one kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Operations {
+pub struct OpStats {
     /// Answered, errors included.
     pub count: u64,
     /// Errors by their name; timeouts are among them.
     pub errors: BTreeMap<String, u64>,
     /// From the intended send time (open loop) or the real one (closed loop) to the answer; errors are in it.
-    pub latency: Distribution,
+    pub latency: LatencyDistribution,
     /// From the real send time to the answer.
-    pub service: Distribution,
+    pub service: LatencyDistribution,
 }
 
 /// Latencies as counts: `(microseconds, how many)`, rising.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Distribution(pub Vec<(u64, u64)>);
+pub struct LatencyDistribution(pub Vec<(u64, u64)>);
 
 /// A process that worked for a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Process {
+pub struct ProcessStats {
     /// The node's name, or `client`.
     pub name: String,
     /// A node of the cluster, not a generator.
@@ -137,7 +139,7 @@ pub struct Process {
 
 /// One second of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Second {
+pub struct SecondStats {
     /// Seconds since the measured time began.
     pub at: u64,
     /// Answered in it, errors included.
@@ -154,7 +156,7 @@ pub struct Second {
 
 /// Something that was done to the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Event {
+pub struct FaultEvent {
     /// Seconds since the measured time began.
     pub at: f64,
     /// Such as `kill n2`.
@@ -163,7 +165,7 @@ pub struct Event {
 
 /// Versions per item, as answers told them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Versions {
+pub struct VersionStats {
     /// Answers that told a number of versions.
     pub answers: u64,
     /// Sum of the numbers.
@@ -174,7 +176,7 @@ pub struct Versions {
 
 /// What checking values against acknowledged writes found.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Verification {
+pub struct VerificationStats {
     /// Reads that were checked.
     pub checked: u64,
     /// Values that nobody wrote under this key, or whose bytes are not what was written.
@@ -187,7 +189,7 @@ pub struct Verification {
 
 /// Whether an open loop kept its schedule.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Schedule {
+pub struct ScheduleStats {
     /// Requests per second that were intended.
     pub offered: f64,
     /// Requests sent more than a millisecond after their time, for the generator was busy or its bound reached.
@@ -200,14 +202,14 @@ pub struct Schedule {
 
 /// What this machine could do without a database, measured beside the runs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Floor {
+pub struct Baseline {
     /// The steps, one a combination of value size, frames in flight and so on.
-    pub steps: Vec<FloorStep>,
+    pub steps: Vec<BaselineStep>,
 }
 
 /// One measured limit.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct FloorStep {
+pub struct BaselineStep {
     /// `put` or `get`.
     pub operation: String,
     /// Bytes of a value.
@@ -216,7 +218,8 @@ pub struct FloorStep {
     pub in_flight: usize,
     /// Frames in flight on one lane, when each node coordinates its share of the requests.
     #[serde(default)]
-    pub lane_frames: usize,
+    #[serde(rename = "lane_frames")]
+    pub stream_frames: usize,
     /// CPU of one quinn round trip with these frames, both ends, microseconds.
     pub echo_us: f64,
     /// Round trips per second.
@@ -229,10 +232,10 @@ pub struct FloorStep {
     pub operation_us: f64,
 }
 
-impl Distribution {
+impl LatencyDistribution {
     /// Counts of a histogram.
     #[must_use]
-    pub fn of(histogram: &Histogram<u64>) -> Self {
+    pub fn from_histogram(histogram: &Histogram<u64>) -> Self {
         let counts = histogram.iter_recorded();
         Self(counts.map(|step| (step.value_iterated_to(), step.count_since_last_iteration())).collect())
     }
@@ -245,11 +248,11 @@ impl Distribution {
 
     /// The smallest value that so great a share (0 to 1) does not exceed, microseconds; 0 of nothing.
     #[must_use]
-    pub fn quantile(&self, share: f64) -> u64 {
-        let (mut seen, wanted) = (0, (self.count() as f64 * share).ceil().max(1.0));
+    pub fn quantile(&self, quantile: f64) -> u64 {
+        let (mut seen, rank) = (0, (self.count() as f64 * quantile).ceil().max(1.0));
         for (value, count) in &self.0 {
             seen += count;
-            if seen as f64 >= wanted {
+            if seen as f64 >= rank {
                 return *value;
             }
         }
@@ -270,7 +273,7 @@ impl Distribution {
     }
 
     /// Adds another's counts.
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         let mut counts: BTreeMap<u64, u64> = self.0.iter().copied().collect();
         for (value, count) in &other.0 {
             *counts.entry(*value).or_default() += count;
@@ -279,33 +282,35 @@ impl Distribution {
     }
 }
 
-impl Run {
+impl RunReport {
     /// The sum over all kinds of operations.
     ///
     /// # Errors
     /// The text of a report that has none: it was not written by this program.
-    pub fn all(&self) -> Result<&Operations, String> {
-        self.operations.get(ALL).ok_or_else(|| format!("the run {:?} has no sum of its operations", self.name))
+    pub fn all(&self) -> Result<&OpStats, String> {
+        self.operations
+            .get(ALL_OPERATIONS)
+            .ok_or_else(|| format!("the run {:?} has no sum of its operations", self.name))
     }
 
     /// Answers without an error per second.
     #[must_use]
     pub fn rate(&self) -> f64 {
-        let all = self.operations.get(ALL);
-        let good = all.map_or(0, |all| all.count.saturating_sub(all.errors.values().sum()));
-        good as f64 / self.seconds.max(0.001)
+        let all = self.operations.get(ALL_OPERATIONS);
+        let successes = all.map_or(0, |all| all.count.saturating_sub(all.errors.values().sum()));
+        successes as f64 / self.seconds.max(0.001)
     }
 
     /// CPU of servers (or of generators) per answered operation, microseconds.
     #[must_use]
     pub fn cpu_us(&self, servers: bool) -> f64 {
         let used: u64 = self.processes.iter().filter(|p| p.is_server == servers).map(|p| p.cpu_us).sum();
-        let count = self.operations.get(ALL).map_or(0, |all| all.count);
+        let count = self.operations.get(ALL_OPERATIONS).map_or(0, |all| all.count);
         used as f64 / (count as f64).max(1.0)
     }
 }
 
-impl Verification {
+impl VerificationStats {
     /// Whether everything was as it was written.
     #[must_use]
     pub const fn is_clean(&self) -> bool {
@@ -313,7 +318,7 @@ impl Verification {
     }
 
     /// Adds another process's.
-    pub(crate) const fn add(&mut self, other: &Self) {
+    pub(crate) const fn merge(&mut self, other: &Self) {
         self.checked += other.checked;
         self.wrong += other.wrong;
         self.stale += other.stale;

@@ -24,7 +24,7 @@ pub enum ReportFileError {
         "{} has format {found}, and this quorate reads format {REPORT_FORMAT}; a newer quorate wrote it: use that one",
         path.display()
     )]
-    Newer { path: PathBuf, found: u32 },
+    UnsupportedFormat { path: PathBuf, found: u32 },
     /// A report that is larger than any run makes one.
     #[error("{} has {found} bytes, and a report has at most {REPORT_BYTES_MAX}", path.display())]
     TooLarge { path: PathBuf, found: u64 },
@@ -35,7 +35,7 @@ pub const REPORT_BYTES_MAX: u64 = 512 * 1024 * 1024;
 
 /// The field that every format has.
 #[derive(Deserialize)]
-struct Format {
+struct FormatHeader {
     format: u32,
 }
 
@@ -52,14 +52,14 @@ impl Report {
 
     /// Takes a report from bytes; the path is for errors.
     fn parse(path: &Path, bytes: &[u8]) -> Result<Self, ReportFileError> {
-        let not_one =
+        let not_report =
             |error: serde_json::Error| ReportFileError::NotReport { path: path.to_owned(), reason: error.to_string() };
         // First the number alone: what follows may be of a shape that is not known yet.
-        let Format { format } = serde_json::from_slice(bytes).map_err(not_one)?;
+        let FormatHeader { format } = serde_json::from_slice(bytes).map_err(not_report)?;
         if format > REPORT_FORMAT {
-            return Err(ReportFileError::Newer { path: path.to_owned(), found: format });
+            return Err(ReportFileError::UnsupportedFormat { path: path.to_owned(), found: format });
         }
-        let report: Self = serde_json::from_slice(bytes).map_err(not_one)?;
+        let report: Self = serde_json::from_slice(bytes).map_err(not_report)?;
         // Percentiles are read off counts that rise; a report whose counts do not was not written by this program.
         for run in &report.runs {
             for operations in run.operations.values() {
@@ -101,7 +101,7 @@ mod tests {
     fn report_comes_back_as_it_went() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new/report.json");
-        let report = fixtures::report(vec![fixtures::eventful_run()]);
+        let report = fixtures::report(vec![fixtures::run_with_faults()]);
         report.write(&path).unwrap();
         assert_eq!(Report::read(&path).unwrap(), report);
     }
@@ -109,12 +109,12 @@ mod tests {
     #[test]
     fn what_is_no_report_is_told_with_file_and_way_out() {
         let path = Path::new("a.json");
-        let refused = |text: &str| Report::parse(path, text.as_bytes()).unwrap_err().to_string();
-        let error = refused("{\"format\": 1, \"runs\": 3}");
+        let error_for = |text: &str| Report::parse(path, text.as_bytes()).unwrap_err().to_string();
+        let error = error_for("{\"format\": 1, \"runs\": 3}");
         assert!(error.starts_with("a.json is no report of `quorate bench`: ") && error.contains("--out"), "{error}");
-        assert!(refused("").contains("EOF"), "{}", refused(""));
-        assert!(refused("[1, 2]").contains("a.json"));
-        let newer = refused("{\"format\": 99, \"something\": \"else\"}");
+        assert!(error_for("").contains("EOF"), "{}", error_for(""));
+        assert!(error_for("[1, 2]").contains("a.json"));
+        let newer = error_for("{\"format\": 99, \"something\": \"else\"}");
         assert!(newer.contains("format 99") && newer.contains("use that one"), "{newer}");
         let missing = Report::read(Path::new("/nonexistent/a.json")).unwrap_err().to_string();
         assert!(missing.starts_with("/nonexistent/a.json: "), "{missing}");

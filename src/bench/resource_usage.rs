@@ -10,31 +10,31 @@ use std::time::Duration;
 use procfs::ProcResult;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::observer::Watched;
-use crate::report::Process;
+use crate::observer::MonitoredProcess;
+use crate::report::ProcessStats;
 
 /// Linux shows 100 ticks a second to programs, whatever it counts inside.
 const TICK_US: u64 = 10_000;
 
 /// Processes, from the beginning of the measured time to its end.
 #[derive(Debug, Default)]
-pub(crate) struct Usage {
-    charged: Vec<Charged>,
+pub(crate) struct UsageTracker {
+    tracked: Vec<TrackedProcess>,
     /// Processes that were not there, and why.
-    pub(crate) missed: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 #[derive(Debug)]
-struct Charged {
-    watched: Watched,
-    begin: Sample,
+struct TrackedProcess {
+    process: MonitoredProcess,
+    first: UsageSample,
     /// What was seen last: a process may end before the run does.
-    last: Sample,
+    last: UsageSample,
 }
 
 /// What a process has used so far.
 #[derive(Debug, Clone, Default)]
-struct Sample {
+struct UsageSample {
     /// Whole process, in steps of a tick, microseconds.
     ticks_us: u64,
     /// Nanoseconds by thread; empty when only a glance was taken.
@@ -43,17 +43,19 @@ struct Sample {
     memory_peak_bytes: u64,
 }
 
-impl Usage {
+impl UsageTracker {
     /// The measured time begins.
-    pub(crate) fn begin(watched: &[Watched]) -> Self {
+    pub(crate) fn start(monitored: &[MonitoredProcess]) -> Self {
         let mut usage = Self::default();
-        for watched in watched {
-            match Sample::take(watched.pid) {
-                Ok(begin) => {
-                    usage.charged.push(Charged { watched: watched.clone(), last: begin.clone(), begin });
+        for monitored in monitored {
+            match UsageSample::read_full(monitored.pid) {
+                Ok(first) => {
+                    usage.tracked.push(TrackedProcess { process: monitored.clone(), last: first.clone(), first });
                 }
                 Err(error) => {
-                    usage.missed.push(format!("{} (process {}) is not charged: {error}", watched.name, watched.pid));
+                    usage
+                        .warnings
+                        .push(format!("{} (process {}) is not charged: {error}", monitored.name, monitored.pid));
                 }
             }
         }
@@ -61,37 +63,41 @@ impl Usage {
     }
 
     /// Processes that began after the measured time did: all that they use is charged.
-    pub(crate) fn add(&mut self, appeared: Vec<Watched>) {
-        for watched in appeared {
-            if !self.charged.iter().any(|charged| charged.watched.pid == watched.pid) {
-                self.charged.push(Charged { watched, begin: Sample::default(), last: Sample::default() });
+    pub(crate) fn add(&mut self, new_processes: Vec<MonitoredProcess>) {
+        for monitored in new_processes {
+            if !self.tracked.iter().any(|tracked| tracked.process.pid == monitored.pid) {
+                self.tracked.push(TrackedProcess {
+                    process: monitored,
+                    first: UsageSample::default(),
+                    last: UsageSample::default(),
+                });
             }
         }
     }
 
     /// The same after a look, taken now and then for processes that may end.
-    pub(crate) fn after_a_glance(mut self) -> Self {
-        for charged in &mut self.charged {
+    pub(crate) fn refresh(mut self) -> Self {
+        for tracked in &mut self.tracked {
             // One that has ended keeps what was seen last.
-            if let Ok(sample) = Sample::glance(charged.watched.pid) {
-                charged.last = sample;
+            if let Ok(sample) = UsageSample::read_summary(tracked.process.pid) {
+                tracked.last = sample;
             }
         }
         self
     }
 
     /// The measured time is over: what each name has used.
-    pub(crate) fn finish(mut self) -> (Vec<Process>, Vec<String>) {
-        let mut processes: Vec<Process> = Vec::new();
-        for charged in &mut self.charged {
-            if let Ok(sample) = Sample::take(charged.watched.pid) {
-                charged.last = sample;
+    pub(crate) fn finish(mut self) -> (Vec<ProcessStats>, Vec<String>) {
+        let mut processes: Vec<ProcessStats> = Vec::new();
+        for tracked in &mut self.tracked {
+            if let Ok(sample) = UsageSample::read_full(tracked.process.pid) {
+                tracked.last = sample;
             }
-            let Charged { watched, begin, last } = charged;
-            let used = Process {
-                name: watched.name.clone(),
-                is_server: watched.is_server,
-                cpu_us: begin.used_until(last),
+            let TrackedProcess { process: monitored, first, last } = tracked;
+            let used = ProcessStats {
+                name: monitored.name.clone(),
+                is_server: monitored.is_server,
+                cpu_us: first.cpu_us_until(last),
                 memory_bytes: last.memory_bytes,
                 memory_peak_bytes: last.memory_peak_bytes,
             };
@@ -104,14 +110,14 @@ impl Usage {
                 None => processes.push(used),
             }
         }
-        (processes, self.missed)
+        (processes, self.warnings)
     }
 }
 
-impl Sample {
+impl UsageSample {
     /// Everything, each thread by itself.
-    fn take(pid: u32) -> ProcResult<Self> {
-        let mut sample = Self::glance(pid)?;
+    fn read_full(pid: u32) -> ProcResult<Self> {
+        let mut sample = Self::read_summary(pid)?;
         // A thread may end between the list and the look; its time stays in the ticks.
         for thread in process(pid)?.tasks()?.flatten() {
             if let Ok(times) = thread.schedstat() {
@@ -122,7 +128,7 @@ impl Sample {
     }
 
     /// Without the threads: two small files.
-    fn glance(pid: u32) -> ProcResult<Self> {
+    fn read_summary(pid: u32) -> ProcResult<Self> {
         let process = process(pid)?;
         let (stat, status) = (process.stat()?, process.status()?);
         Ok(Self {
@@ -134,7 +140,7 @@ impl Sample {
     }
 
     /// CPU between two samples, microseconds.
-    fn used_until(&self, later: &Self) -> u64 {
+    fn cpu_us_until(&self, later: &Self) -> u64 {
         let ticks = later.ticks_us.saturating_sub(self.ticks_us);
         let since =
             |(thread, time): (&i32, &u64)| time.saturating_sub(self.threads.get(thread).copied().unwrap_or_default());
@@ -149,7 +155,7 @@ fn process(pid: u32) -> ProcResult<procfs::process::Process> {
 }
 
 /// CPU that this process has used, all threads together.
-pub(crate) fn cpu() -> Duration {
+pub(crate) fn process_cpu_time() -> Duration {
     let used = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
 }
@@ -158,22 +164,22 @@ pub(crate) fn cpu() -> Duration {
 mod tests {
     use super::*;
 
-    fn own() -> Watched {
-        Watched { name: "client".to_owned(), pid: std::process::id(), is_server: false }
+    fn own() -> MonitoredProcess {
+        MonitoredProcess { name: "client".to_owned(), pid: std::process::id(), is_server: false }
     }
 
     #[test]
     fn busy_thread_is_charged_also_after_its_end() {
-        let usage = Usage::begin(&[own()]);
-        let used = || Sample::glance(std::process::id()).unwrap().ticks_us;
+        let usage = UsageTracker::start(&[own()]);
+        let used = || UsageSample::read_summary(std::process::id()).unwrap().ticks_us;
         // Until the kernel has counted so much, however many others want the core.
         let busy = std::thread::spawn(move || {
-            let begin = used();
-            while used() < begin + 10 * TICK_US {}
+            let first = used();
+            while used() < first + 10 * TICK_US {}
         });
         busy.join().unwrap();
-        let (processes, missed) = usage.finish();
-        assert!(missed.is_empty(), "{missed:?}");
+        let (processes, warnings) = usage.finish();
+        assert!(warnings.is_empty(), "{warnings:?}");
         assert!(processes[0].cpu_us > 7 * TICK_US, "{processes:?}");
         assert!(processes[0].memory_bytes > 100_000 && processes[0].memory_peak_bytes >= processes[0].memory_bytes);
     }
@@ -181,24 +187,30 @@ mod tests {
     #[test]
     fn threads_that_ended_are_found_in_the_ticks() {
         let threads = |pairs: &[(i32, u64)]| pairs.iter().copied().collect();
-        let begin =
-            Sample { ticks_us: 50_000, threads: threads(&[(1, 40_000_000), (2, 9_000_000)]), ..Sample::default() };
-        let end =
-            Sample { ticks_us: 80_000, threads: threads(&[(1, 72_345_000), (2, 9_000_000)]), ..Sample::default() };
-        assert_eq!(begin.used_until(&end), 32_345);
-        let ended = Sample { ticks_us: 180_000, threads: threads(&[(1, 72_345_000)]), ..Sample::default() };
-        assert_eq!(begin.used_until(&ended), 130_000);
-        let glance = Sample { ticks_us: 180_000, ..Sample::default() };
-        assert_eq!(begin.used_until(&glance), 130_000);
+        let first = UsageSample {
+            ticks_us: 50_000,
+            threads: threads(&[(1, 40_000_000), (2, 9_000_000)]),
+            ..UsageSample::default()
+        };
+        let end = UsageSample {
+            ticks_us: 80_000,
+            threads: threads(&[(1, 72_345_000), (2, 9_000_000)]),
+            ..UsageSample::default()
+        };
+        assert_eq!(first.cpu_us_until(&end), 32_345);
+        let ended = UsageSample { ticks_us: 180_000, threads: threads(&[(1, 72_345_000)]), ..UsageSample::default() };
+        assert_eq!(first.cpu_us_until(&ended), 130_000);
+        let summary = UsageSample { ticks_us: 180_000, ..UsageSample::default() };
+        assert_eq!(first.cpu_us_until(&summary), 130_000);
     }
 
     #[test]
     fn process_that_is_gone_is_told_and_a_node_started_again_is_one() {
-        let gone = Watched { name: "n1".to_owned(), pid: u32::MAX, is_server: true };
-        let mut usage = Usage::begin(&[gone, own()]).after_a_glance();
-        usage.add(vec![own(), Watched { name: "client".to_owned(), pid: u32::MAX, is_server: false }]);
-        let (processes, missed) = usage.finish();
+        let gone = MonitoredProcess { name: "n1".to_owned(), pid: u32::MAX, is_server: true };
+        let mut usage = UsageTracker::start(&[gone, own()]).refresh();
+        usage.add(vec![own(), MonitoredProcess { name: "client".to_owned(), pid: u32::MAX, is_server: false }]);
+        let (processes, warnings) = usage.finish();
         assert_eq!(processes.len(), 1);
-        assert!(missed[0].contains("n1"), "{missed:?}");
+        assert!(warnings[0].contains("n1"), "{warnings:?}");
     }
 }

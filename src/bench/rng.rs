@@ -6,9 +6,9 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 /// A source of random choices.
 #[derive(Debug, Clone)]
-pub(crate) struct Chance(Xoshiro256PlusPlus);
+pub(crate) struct WorkloadRng(Xoshiro256PlusPlus);
 
-impl Chance {
+impl WorkloadRng {
     /// One of the streams of a seed: each process and each use has its own, so that none shifts another.
     pub(crate) fn new(seed: u64, stream: u64) -> Self {
         // An odd constant keeps neighbouring seeds and streams apart; the generator's own seeding mixes the rest.
@@ -16,32 +16,32 @@ impl Chance {
     }
 
     /// Any of the 64-bit numbers, all alike.
-    pub(crate) fn any(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
     /// A number below `bound`, each as often as the others (within 2^-64 of it); 0 when the bound is 0.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        let product = u128::from(self.any()) * u128::from(bound);
+        let product = u128::from(self.next_u64()) * u128::from(bound);
         u64::try_from(product >> 64).expect("the upper half of a product of two u64")
     }
 
     /// A size of a range, both ends included.
-    pub(crate) fn size(&mut self, min: usize, max: usize) -> usize {
+    pub(crate) fn range_inclusive(&mut self, min: usize, max: usize) -> usize {
         let span = u64::try_from(max.saturating_sub(min)).unwrap_or(u64::MAX);
         min.saturating_add(usize::try_from(self.below(span.saturating_add(1))).unwrap_or(0))
     }
 
     /// At least 0 and below 1, in steps of 2^-53.
-    pub(crate) fn unit(&mut self) -> f64 {
+    pub(crate) fn next_f64(&mut self) -> f64 {
         const STEP: f64 = 1.0 / (1_u64 << 53) as f64;
-        (self.any() >> 11) as f64 * STEP
+        (self.next_u64() >> 11) as f64 * STEP
     }
 
     /// The time to the next event of a Poisson process, in units of its mean.
     pub(crate) fn exponential(&mut self) -> f64 {
         // 1 - unit is never 0, whose logarithm is infinite.
-        -(1.0 - self.unit()).ln()
+        -(1.0 - self.next_f64()).ln()
     }
 
     pub(crate) fn fill(&mut self, bytes: &mut [u8]) {
@@ -51,6 +51,6 @@ impl Chance {
 
 /// A number without its fraction; 0 for what is negative or no number.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "such casts stop at the ends of the type")]
-pub(crate) const fn whole(number: f64) -> u64 {
+pub(crate) const fn truncate_to_u64(number: f64) -> u64 {
     number as u64
 }

@@ -1,4 +1,4 @@
-//! One run: the keys are prepared, the load runs for its time, and what came of it is a [`Run`].
+//! One run: the keys are prepared, the load runs for its time, and what came of it is a [`RunReport`].
 //!
 //! ```text
 //!   prepare: load or read all keys --> Items
@@ -18,24 +18,24 @@ use tokio::task::{JoinSet, LocalSet};
 use crate::background_load;
 use crate::contexts::CONTEXTS_MAX;
 use crate::error::LoadError;
-use crate::item_state::{Items, State};
-use crate::key_scan::{Sweep, TICK};
-use crate::keys::KeyChoice;
-use crate::observer::{Phase, Progress, Watch, Watched};
-use crate::recorder::{Detail, Loop, Recorder};
-use crate::report::{Machine, Process, Run};
-use crate::resource_usage::Usage;
-use crate::rng::Chance;
-use crate::schedule::{Arrivals, Turns};
-use crate::settings::Settings;
-use crate::timer::{Alarm, STEP};
-use crate::totals::Tally;
-use crate::values::Values;
-use crate::worker::{Notes, Plan, Session};
-use crate::worker_share::Share;
+use crate::item_state::{ItemState, SharedItemState};
+use crate::key_scan::{KeyScan, PROGRESS_INTERVAL};
+use crate::keys::KeySampler;
+use crate::observer::{MonitoredProcess, RunObserver, RunPhase, RunProgress};
+use crate::recorder::{LatencyDetail, LoopKind, Recorder};
+use crate::report::{MachineInfo, ProcessStats, RunReport};
+use crate::resource_usage::UsageTracker;
+use crate::rng::WorkloadRng;
+use crate::schedule::{Arrivals, Scheduler};
+use crate::settings::RunSettings;
+use crate::timer::{PreciseTimer, WAKE_INTERVAL_MIN};
+use crate::totals::RunTotals;
+use crate::values::ValueGenerator;
+use crate::worker::{OpGenerator, WorkerContext, WriteCounters};
+use crate::worker_share::WorkerShare;
 
 /// The generator's name among the processes of a report.
-pub const CLIENT: &str = "client";
+pub const CLIENT_PROCESS_NAME: &str = "client";
 
 /// How a run finds its keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -48,7 +48,7 @@ pub enum Preparation {
 
 /// Which of the random choices of a seed.
 #[derive(Debug, Clone, Copy)]
-enum Stream {
+enum RngStream {
     Operations,
     Arrivals,
     Loading,
@@ -61,11 +61,11 @@ enum Stream {
 /// Must be awaited on a `current_thread` runtime, the client's own.
 pub async fn prepare(
     client: &Client,
-    settings: &Settings,
+    settings: &RunSettings,
     preparation: Preparation,
-    watch: &mut dyn Watch,
-) -> Result<Items, LoadError> {
-    prepare_share(client, settings, Share::WHOLE, preparation, watch).await
+    observer: &mut dyn RunObserver,
+) -> Result<SharedItemState, LoadError> {
+    prepare_share(client, settings, WorkerShare::ALL, preparation, observer).await
 }
 
 /// Makes one run with this process alone; of several, see [`processes`](crate::multi_process).
@@ -73,225 +73,233 @@ pub async fn prepare(
 /// Must be awaited on a `current_thread` runtime, the client's own, that does nothing else meanwhile.
 pub async fn run(
     client: &Client,
-    settings: &Settings,
-    items: &mut Items,
-    watched: &[Watched],
-    watch: &mut dyn Watch,
-) -> Result<Run, LoadError> {
-    let tally = measure(client, settings, items, Detail::Percentiles, watched, watch).await?;
-    Ok(tally.into_run(settings, Machine::this().cores))
+    settings: &RunSettings,
+    items: &mut SharedItemState,
+    monitored: &[MonitoredProcess],
+    observer: &mut dyn RunObserver,
+) -> Result<RunReport, LoadError> {
+    let totals = measure(client, settings, items, LatencyDetail::Percentiles, monitored, observer).await?;
+    Ok(totals.into_run(settings, MachineInfo::detect().cores))
 }
 
 /// Prepares one process's keys.
 pub(crate) async fn prepare_share(
     client: &Client,
-    settings: &Settings,
-    share: Share,
+    settings: &RunSettings,
+    share: WorkerShare,
     preparation: Preparation,
-    watch: &mut dyn Watch,
-) -> Result<Items, LoadError> {
+    observer: &mut dyn RunObserver,
+) -> Result<SharedItemState, LoadError> {
     settings.check()?;
-    let items = Items(Rc::new(RefCell::new(State::new(settings, share)?)));
-    let sweep = sweep(client, settings, &items);
+    let items = SharedItemState(Rc::new(RefCell::new(ItemState::new(settings, share)?)));
+    let scan = new_key_scan(client, settings, &items);
     let work = async {
         match preparation {
-            Preparation::Load => sweep.load(watch).await?,
-            Preparation::Keep => sweep.adopt(watch).await?,
+            Preparation::Load => scan.load(observer).await?,
+            Preparation::Keep => scan.adopt(observer).await?,
         }
-        sweep.find_inserted().await
+        scan.find_inserted().await
     };
     LocalSet::new().run_until(work).await?;
     Ok(items)
 }
 
-fn sweep(client: &Client, settings: &Settings, items: &Items) -> Rc<Sweep> {
-    Rc::new(Sweep {
+fn new_key_scan(client: &Client, settings: &RunSettings, items: &SharedItemState) -> Rc<KeyScan> {
+    Rc::new(KeyScan {
         client: client.clone(),
         timeout: settings.timeout,
         items: items.0.clone(),
-        values: Values::new(settings.value),
-        chance: RefCell::new(chance(settings, items.0.borrow().share, Stream::Loading)),
+        values: ValueGenerator::new(settings.value),
+        rng: RefCell::new(stream_rng(settings, items.0.borrow().share, RngStream::Loading)),
     })
 }
 
-fn chance(settings: &Settings, share: Share, stream: Stream) -> Chance {
+fn stream_rng(settings: &RunSettings, share: WorkerShare, stream: RngStream) -> WorkloadRng {
     let stream = match stream {
-        Stream::Operations => 0,
-        Stream::Arrivals => 1,
-        Stream::Loading => 2,
-        Stream::Values => 3,
+        RngStream::Operations => 0,
+        RngStream::Arrivals => 1,
+        RngStream::Loading => 2,
+        RngStream::Values => 3,
     };
-    Chance::new(settings.seed, u64::from(share.index) * 4 + stream)
+    WorkloadRng::new(settings.seed, u64::from(share.index) * 4 + stream)
 }
 
 /// Makes one process's part of a run.
 pub(crate) async fn measure(
     client: &Client,
-    settings: &Settings,
-    items: &mut Items,
-    detail: Detail,
-    watched: &[Watched],
-    watch: &mut dyn Watch,
-) -> Result<Tally, LoadError> {
+    settings: &RunSettings,
+    items: &mut SharedItemState,
+    detail: LatencyDetail,
+    monitored: &[MonitoredProcess],
+    observer: &mut dyn RunObserver,
+) -> Result<RunTotals, LoadError> {
     settings.check()?;
     items.0.borrow().check(settings)?;
-    if let Some(ledger) = items.0.borrow_mut().ledger_mut() {
-        ledger.take_found();
+    if let Some(verifier) = items.0.borrow_mut().verifier_mut() {
+        verifier.take_results();
     }
-    LocalSet::new().run_until(measure_here(client, settings, items, detail, watched, watch)).await
+    LocalSet::new().run_until(measure_local(client, settings, items, detail, monitored, observer)).await
 }
 
-async fn measure_here(
+async fn measure_local(
     client: &Client,
-    settings: &Settings,
-    items: &Items,
-    detail: Detail,
-    watched: &[Watched],
-    watch: &mut dyn Watch,
-) -> Result<Tally, LoadError> {
+    settings: &RunSettings,
+    items: &SharedItemState,
+    detail: LatencyDetail,
+    monitored: &[MonitoredProcess],
+    observer: &mut dyn RunObserver,
+) -> Result<RunTotals, LoadError> {
     let share = items.0.borrow().share;
-    let times = Times::from_now(settings);
-    let session = Rc::new(session(client, settings, items, detail, times));
+    let times = RunTimes::from_now(settings);
+    let session = Rc::new(new_session(client, settings, items, detail, times));
     let mut workers = JoinSet::new();
-    for worker in 0..share.of(settings.in_flight) {
+    for worker in 0..share.portion_of(settings.in_flight) {
         let session = session.clone();
         workers.spawn_local(async move {
-            session.work(worker).await;
+            session.run_worker(worker).await;
             Ok(())
         });
     }
-    let alarm = settings.pace.rate().map(|_| Alarm::new()).transpose().map_err(no_timer)?;
-    if let Some(alarm) = alarm {
+    let timer = settings.pace.rate().map(|_| PreciseTimer::new()).transpose().map_err(timer_error)?;
+    if let Some(timer) = timer {
         let session = session.clone();
-        workers.spawn_local(async move { keep_time(&session, &alarm, times.until).await.map_err(no_timer) });
+        workers.spawn_local(async move { run_timer(&session, &timer, times.until).await.map_err(timer_error) });
     }
     if !settings.warmup.is_zero() {
-        tick(&session, Phase::Warmup, times.began, settings.warmup, None, watch).await?;
+        observe_phase(&session, RunPhase::Warmup, times.started_at, settings.warmup, None, observer).await?;
     }
-    watch.began(times.measured_from);
+    observer.on_start(times.measured_from);
     let busy = background_load::busy_us();
-    let usage = Some(blocking(charge(watched, share)).await?);
-    let usage = tick(&session, Phase::Measuring, times.measured_from, settings.duration, usage, watch).await?;
-    let (processes, missed) = match usage {
+    let usage = Some(blocking(usage_sampler(monitored, share)).await?);
+    let usage =
+        observe_phase(&session, RunPhase::Measuring, times.measured_from, settings.duration, usage, observer).await?;
+    let (processes, warnings) = match usage {
         Some(usage) => blocking(move || usage.finish()).await?,
-        None => <(Vec<Process>, Vec<String>)>::default(),
+        None => <(Vec<ProcessStats>, Vec<String>)>::default(),
     };
     let busy_us = background_load::busy_us().zip(busy).map(|(after, before)| after.saturating_sub(before));
-    while let Some(ended) = workers.join_next().await {
+    while let Some(joined) = workers.join_next().await {
         // Without the alarm nobody would be woken any more.
-        ended.map_err(LoadError::panicked)??;
+        joined.map_err(LoadError::panicked)??;
     }
     let session = Rc::into_inner(session).expect("the workers have ended");
-    let mut tally = Tally { busy_us, ..tally(session, processes, missed) };
-    let needs_contexts = settings.mix.writes() && !settings.blind && !settings.replace;
-    if needs_contexts && !items.0.borrow().remembers_all() {
-        tally.warnings.push(format!(
+    let mut totals = RunTotals { busy_us, ..collect_totals(session, processes, warnings) };
+    let needs_contexts = settings.mix.has_writes() && !settings.blind && !settings.replace;
+    if needs_contexts && !items.0.borrow().caches_all_contexts() {
+        totals.warnings.push(format!(
             "the contexts of {CONTEXTS_MAX} keys are remembered, of {}: a write of another key reads first",
             settings.key_count
         ));
     }
     if settings.verify {
-        tally.notes.unread = sweep(client, settings, items).check(watch).await?;
-        let found = items.0.borrow_mut().ledger_mut().map(crate::verify::Ledger::take_found);
-        let (verification, findings) = found.expect("items that were checked to have a ledger");
-        (tally.verification, tally.findings) = (Some(verification), findings);
+        totals.counters.unread = new_key_scan(client, settings, items).verify(observer).await?;
+        let results = items.0.borrow_mut().verifier_mut().map(crate::verify::Verifier::take_results);
+        let (verification, violations) = results.expect("items that were checked to have a ledger");
+        (totals.verification, totals.violations) = (Some(verification), violations);
     }
-    Ok(tally)
+    Ok(totals)
 }
 
 /// When what begins.
 #[derive(Debug, Clone, Copy)]
-struct Times {
-    began: Instant,
+struct RunTimes {
+    started_at: Instant,
     measured_from: Instant,
     until: Instant,
 }
 
-impl Times {
-    fn from_now(settings: &Settings) -> Self {
-        let began = Instant::now();
-        let measured_from = began + settings.warmup;
-        Self { began, measured_from, until: measured_from + settings.duration }
+impl RunTimes {
+    fn from_now(settings: &RunSettings) -> Self {
+        let started_at = Instant::now();
+        let measured_from = started_at + settings.warmup;
+        Self { started_at, measured_from, until: measured_from + settings.duration }
     }
 }
 
-fn session(client: &Client, settings: &Settings, items: &Items, detail: Detail, times: Times) -> Session {
-    let (share, known) = (items.0.borrow().share, items.0.borrow().known());
-    let pace = settings.pace.part(share.count);
+fn new_session(
+    client: &Client,
+    settings: &RunSettings,
+    items: &SharedItemState,
+    detail: LatencyDetail,
+    times: RunTimes,
+) -> WorkerContext {
+    let (share, readable) = (items.0.borrow().share, items.0.borrow().readable_count());
+    let pace = settings.pace.split(share.count);
     let phase = f64::from(share.index) / f64::from(share.count.max(1));
-    let arrivals = Arrivals::new(pace, phase, chance(settings, share, Stream::Arrivals));
-    let kind = if arrivals.is_some() { Loop::Open } else { Loop::Closed };
+    let arrivals = Arrivals::new(pace, phase, stream_rng(settings, share, RngStream::Arrivals));
+    let kind = if arrivals.is_some() { LoopKind::Open } else { LoopKind::Closed };
     let offered = pace.rate().unwrap_or_default();
     let seconds = settings.duration.as_secs();
-    Session {
+    WorkerContext {
         client: client.clone(),
         timeout: settings.timeout,
         is_blind: settings.blind,
-        replaces_shown: settings.replace,
-        turns: Turns::new(arrivals, offered, times.began, times.measured_from, times.until),
+        overwrites: settings.replace,
+        scheduler: Scheduler::new(arrivals, offered, times.started_at, times.measured_from, times.until),
         items: items.0.clone(),
-        values: Values::new(settings.value),
-        plan: RefCell::new(Plan {
-            chance: chance(settings, share, Stream::Operations),
-            values: chance(settings, share, Stream::Values),
+        values: ValueGenerator::new(settings.value),
+        generator: RefCell::new(OpGenerator {
+            rng: stream_rng(settings, share, RngStream::Operations),
+            value_rng: stream_rng(settings, share, RngStream::Values),
             mix: settings.mix,
-            choice: KeyChoice::new(settings.keys, known),
+            sampler: KeySampler::new(settings.keys, readable),
             partitions: client.view().parameters.partitions.into(),
         }),
-        recorder: RefCell::new(Recorder::new(kind, detail, times.began, times.measured_from, seconds)),
-        notes: RefCell::new(Notes::default()),
+        recorder: RefCell::new(Recorder::new(kind, detail, times.started_at, times.measured_from, seconds)),
+        counters: RefCell::new(WriteCounters::default()),
     }
 }
 
 /// Rings whenever a request of an open loop is due.
-async fn keep_time(session: &Session, alarm: &Alarm, until: Instant) -> std::io::Result<()> {
+async fn run_timer(session: &WorkerContext, timer: &PreciseTimer, until: Instant) -> std::io::Result<()> {
     loop {
         let now = Instant::now();
-        if session.turns.wake(now) {
+        if session.scheduler.wake(now) {
             return Ok(());
         }
-        alarm.sleep_until(session.turns.due().max(now + STEP).min(until)).await?;
+        timer.sleep_until(session.scheduler.next_deadline().max(now + WAKE_INTERVAL_MIN).min(until)).await?;
     }
 }
 
 /// Watches a phase, second by second.
-async fn tick(
-    session: &Rc<Session>,
-    phase: Phase,
-    began: Instant,
+async fn observe_phase(
+    session: &Rc<WorkerContext>,
+    phase: RunPhase,
+    started_at: Instant,
     length: Duration,
-    mut usage: Option<Usage>,
-    watch: &mut dyn Watch,
-) -> Result<Option<Usage>, LoadError> {
-    let until = began + length;
-    let mut next = began + TICK;
+    mut usage: Option<UsageTracker>,
+    observer: &mut dyn RunObserver,
+) -> Result<Option<UsageTracker>, LoadError> {
+    let until = started_at + length;
+    let mut next = started_at + PROGRESS_INTERVAL;
     loop {
         tokio::time::sleep_until(next.min(until).into()).await;
         let now = Instant::now();
-        let second = session.recorder.borrow_mut().last_second(phase == Phase::Measuring, now);
-        let done = now.saturating_duration_since(began).as_secs().min(length.as_secs());
-        watch.progress(&Progress { phase, done, total: length.as_secs(), second: Some(second) });
-        if let Some(mut seen) = usage.take() {
-            seen.add(watch.appeared());
-            usage = Some(blocking(move || seen.after_a_glance()).await?);
+        let second = session.recorder.borrow_mut().last_second(phase == RunPhase::Measuring, now);
+        let done = now.saturating_duration_since(started_at).as_secs().min(length.as_secs());
+        observer.on_progress(&RunProgress { phase, done, total: length.as_secs(), second: Some(second) });
+        if let Some(mut tracker) = usage.take() {
+            tracker.add(observer.take_new_processes());
+            usage = Some(blocking(move || tracker.refresh()).await?);
         }
         if now >= until {
             return Ok(usage);
         }
-        next += TICK;
+        next += PROGRESS_INTERVAL;
     }
 }
 
 /// Charges the servers and this process from now on.
-fn charge(watched: &[Watched], share: Share) -> impl FnOnce() -> Usage + Send + use<> {
-    let name = if share.count > 1 { format!("{CLIENT} {}", share.index) } else { CLIENT.to_owned() };
-    let mut watched = watched.to_vec();
+fn usage_sampler(monitored: &[MonitoredProcess], share: WorkerShare) -> impl FnOnce() -> UsageTracker + Send + use<> {
+    let name =
+        if share.count > 1 { format!("{CLIENT_PROCESS_NAME} {}", share.index) } else { CLIENT_PROCESS_NAME.to_owned() };
+    let mut monitored = monitored.to_vec();
     // Already there when a run is made in the process of the servers, as tests do.
     let own = std::process::id();
-    if !watched.iter().any(|watched| watched.pid == own) {
-        watched.push(Watched { name, pid: own, is_server: false });
+    if !monitored.iter().any(|monitored| monitored.pid == own) {
+        monitored.push(MonitoredProcess { name, pid: own, is_server: false });
     }
-    move || Usage::begin(&watched)
+    move || UsageTracker::start(&monitored)
 }
 
 /// Reads small files of the kernel elsewhere: some hundred of them would hold up answers for a millisecond.
@@ -299,24 +307,24 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     tokio::task::spawn_blocking(work).await.map_err(LoadError::panicked)
 }
 
-fn tally(session: Session, processes: Vec<Process>, missed: Vec<String>) -> Tally {
-    let Session { recorder, turns, notes, .. } = session;
+fn collect_totals(session: WorkerContext, processes: Vec<ProcessStats>, warnings: Vec<String>) -> RunTotals {
+    let WorkerContext { recorder, scheduler: turns, counters, .. } = session;
     let recorder = recorder.into_inner();
     let versions = recorder.versions;
     let (operations, seconds, distributions) = recorder.finish();
-    Tally {
+    RunTotals {
         operations,
         seconds,
         distributions,
         versions,
         schedule: turns.finish(),
         processes,
-        notes: notes.into_inner(),
-        warnings: missed,
-        ..Tally::default()
+        counters: counters.into_inner(),
+        warnings,
+        ..RunTotals::default()
     }
 }
 
-fn no_timer(source: std::io::Error) -> LoadError {
-    LoadError::Machine { what: "no timer for the open loop".to_owned(), source }
+fn timer_error(source: std::io::Error) -> LoadError {
+    LoadError::Io { what: "no timer for the open loop".to_owned(), source }
 }

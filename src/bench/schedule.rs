@@ -16,17 +16,17 @@ use std::cell::RefCell;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use crate::report::Schedule;
-use crate::rng::{Chance, whole};
-use crate::settings::Pace;
+use crate::report::ScheduleStats;
+use crate::rng::{WorkloadRng, truncate_to_u64};
+use crate::settings::Pacing;
 
 /// A request counts as late when it was sent so long after its time.
-pub(crate) const LATE: Duration = Duration::from_millis(1);
+pub(crate) const LATE_THRESHOLD: Duration = Duration::from_millis(1);
 
 /// The intended times of an open loop, as nanoseconds since the beginning.
 #[derive(Debug, Clone)]
 pub(crate) struct Arrivals {
-    law: Law,
+    process: ArrivalProcess,
     /// Nanoseconds between two, on average.
     mean: f64,
     /// How many have been taken.
@@ -36,43 +36,43 @@ pub(crate) struct Arrivals {
 }
 
 #[derive(Debug, Clone)]
-enum Law {
+enum ArrivalProcess {
     /// The n-th is at `(n + phase) * mean`.
     Constant { phase: f64 },
     /// Each is an exponential time after the one before.
-    Poisson(Chance),
+    Poisson(WorkloadRng),
 }
 
 impl Arrivals {
     /// The times of a pace; none of a closed loop. `phase`, 0 to 1, is how far into the first interval an even schedule
     /// begins: several processes take turns.
-    pub(crate) fn new(pace: Pace, phase: f64, mut chance: Chance) -> Option<Self> {
-        let arrivals = |rate: f64, law, first: f64| {
+    pub(crate) fn new(pace: Pacing, phase: f64, mut rng: WorkloadRng) -> Option<Self> {
+        let arrivals = |rate: f64, process, first: f64| {
             let mean = 1e9 / rate;
-            Self { law, mean, count: 0, next: first * mean }
+            Self { process, mean, count: 0, next: first * mean }
         };
         match pace {
-            Pace::Closed => None,
-            Pace::Constant(rate) => Some(arrivals(rate, Law::Constant { phase }, phase)),
-            Pace::Poisson(rate) => {
-                let first = chance.exponential();
-                Some(arrivals(rate, Law::Poisson(chance), first))
+            Pacing::Closed => None,
+            Pacing::Constant(rate) => Some(arrivals(rate, ArrivalProcess::Constant { phase }, phase)),
+            Pacing::Poisson(rate) => {
+                let first = rng.exponential();
+                Some(arrivals(rate, ArrivalProcess::Poisson(rng), first))
             }
         }
     }
 
     /// When the next is due.
-    pub(crate) fn next(&self) -> Duration {
-        Duration::from_nanos(whole(self.next))
+    pub(crate) fn peek(&self) -> Duration {
+        Duration::from_nanos(truncate_to_u64(self.next))
     }
 
     /// Takes the next.
-    pub(crate) fn take(&mut self) -> Duration {
-        let taken = self.next();
+    pub(crate) fn advance(&mut self) -> Duration {
+        let taken = self.peek();
         self.count += 1;
-        self.next = match &mut self.law {
-            Law::Constant { phase } => (self.count as f64 + *phase) * self.mean,
-            Law::Poisson(chance) => self.next + chance.exponential() * self.mean,
+        self.next = match &mut self.process {
+            ArrivalProcess::Constant { phase } => (self.count as f64 + *phase) * self.mean,
+            ArrivalProcess::Poisson(rng) => self.next + rng.exponential() * self.mean,
         };
         taken
     }
@@ -80,12 +80,12 @@ impl Arrivals {
 
 /// Hands out turns to the workers of one process.
 #[derive(Debug)]
-pub(crate) struct Turns(RefCell<State>);
+pub(crate) struct Scheduler(RefCell<SchedulerState>);
 
 #[derive(Debug)]
-struct State {
+struct SchedulerState {
     arrivals: Option<Arrivals>,
-    began: Instant,
+    started_at: Instant,
     /// Requests from here on are counted.
     measured_from: Instant,
     until: Instant,
@@ -94,12 +94,12 @@ struct State {
     idle: Vec<usize>,
     /// By worker, while it has nothing to do.
     wakers: Vec<Option<Waker>>,
-    kept: Schedule,
+    stats: ScheduleStats,
 }
 
 /// A request's turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Turn {
+pub(crate) struct SendSlot {
     /// When it was meant to be sent.
     pub(crate) intended: Instant,
     /// When it was taken, which is when it is sent.
@@ -108,46 +108,46 @@ pub(crate) struct Turn {
     pub(crate) is_measured: bool,
 }
 
-impl Turns {
-    /// Turns from `began` to `until`. `offered` is what the pace asks for, requests a second.
+impl Scheduler {
+    /// Turns from `started_at` to `until`. `offered` is what the pace asks for, requests a second.
     pub(crate) fn new(
         arrivals: Option<Arrivals>,
         offered: f64,
-        began: Instant,
+        started_at: Instant,
         measured_from: Instant,
         until: Instant,
     ) -> Self {
-        let kept = Schedule { offered, ..Schedule::default() };
+        let stats = ScheduleStats { offered, ..ScheduleStats::default() };
         let (idle, wakers) = (Vec::new(), Vec::new());
-        Self(RefCell::new(State { arrivals, began, measured_from, until, idle, wakers, kept }))
+        Self(RefCell::new(SchedulerState { arrivals, started_at, measured_from, until, idle, wakers, stats }))
     }
 
     /// The next turn of a worker; none when the time is over. Waits in an open loop until one is due. Workers are
     /// numbered from 0 without gaps.
-    pub(crate) async fn next(&self, worker: usize) -> Option<Turn> {
-        std::future::poll_fn(|context| {
+    pub(crate) async fn next(&self, worker: usize) -> Option<SendSlot> {
+        std::future::poll_fn(|cx| {
             let now = Instant::now();
             let mut state = self.0.borrow_mut();
             if now >= state.until {
                 return Poll::Ready(None);
             }
-            let Some(turn) = state.take(now) else {
-                state.rest(worker, context.waker());
+            let Some(slot) = state.take(now) else {
+                state.park(worker, cx.waker());
                 return Poll::Pending;
             };
-            state.note(turn);
+            state.record_delay(slot);
             if let Some(waker) = state.wakers.get_mut(worker) {
                 *waker = None;
             }
             // Whoever takes a turn wakes the next when there is one more, so nobody has to count them.
             state.wake_one(now);
-            Poll::Ready(Some(turn))
+            Poll::Ready(Some(slot))
         })
         .await
     }
 
     /// When somebody has to be woken next: a turn is due, or the time is over.
-    pub(crate) fn due(&self) -> Instant {
+    pub(crate) fn next_deadline(&self) -> Instant {
         let state = self.0.borrow();
         state.next().map_or(state.until, |next| next.min(state.until))
     }
@@ -155,32 +155,32 @@ impl Turns {
     /// Wakes a worker when a turn is due, and all when the time is over. Whether it is over.
     pub(crate) fn wake(&self, now: Instant) -> bool {
         let mut state = self.0.borrow_mut();
-        let is_over = now >= state.until;
-        if is_over {
+        let is_finished = now >= state.until;
+        if is_finished {
             state.wakers.drain(..).flatten().for_each(Waker::wake);
         } else {
             state.wake_one(now);
         }
-        is_over
+        is_finished
     }
 
     /// How the schedule was kept; none of a closed loop. What is left of it was never sent.
-    pub(crate) fn finish(self) -> Option<Schedule> {
+    pub(crate) fn finish(self) -> Option<ScheduleStats> {
         let mut state = self.0.into_inner();
         while state.next()? < state.until {
-            if let Some(turn) = state.take(state.until)
-                && turn.is_measured
+            if let Some(slot) = state.take(state.until)
+                && slot.is_measured
             {
-                state.kept.unsent += 1;
+                state.stats.unsent += 1;
             }
         }
-        Some(state.kept)
+        Some(state.stats)
     }
 }
 
-impl State {
+impl SchedulerState {
     fn next(&self) -> Option<Instant> {
-        self.arrivals.as_ref().map(|arrivals| self.began + arrivals.next())
+        self.arrivals.as_ref().map(|arrivals| self.started_at + arrivals.peek())
     }
 
     fn is_due(&self, now: Instant) -> bool {
@@ -188,36 +188,36 @@ impl State {
     }
 
     /// A turn that is due.
-    fn take(&mut self, now: Instant) -> Option<Turn> {
+    fn take(&mut self, now: Instant) -> Option<SendSlot> {
         let Some(arrivals) = &mut self.arrivals else {
-            return Some(Turn { intended: now, taken: now, is_measured: now >= self.measured_from });
+            return Some(SendSlot { intended: now, taken: now, is_measured: now >= self.measured_from });
         };
-        if self.began + arrivals.next() > now {
+        if self.started_at + arrivals.peek() > now {
             return None;
         }
-        let intended = self.began + arrivals.take();
+        let intended = self.started_at + arrivals.advance();
         let is_measured = intended >= self.measured_from;
-        Some(Turn { intended, taken: now, is_measured })
+        Some(SendSlot { intended, taken: now, is_measured })
     }
 
     /// Notes how late a turn was taken.
-    fn note(&mut self, turn: Turn) {
-        let delay = turn.taken.saturating_duration_since(turn.intended);
-        if turn.is_measured && delay > LATE {
-            self.kept.late += 1;
-            self.kept.late_max_us = self.kept.late_max_us.max(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX));
+    fn record_delay(&mut self, slot: SendSlot) {
+        let delay = slot.taken.saturating_duration_since(slot.intended);
+        if slot.is_measured && delay > LATE_THRESHOLD {
+            self.stats.late += 1;
+            self.stats.late_max_us = self.stats.late_max_us.max(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX));
         }
     }
 
-    fn rest(&mut self, worker: usize, waker: &Waker) {
+    fn park(&mut self, worker: usize, waker: &Waker) {
         if self.wakers.len() <= worker {
             self.wakers.resize_with(worker + 1, || None);
         }
-        let place = self.wakers.get_mut(worker).expect("there is a place for it now");
-        if place.is_none() {
+        let entry = self.wakers.get_mut(worker).expect("there is a place for it now");
+        if entry.is_none() {
             self.idle.push(worker);
         }
-        *place = Some(waker.clone());
+        *entry = Some(waker.clone());
     }
 
     /// Wakes a worker that has nothing to do, when a turn is due.
@@ -233,9 +233,9 @@ impl State {
     }
 }
 
-impl Schedule {
+impl ScheduleStats {
     /// Adds another process's.
-    pub(crate) fn add(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         self.offered += other.offered;
         self.late += other.late;
         self.late_max_us = self.late_max_us.max(other.late_max_us);

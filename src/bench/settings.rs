@@ -8,10 +8,10 @@ use quorate_protocol::types::limits::{BUDGET_MS_MAX, VALUE_BYTES_MAX};
 use quorate_protocol::wire::RANGE_ITEMS_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::contexts::Marks;
+use crate::contexts::KeyBitmap;
 use crate::error::SettingsError;
 
-pub use crate::operations::Mix;
+pub use crate::operations::OpMix;
 
 /// Most requests in flight: what a client's line to one shard holds.
 pub const IN_FLIGHT_MAX: usize = 16_384;
@@ -28,15 +28,15 @@ pub const PROCESSES_MAX: u16 = 64;
 pub const CHECKED_KEYS_MAX: u64 = 50_000_000;
 
 /// Bytes of a mark: the shortest value that can be checked.
-pub const MARK_BYTES: usize = 32;
+pub const VALUE_TAG_BYTES: usize = 32;
 
 /// What one run does. Written into its report, so that the run can be made again.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Settings {
+pub struct RunSettings {
     /// Shares of the operations.
-    pub mix: Mix,
+    pub mix: OpMix,
     /// Which keys they take.
-    pub keys: Keys,
+    pub keys: KeyDistribution,
     /// How many different items; keys, where each has one.
     pub key_count: u64,
     /// Items that have a key in common and differ in their sort keys.
@@ -45,7 +45,7 @@ pub struct Settings {
     /// How large values are.
     pub value: ValueSize,
     /// When requests are sent.
-    pub pace: Pace,
+    pub pace: Pacing,
     /// Requests under way at most: of a closed loop exactly so many, of an open one the bound beyond which the
     /// generator counts as behind its schedule.
     pub in_flight: usize,
@@ -73,7 +73,7 @@ pub struct Settings {
 /// Which key an operation takes.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Keys {
+pub enum KeyDistribution {
     /// Each as often as the others.
     Uniform,
     /// Zipf's law with this exponent, popular keys scattered over the key space (YCSB's default is 0.99).
@@ -107,7 +107,7 @@ pub enum ValueSize {
 /// When requests are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Pace {
+pub enum Pacing {
     /// Closed loop: the next when the last is answered.
     Closed,
     /// Open loop: so many a second, at even intervals, whatever the answers do.
@@ -121,7 +121,7 @@ const fn one() -> u16 {
     1
 }
 
-impl Settings {
+impl RunSettings {
     /// What a comparison matches runs by, such as `put 1024 B, 256 in flight`.
     #[must_use]
     pub fn name(&self) -> String {
@@ -130,26 +130,26 @@ impl Settings {
             ValueSize::Uniform { min, max } => format!("{min}-{max} B"),
         };
         let keys = match self.keys {
-            Keys::Uniform => String::new(),
-            Keys::Zipfian(exponent) => format!(" zipfian {exponent}"),
-            Keys::Latest => " latest".to_owned(),
-            Keys::Hotspot { keys, operations } => format!(" hotspot {keys} {operations}"),
+            KeyDistribution::Uniform => String::new(),
+            KeyDistribution::Zipfian(exponent) => format!(" zipfian {exponent}"),
+            KeyDistribution::Latest => " latest".to_owned(),
+            KeyDistribution::Hotspot { keys, operations } => format!(" hotspot {keys} {operations}"),
         };
         let group = match self.items_per_key {
             1 => String::new(),
             items => format!(" {items} a key"),
         };
         let pace = match self.pace {
-            Pace::Closed => format!("{} in flight", self.in_flight),
-            Pace::Constant(rate) => format!("{rate}/s"),
-            Pace::Poisson(rate) => format!("{rate}/s poisson"),
+            Pacing::Closed => format!("{} in flight", self.in_flight),
+            Pacing::Constant(rate) => format!("{rate}/s"),
+            Pacing::Poisson(rate) => format!("{rate}/s poisson"),
         };
-        let over = match (self.blind, self.replace) {
+        let write_mode = match (self.blind, self.replace) {
             (true, _) => " blind",
             (_, true) => " replace",
             (false, false) => "",
         };
-        format!("{} {size}{group}{keys}{over}, {pace}", self.mix)
+        format!("{} {size}{group}{keys}{write_mode}, {pace}", self.mix)
     }
 
     /// Whether a run can be made of them.
@@ -158,13 +158,13 @@ impl Settings {
     /// Names the first field that is wrong, its limit, and the way out.
     pub fn check(&self) -> Result<(), SettingsError> {
         TableName::new(Bytes::copy_from_slice(self.table.as_bytes()))?;
-        if self.mix.sum() == 0 {
-            return Err(SettingsError::of("mix", "no operation has a share; use such as get=95,put=5"));
+        if self.mix.total_weight() == 0 {
+            return Err(SettingsError::field("mix", "no operation has a share; use such as get=95,put=5"));
         }
-        Marks::check(self.key_count)?;
+        KeyBitmap::check_key_count(self.key_count)?;
         if !(1..=ITEMS_PER_KEY_MAX).contains(&self.items_per_key) {
             let reason = format!("{} items; use 1 to {ITEMS_PER_KEY_MAX}", self.items_per_key);
-            return Err(SettingsError::of("items-per-key", reason));
+            return Err(SettingsError::field("items-per-key", reason));
         }
         self.check_value()?;
         self.keys.check()?;
@@ -178,11 +178,11 @@ impl Settings {
         let (min, max) = (self.value.min(), self.value.max());
         if max > VALUE_BYTES_MAX {
             let reason = format!("{max} bytes are too many; the limit is {VALUE_BYTES_MAX}");
-            return Err(SettingsError::of("value-size", reason));
+            return Err(SettingsError::field("value-size", reason));
         }
         if min > max {
             let reason = format!("{min}-{max} begins above its end; write the smaller size first");
-            return Err(SettingsError::of("value-size", reason));
+            return Err(SettingsError::field("value-size", reason));
         }
         Ok(())
     }
@@ -192,14 +192,14 @@ impl Settings {
         let longest = DURATION_MAX.as_secs();
         if !within(self.duration, Duration::from_secs(1)) || self.duration.subsec_nanos() > 0 {
             let reason = format!("use whole seconds, 1s to {longest}s: a report has a row for each");
-            return Err(SettingsError::of("duration", reason));
+            return Err(SettingsError::field("duration", reason));
         }
         if !within(self.warmup, Duration::ZERO) {
-            return Err(SettingsError::of("warmup", format!("use 0s to {longest}s")));
+            return Err(SettingsError::field("warmup", format!("use 0s to {longest}s")));
         }
-        let most = Duration::from_millis(BUDGET_MS_MAX.into());
-        if !(Duration::from_millis(1)..=most).contains(&self.timeout) {
-            return Err(SettingsError::of("timeout", format!("use 1ms to {}s", most.as_secs())));
+        let max = Duration::from_millis(BUDGET_MS_MAX.into());
+        if !(Duration::from_millis(1)..=max).contains(&self.timeout) {
+            return Err(SettingsError::field("timeout", format!("use 1ms to {}s", max.as_secs())));
         }
         Ok(())
     }
@@ -208,21 +208,21 @@ impl Settings {
         let (in_flight, processes) = (self.in_flight, usize::from(self.processes));
         if !(1..=PROCESSES_MAX).contains(&self.processes) {
             let reason = format!("{processes} processes; use 1 to {PROCESSES_MAX}");
-            return Err(SettingsError::of("processes", reason));
+            return Err(SettingsError::field("processes", reason));
         }
         if !(processes..=IN_FLIGHT_MAX).contains(&in_flight) {
             let reason = format!("{in_flight} requests; use {processes} (one for each process) to {IN_FLIGHT_MAX}");
-            return Err(SettingsError::of("in-flight", reason));
+            return Err(SettingsError::field("in-flight", reason));
         }
         // Each key is written by one request at a time, and each process has keys of its own.
         let needed = in_flight + processes;
-        if !self.blind && self.mix.writes() && usize::try_from(self.key_count).is_ok_and(|keys| keys < needed) {
+        if !self.blind && self.mix.has_writes() && usize::try_from(self.key_count).is_ok_and(|keys| keys < needed) {
             let reason = format!(
                 "{} keys are too few for {in_flight} writes in flight, each of another key; use at least {needed}, or \
                  fewer in flight, or --blind",
                 self.key_count
             );
-            return Err(SettingsError::of("keys", reason));
+            return Err(SettingsError::field("keys", reason));
         }
         Ok(())
     }
@@ -233,44 +233,44 @@ impl Settings {
         }
         if self.blind {
             let reason = "blind writes of one key have no order that could be checked; leave out --blind";
-            return Err(SettingsError::of("verify", reason));
+            return Err(SettingsError::field("verify", reason));
         }
-        if self.value.min() < MARK_BYTES {
+        if self.value.min() < VALUE_TAG_BYTES {
             let reason = format!(
-                "{} bytes hold no key and number; with --verify values have at least {MARK_BYTES}",
+                "{} bytes hold no key and number; with --verify values have at least {VALUE_TAG_BYTES}",
                 self.value.min()
             );
-            return Err(SettingsError::of("value-size", reason));
+            return Err(SettingsError::field("value-size", reason));
         }
         if self.key_count > CHECKED_KEYS_MAX {
             let reason = format!(
                 "{} keys are too many to remember the writes of each; with --verify use at most {CHECKED_KEYS_MAX}",
                 self.key_count
             );
-            return Err(SettingsError::of("keys", reason));
+            return Err(SettingsError::field("keys", reason));
         }
         Ok(())
     }
 }
 
-impl Keys {
+impl KeyDistribution {
     fn check(self) -> Result<(), SettingsError> {
-        let wrong = |reason: String| Err(SettingsError::of("distribution", reason));
+        let invalid = |reason: String| Err(SettingsError::field("distribution", reason));
         match self {
             Self::Zipfian(exponent) if !(0.01..=10.0).contains(&exponent) => {
-                wrong(format!("an exponent of {exponent}; use 0.01 to 10, such as 0.99"))
+                invalid(format!("an exponent of {exponent}; use 0.01 to 10, such as 0.99"))
             }
             Self::Hotspot { keys, operations }
                 if !(0.0..=1.0).contains(&keys) || !(0.0..=1.0).contains(&operations) =>
             {
-                wrong(format!("shares of {keys} and {operations}; use 0 to 1, such as hotspot:0.2:0.8"))
+                invalid(format!("shares of {keys} and {operations}; use 0 to 1, such as hotspot:0.2:0.8"))
             }
             Self::Uniform | Self::Zipfian(_) | Self::Latest | Self::Hotspot { .. } => Ok(()),
         }
     }
 }
 
-impl Pace {
+impl Pacing {
     /// Requests a second that an open loop sends.
     #[must_use]
     pub const fn rate(self) -> Option<f64> {
@@ -282,7 +282,7 @@ impl Pace {
 
     /// One of so many equal parts.
     #[must_use]
-    pub(crate) fn part(self, count: u16) -> Self {
+    pub(crate) fn split(self, count: u16) -> Self {
         let count = f64::from(count.max(1));
         match self {
             Self::Closed => Self::Closed,
@@ -294,7 +294,7 @@ impl Pace {
     fn check(self) -> Result<(), SettingsError> {
         match self.rate() {
             Some(rate) if !(0.001..=RATE_MAX).contains(&rate) => {
-                Err(SettingsError::of("rate", format!("{rate} requests a second; use 0.001 to {RATE_MAX}")))
+                Err(SettingsError::field("rate", format!("{rate} requests a second; use 0.001 to {RATE_MAX}")))
             }
             Some(_) | None => Ok(()),
         }

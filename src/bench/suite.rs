@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use quorate_client::REQUEST_TIMEOUT;
 
-use crate::operations::Mix;
-use crate::report::Run;
-use crate::settings::{Keys, Pace, Settings, ValueSize};
+use crate::operations::OpMix;
+use crate::report::RunReport;
+use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
 
 /// How long a suite is, and how fine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,11 +31,11 @@ pub struct Suite {
     /// Time before that.
     pub warmup: Duration,
     /// Time for each part of the floor.
-    pub floor_time: Duration,
+    pub baseline_time: Duration,
 }
 
 /// Share of the highest rate at which an open loop is run.
-const OPEN_SHARE: f64 = 0.5;
+const OPEN_RATE_FRACTION: f64 = 0.5;
 /// An open loop's bound of requests under way, as `bench run` has it.
 const OPEN_IN_FLIGHT: usize = 1024;
 
@@ -52,7 +52,7 @@ impl Suite {
             keys: 20_000,
             duration: Duration::from_secs(7),
             warmup: Duration::from_secs(2),
-            floor_time: Duration::from_millis(600),
+            baseline_time: Duration::from_millis(600),
         }
     }
 
@@ -64,31 +64,31 @@ impl Suite {
             keys: 3000,
             duration: Duration::from_secs(1),
             warmup: Duration::from_millis(300),
-            floor_time: Duration::from_millis(50),
+            baseline_time: Duration::from_millis(50),
             ..Self::full()
         }
     }
 
     /// The closed loops of one size, in their order.
     #[must_use]
-    pub fn closed(&self, size: usize) -> Vec<Settings> {
+    pub fn closed_loop_runs(&self, size: usize) -> Vec<RunSettings> {
         let depths = || self.in_flight.iter().copied();
-        let puts = depths().map(|in_flight| self.settings(size, put(), Pace::Closed, in_flight));
-        let gets = depths().map(|in_flight| self.settings(size, get(), Pace::Closed, in_flight));
+        let puts = depths().map(|in_flight| self.settings(size, put(), Pacing::Closed, in_flight));
+        let gets = depths().map(|in_flight| self.settings(size, get(), Pacing::Closed, in_flight));
         puts.chain(gets).collect()
     }
 
     /// The open loops, whose rates follow from what the closed ones of that size reached; with their names.
     #[must_use]
-    pub fn open(&self, size: usize, runs: &[Run]) -> Vec<(String, Settings)> {
-        let best = |mix: Mix| {
+    pub fn open_loop_runs(&self, size: usize, runs: &[RunReport]) -> Vec<(String, RunSettings)> {
+        let best = |mix: OpMix| {
             let same =
                 runs.iter().filter(|run| run.settings.mix == mix && run.settings.value == ValueSize::Fixed(size));
-            same.map(Run::rate).fold(0.0, f64::max)
+            same.map(RunReport::rate).fold(0.0, f64::max)
         };
-        let rates = [put(), get()].map(|mix| (mix, (best(mix) * OPEN_SHARE).floor()));
+        let rates = [put(), get()].map(|mix| (mix, (best(mix) * OPEN_RATE_FRACTION).floor()));
         let open = rates.into_iter().filter(|(_, rate)| *rate >= 1.0).map(|(mix, rate)| {
-            let settings = self.settings(size, mix, Pace::Poisson(rate), OPEN_IN_FLIGHT);
+            let settings = self.settings(size, mix, Pacing::Poisson(rate), OPEN_IN_FLIGHT);
             (format!("{mix} {size} B, {OPEN_NAME}"), settings)
         });
         open.collect()
@@ -96,9 +96,9 @@ impl Suite {
 
     /// The puts of the cluster that waits for its disks, with their name.
     #[must_use]
-    pub fn synced(&self, size: usize) -> (String, Settings) {
+    pub fn sync_run(&self, size: usize) -> (String, RunSettings) {
         let in_flight = self.in_flight.first().copied().unwrap_or(1);
-        let settings = self.settings(size, put(), Pace::Closed, in_flight);
+        let settings = self.settings(size, put(), Pacing::Closed, in_flight);
         (format!("{}, sync", settings.name()), settings)
     }
 
@@ -108,10 +108,10 @@ impl Suite {
         2 * self.sizes.len() * self.in_flight.len() + 2 + 1
     }
 
-    fn settings(&self, size: usize, mix: Mix, pace: Pace, in_flight: usize) -> Settings {
-        Settings {
+    fn settings(&self, size: usize, mix: OpMix, pace: Pacing, in_flight: usize) -> RunSettings {
+        RunSettings {
             mix,
-            keys: Keys::Uniform,
+            keys: KeyDistribution::Uniform,
             key_count: self.keys,
             items_per_key: 1,
             value: ValueSize::Fixed(size),
@@ -131,12 +131,12 @@ impl Suite {
     }
 }
 
-fn put() -> Mix {
-    Mix { put: 1, ..Mix::default() }
+fn put() -> OpMix {
+    OpMix { put: 1, ..OpMix::default() }
 }
 
-fn get() -> Mix {
-    Mix { get: 1, ..Mix::default() }
+fn get() -> OpMix {
+    OpMix { get: 1, ..OpMix::default() }
 }
 
 #[cfg(test)]
@@ -152,7 +152,7 @@ mod tests {
             let mut names = BTreeSet::new();
             let mut runs = Vec::new();
             for size in &suite.sizes {
-                for settings in suite.closed(*size) {
+                for settings in suite.closed_loop_runs(*size) {
                     assert_eq!(settings.check(), Ok(()));
                     let mut run = fixtures::run(&settings.name(), &[4000.0; 3], &[900.0; 3]);
                     names.insert(run.name.clone());
@@ -161,7 +161,7 @@ mod tests {
                 }
             }
             let last = suite.sizes.last().copied().unwrap();
-            for (name, settings) in suite.open(last, &runs).into_iter().chain([suite.synced(last)]) {
+            for (name, settings) in suite.open_loop_runs(last, &runs).into_iter().chain([suite.sync_run(last)]) {
                 assert_eq!(settings.check(), Ok(()));
                 if let Some(rate) = settings.pace.rate() {
                     assert!((rate - 2000.0).abs() < 1.0, "half of the maximum: {rate}");
@@ -170,15 +170,15 @@ mod tests {
             }
             assert_eq!(names.len(), suite.count(), "{names:?}");
         }
-        assert_eq!(Suite::full().open(1024, &[]), [], "of nothing there is no half");
+        assert_eq!(Suite::full().open_loop_runs(1024, &[]), [], "of nothing there is no half");
     }
 
     #[test]
     fn full_suite_takes_about_three_minutes() {
         let suite = Suite::full();
         let each = suite.duration + suite.warmup;
-        let floor = suite.floor_time.mul_f64(1.5) * u32::try_from(suite.sizes.len() * 10).unwrap();
-        let whole = each * u32::try_from(suite.count()).unwrap() + floor;
-        assert!((120..=190).contains(&whole.as_secs()), "{whole:?} without the starts");
+        let baseline = suite.baseline_time.mul_f64(1.5) * u32::try_from(suite.sizes.len() * 10).unwrap();
+        let total = each * u32::try_from(suite.count()).unwrap() + baseline;
+        assert!((120..=190).contains(&total.as_secs()), "{total:?} without the starts");
     }
 }

@@ -8,16 +8,16 @@ use std::io;
 use std::time::{Duration, Instant};
 
 #[cfg(target_os = "linux")]
-pub(super) use kernel::Alarm;
+pub(super) use kernel::PreciseTimer;
 #[cfg(not(target_os = "linux"))]
-pub(super) use runtime::Alarm;
+pub(super) use runtime::PreciseTimer;
 
 /// Between two wakes at least: requests that are due within it leave together. At 20,000 a second it is five requests a
 /// wake; a wake costs up to 40 us on a virtual machine.
-pub(crate) const STEP: Duration = Duration::from_micros(200);
+pub(crate) const WAKE_INTERVAL_MIN: Duration = Duration::from_micros(200);
 
 /// How long from now, never nothing: a timer of the kernel that is set to nothing is off.
-fn wait(until: Instant) -> Duration {
+fn time_until(until: Instant) -> Duration {
     until.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1))
 }
 
@@ -31,12 +31,12 @@ mod kernel {
     use tokio::io::Interest;
     use tokio::io::unix::AsyncFd;
 
-    use super::{Instant, io, wait};
+    use super::{Instant, io, time_until};
 
     /// A timer of the kernel.
-    pub(crate) struct Alarm(AsyncFd<OwnedFd>);
+    pub(crate) struct PreciseTimer(AsyncFd<OwnedFd>);
 
-    impl Alarm {
+    impl PreciseTimer {
         /// Must be called on a tokio runtime with IO.
         #[expect(
             deprecated,
@@ -49,19 +49,19 @@ mod kernel {
 
         /// Waits until then.
         pub(crate) async fn sleep_until(&self, until: Instant) -> io::Result<()> {
-            let wait = wait(until);
+            let wait = time_until(until);
             let seconds = i64::try_from(wait.as_secs()).unwrap_or(i64::MAX);
             let it_value = Timespec { tv_sec: seconds, tv_nsec: wait.subsec_nanos().into() };
             let it_interval = Timespec { tv_sec: 0, tv_nsec: 0 };
             timerfd_settime(self.0.get_ref(), TimerfdTimerFlags::empty(), &Itimerspec { it_interval, it_value })?;
             loop {
                 let mut ready = self.0.readable().await?;
-                let mut rings = [0; 8];
+                let mut expirations = [0; 8];
                 // Not readable after all: readiness was left over from the time before.
-                if let Ok(rang) = ready.try_io(|timer| Ok(rustix::io::read(timer.get_ref(), &mut rings)?)) {
+                if let Ok(result) = ready.try_io(|timer| Ok(rustix::io::read(timer.get_ref(), &mut expirations)?)) {
                     // Spares the next sleep a look in vain.
                     ready.clear_ready();
-                    return rang.map(drop);
+                    return result.map(drop);
                 }
             }
         }
@@ -70,19 +70,19 @@ mod kernel {
 
 #[cfg(not(target_os = "linux"))]
 mod runtime {
-    use super::{Instant, io, wait};
+    use super::{Instant, io, time_until};
 
     /// A timer of the runtime.
-    pub(crate) struct Alarm;
+    pub(crate) struct PreciseTimer;
 
-    impl Alarm {
+    impl PreciseTimer {
         pub(crate) fn new() -> io::Result<Self> {
             Ok(Self)
         }
 
         /// Waits until then.
         pub(crate) async fn sleep_until(&self, until: Instant) -> io::Result<()> {
-            tokio::time::sleep(wait(until)).await;
+            tokio::time::sleep(time_until(until)).await;
             Ok(())
         }
     }
@@ -94,17 +94,17 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread")]
     async fn alarm_never_rings_early_and_rings_again() {
-        let alarm = Alarm::new().unwrap();
+        let timer = PreciseTimer::new().unwrap();
         for micros in [0, 50, 300, 2_000] {
             let until = Instant::now() + Duration::from_micros(micros);
-            alarm.sleep_until(until).await.unwrap();
+            timer.sleep_until(until).await.unwrap();
             assert!(Instant::now() >= until);
         }
         // One that was given up does not ring for the next.
-        let far = alarm.sleep_until(Instant::now() + Duration::from_secs(3600));
+        let far = timer.sleep_until(Instant::now() + Duration::from_secs(3600));
         assert!(tokio::time::timeout(Duration::from_millis(5), far).await.is_err());
         let until = Instant::now() + Duration::from_millis(3);
-        alarm.sleep_until(until).await.unwrap();
+        timer.sleep_until(until).await.unwrap();
         assert!(Instant::now() >= until);
     }
 }

@@ -6,70 +6,75 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::background_load;
-use crate::report::{ALL, Distribution, Operations, Process, Run, Schedule, Second, Verification, Versions};
-use crate::settings::{Keys, Settings};
-use crate::worker::Notes;
+use crate::report::{
+    ALL_OPERATIONS, LatencyDistribution, OpStats, ProcessStats, RunReport, ScheduleStats, SecondStats,
+    VerificationStats, VersionStats,
+};
+use crate::settings::{KeyDistribution, RunSettings};
+use crate::worker::WriteCounters;
 
 /// A mean number of versions per item beyond which a run with contexts measured the merging of siblings.
 pub(crate) const VERSIONS_MEAN_MAX: f64 = 1.1;
 /// A share of late requests beyond which the generator did not keep its schedule.
-const LATE_SHARE: f64 = 0.01;
+const LATE_FRACTION_MAX: f64 = 0.01;
 /// A share of all CPU of the machine beyond which the generator takes too much of it from the servers beside it.
-const CLIENT_SHARE: f64 = 0.3;
+const CLIENT_CPU_FRACTION_MAX: f64 = 0.3;
 /// A share of one core beyond which a generator, which is one thread, is what limits the run.
-const CORE_SHARE: f64 = 0.9;
+const CORE_FRACTION_MAX: f64 = 0.9;
 /// A share of the writes that is worth a word.
-const WRITES_SHARE: f64 = 0.01;
+const WRITES_FRACTION_MAX: f64 = 0.01;
 
 /// What one process counted.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Tally {
+pub(crate) struct RunTotals {
     /// By kind, without the sum.
-    pub(crate) operations: BTreeMap<String, Operations>,
-    pub(crate) seconds: Vec<Second>,
+    pub(crate) operations: BTreeMap<String, OpStats>,
+    pub(crate) seconds: Vec<SecondStats>,
     /// The latencies of each second; only where there are several processes.
-    pub(crate) distributions: Vec<Distribution>,
-    pub(crate) versions: Versions,
-    pub(crate) verification: Option<Verification>,
+    pub(crate) distributions: Vec<LatencyDistribution>,
+    pub(crate) versions: VersionStats,
+    pub(crate) verification: Option<VerificationStats>,
     /// What checking found, in words.
-    pub(crate) findings: Vec<String>,
-    pub(crate) schedule: Option<Schedule>,
+    #[serde(rename = "findings")]
+    pub(crate) violations: Vec<String>,
+    pub(crate) schedule: Option<ScheduleStats>,
     /// The process itself, and the servers where they are charged.
-    pub(crate) processes: Vec<Process>,
+    pub(crate) processes: Vec<ProcessStats>,
     /// Busy time of the machine in the measured time, microseconds; of the first process only.
     pub(crate) busy_us: Option<u64>,
-    pub(crate) notes: Notes,
+    #[serde(rename = "notes")]
+    pub(crate) counters: WriteCounters,
     pub(crate) warnings: Vec<String>,
 }
 
-impl Tally {
+impl RunTotals {
     /// Adds what another process counted.
-    pub(crate) fn add(&mut self, other: Self) {
+    pub(crate) fn merge(&mut self, other: Self) {
         for (kind, operations) in &other.operations {
-            self.operations.entry(kind.clone()).or_default().add(operations);
+            self.operations.entry(kind.clone()).or_default().merge(operations);
         }
-        self.add_seconds(&other.distributions, &other.seconds);
+        self.merge_seconds(&other.distributions, &other.seconds);
         self.versions.answers += other.versions.answers;
         self.versions.sum += other.versions.sum;
         self.versions.max = self.versions.max.max(other.versions.max);
-        add_if(&mut self.verification, other.verification.as_ref(), Verification::add);
-        add_if(&mut self.schedule, other.schedule.as_ref(), Schedule::add);
-        self.findings.extend(other.findings);
+        merge_option(&mut self.verification, other.verification.as_ref(), VerificationStats::merge);
+        merge_option(&mut self.schedule, other.schedule.as_ref(), ScheduleStats::merge);
+        self.violations.extend(other.violations);
         self.processes.extend(other.processes);
-        self.notes.writes += other.notes.writes;
-        self.notes.moved += other.notes.moved;
-        self.notes.read_first += other.notes.read_first;
-        self.notes.unread += other.notes.unread;
+        self.counters.writes += other.counters.writes;
+        self.counters.redrawn += other.counters.redrawn;
+        self.counters.read_first += other.counters.read_first;
+        self.counters.unread += other.counters.unread;
         self.warnings.extend(other.warnings);
     }
 
     /// Percentiles do not add up; the counts behind them do.
-    fn add_seconds(&mut self, distributions: &[Distribution], seconds: &[Second]) {
+    fn merge_seconds(&mut self, distributions: &[LatencyDistribution], seconds: &[SecondStats]) {
         for ((own, second), (other, from)) in
             self.distributions.iter_mut().zip(&mut self.seconds).zip(distributions.iter().zip(seconds))
         {
-            own.add(other);
-            *second = Second {
+            own.merge(other);
+            *second = SecondStats {
                 at: second.at,
                 operations: own.count(),
                 errors: second.errors + from.errors,
@@ -81,16 +86,16 @@ impl Tally {
     }
 
     /// The run. `cores` are those of the machine.
-    pub(crate) fn into_run(mut self, settings: &Settings, cores: usize) -> Run {
-        let mut all = Operations::default();
-        self.operations.values().for_each(|operations| all.add(operations));
-        self.operations.insert(ALL.to_owned(), all);
-        let mut run = Run {
+    pub(crate) fn into_run(mut self, settings: &RunSettings, cores: usize) -> RunReport {
+        let mut all = OpStats::default();
+        self.operations.values().for_each(|operations| all.merge(operations));
+        self.operations.insert(ALL_OPERATIONS.to_owned(), all);
+        let mut run = RunReport {
             name: settings.name(),
             settings: settings.clone(),
             seconds: settings.duration.as_secs_f64(),
             operations: self.operations,
-            others: others(self.busy_us, &self.processes, settings, cores),
+            background_load: background_load(self.busy_us, &self.processes, settings, cores),
             processes: self.processes,
             timeline: self.seconds,
             events: Vec::new(),
@@ -100,23 +105,28 @@ impl Tally {
             invalid: Vec::new(),
             warnings: self.warnings,
         };
-        run.invalid = reasons_against(&run, &self.findings, self.notes);
-        run.warnings.extend(remarks(&run, self.notes, cores));
+        run.invalid = invalid_reasons(&run, &self.violations, self.counters);
+        run.warnings.extend(collect_warnings(&run, self.counters, cores));
         run
     }
 }
 
 /// The share of the machine that nobody of the run has used. Without servers on it there may be some that could not be
 /// seen, and they are no strangers.
-fn others(busy_us: Option<u64>, processes: &[Process], settings: &Settings, cores: usize) -> Option<f64> {
+fn background_load(
+    busy_us: Option<u64>,
+    processes: &[ProcessStats],
+    settings: &RunSettings,
+    cores: usize,
+) -> Option<f64> {
     let has_servers = processes.iter().any(|process| process.is_server);
     let own = processes.iter().map(|process| process.cpu_us).sum();
     busy_us
         .filter(|_| has_servers)
-        .map(|busy| background_load::share(busy, own, settings.duration.as_secs_f64(), cores))
+        .map(|busy| background_load::background_fraction(busy, own, settings.duration.as_secs_f64(), cores))
 }
 
-fn add_if<T: Clone>(own: &mut Option<T>, other: Option<&T>, add: impl Fn(&mut T, &T)) {
+fn merge_option<T: Clone>(own: &mut Option<T>, other: Option<&T>, add: impl Fn(&mut T, &T)) {
     match (own, other) {
         (Some(own), Some(other)) => add(own, other),
         (own @ None, Some(other)) => *own = Some(other.clone()),
@@ -125,9 +135,9 @@ fn add_if<T: Clone>(own: &mut Option<T>, other: Option<&T>, add: impl Fn(&mut T,
 }
 
 /// Why a run says nothing.
-fn reasons_against(run: &Run, findings: &[String], notes: Notes) -> Vec<String> {
+fn invalid_reasons(run: &RunReport, violations: &[String], counters: WriteCounters) -> Vec<String> {
     let mut reasons = Vec::new();
-    let all = run.operations.get(ALL).cloned().unwrap_or_default();
+    let all = run.operations.get(ALL_OPERATIONS).cloned().unwrap_or_default();
     if all.count == all.errors.values().sum::<u64>() {
         let first = all.errors.keys().next().map_or("none was answered", String::as_str);
         reasons.push(format!("no request succeeded ({first})"));
@@ -139,25 +149,25 @@ fn reasons_against(run: &Run, findings: &[String], notes: Notes) -> Vec<String> 
              writes without an answer surfaced; what was measured is the merging of siblings"
         ));
     }
-    if let Some(Verification { wrong, stale, lost, .. }) = run.verification.filter(|found| !found.is_clean()) {
+    if let Some(VerificationStats { wrong, stale, lost, .. }) = run.verification.filter(|stats| !stats.is_clean()) {
         reasons.push(format!("values are not what was acknowledged: {wrong} wrong, {stale} stale, {lost} lost"));
-        reasons.extend(findings.iter().cloned());
+        reasons.extend(violations.iter().cloned());
     }
-    if notes.unread > 0 {
-        reasons.push(format!("{} keys could not be read at the end, so nobody knows what is in them", notes.unread));
+    if counters.unread > 0 {
+        reasons.push(format!("{} keys could not be read at the end, so nobody knows what is in them", counters.unread));
     }
     reasons
 }
 
 /// What a reader should know.
-fn remarks(run: &Run, notes: Notes, cores: usize) -> Vec<String> {
-    let mut remarks = Vec::new();
-    if let Some(Schedule { offered, late, late_max_us, unsent }) = run.schedule {
-        let intended = run.operations.get(ALL).map_or(0, |all| all.count) + unsent;
+fn collect_warnings(run: &RunReport, counters: WriteCounters, cores: usize) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Some(ScheduleStats { offered, late, late_max_us, unsent }) = run.schedule {
+        let intended = run.operations.get(ALL_OPERATIONS).map_or(0, |all| all.count) + unsent;
         let behind = (late + unsent) as f64 / (intended as f64).max(1.0);
-        if behind > LATE_SHARE {
+        if behind > LATE_FRACTION_MAX {
             let longest = late_max_us as f64 / 1000.0;
-            remarks.push(format!(
+            warnings.push(format!(
                 "the generator was behind its schedule of {offered:.0}/s with {:.1} % of the requests (the longest by \
                  {longest:.0} ms, {unsent} never sent): the rate is above what this cluster and this generator do \
                  together; latencies have the delay in them",
@@ -169,49 +179,49 @@ fn remarks(run: &Run, notes: Notes, cores: usize) -> Vec<String> {
     let own = || run.processes.iter().filter(|process| !process.is_server);
     let used = own().map(|process| process.cpu_us).sum::<u64>() as f64 / 1e6;
     let share = used / (seconds * cores.max(1) as f64);
-    if share > CLIENT_SHARE {
-        remarks.push(format!(
+    if share > CLIENT_CPU_FRACTION_MAX {
+        warnings.push(format!(
             "the generator used {:.0} % of all CPU of this machine: servers beside it had the less; to know what they \
              can do alone, run it elsewhere",
             share * 100.0
         ));
     }
-    for process in own().filter(|process| process.cpu_us as f64 / 1e6 > CORE_SHARE * seconds) {
+    for process in own().filter(|process| process.cpu_us as f64 / 1e6 > CORE_FRACTION_MAX * seconds) {
         let percent = process.cpu_us as f64 / 1e4 / seconds;
-        remarks.push(format!("{} used {percent:.0} % of one core, all it can: use more --processes", process.name));
+        warnings.push(format!("{} used {percent:.0} % of one core, all it can: use more --processes", process.name));
     }
-    let writes = (notes.writes as f64).max(1.0);
-    let moved = notes.moved as f64 / writes;
+    let writes = (counters.writes as f64).max(1.0);
+    let redrawn = counters.redrawn as f64 / writes;
     // Where all keys are alike it does not matter which of them is taken.
-    if moved > WRITES_SHARE && run.settings.keys != Keys::Uniform {
-        remarks.push(format!(
+    if redrawn > WRITES_FRACTION_MAX && run.settings.keys != KeyDistribution::Uniform {
+        warnings.push(format!(
             "{:.1} % of the writes took another key, for theirs was being written: popular keys had fewer writes than \
              their law says",
-            moved * 100.0
+            redrawn * 100.0
         ));
     }
-    if notes.read_first > 0 && notes.read_first as f64 / writes > WRITES_SHARE {
-        remarks.push(format!(
+    if counters.read_first > 0 && counters.read_first as f64 / writes > WRITES_FRACTION_MAX {
+        warnings.push(format!(
             "{:.1} % of the writes had to read their context first, which is in their latency: too many keys to \
              remember the contexts of all, or errors before",
-            notes.read_first as f64 * 100.0 / writes
+            counters.read_first as f64 * 100.0 / writes
         ));
     }
-    remarks
+    warnings
 }
 
-impl Operations {
-    fn add(&mut self, other: &Self) {
+impl OpStats {
+    fn merge(&mut self, other: &Self) {
         self.count += other.count;
         for (name, count) in &other.errors {
             *self.errors.entry(name.clone()).or_default() += count;
         }
-        self.latency.add(&other.latency);
-        self.service.add(&other.service);
+        self.latency.merge(&other.latency);
+        self.service.merge(&other.service);
     }
 }
 
-impl Versions {
+impl VersionStats {
     /// The mean; 0 of nothing.
     #[must_use]
     pub fn mean(&self) -> f64 {

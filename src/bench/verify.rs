@@ -11,10 +11,10 @@
 //!   read                      begin: floor = acked = 2 .................. end: shows versions
 //! ```
 //!
-//! A read that began when write `floor` was acknowledged has to show it or a newer one:
+//! A read that began when write `min_acked` was acknowledged has to show it or a newer one:
 //!
 //! - *wrong*: a version that is no value of ours, or whose number was never issued for this key;
-//! - *right*: the newest version is at least `floor`; also nothing at all, when a delete of at least `floor` was
+//! - *right*: the newest version is at least `min_acked`; also nothing at all, when a delete of at least `min_acked` was
 //!   issued, for a delete shows nothing;
 //! - *stale*: everything else. In the last read of all keys it is called *lost*.
 //!
@@ -28,29 +28,29 @@
 
 use std::collections::BTreeMap;
 
-use crate::report::Verification;
-use crate::worker_share::Share;
+use crate::report::VerificationStats;
+use crate::worker_share::WorkerShare;
 
 pub use crate::settings::CHECKED_KEYS_MAX;
 
 /// So many findings are told in words; the rest are counted.
-const FINDINGS_MAX: usize = 5;
+const VIOLATIONS_MAX: usize = 5;
 
 /// The writes of all keys, and what reads showed of them.
 #[derive(Debug)]
-pub(crate) struct Ledger {
+pub(crate) struct Verifier {
     /// Whose keys these are; others are not asked about.
-    share: Share,
-    entries: Vec<Entry>,
+    share: WorkerShare,
+    entries: Vec<KeyHistory>,
     /// Writes without an answer, by key.
-    unsure: BTreeMap<u64, Vec<u32>>,
-    found: Verification,
-    findings: Vec<String>,
+    indeterminate: BTreeMap<u64, Vec<u32>>,
+    counts: VerificationStats,
+    violations: Vec<String>,
 }
 
 /// A key's writes.
 #[derive(Debug, Clone, Copy, Default)]
-struct Entry {
+struct KeyHistory {
     acked: u32,
     issued: u32,
     deleted: u32,
@@ -58,150 +58,164 @@ struct Entry {
 
 /// What a write is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Change {
-    Value,
+pub(crate) enum WriteKind {
+    Put,
     Delete,
 }
 
 /// The write that was acknowledged when a read began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Acked(u32);
+pub(crate) struct AckedSequence(u32);
 
 /// One version that a read showed: its number, or none when it is no value of ours or of another key.
-pub(crate) type Shown = Option<u64>;
+pub(crate) type ObservedVersion = Option<u64>;
 
 /// What a read's answer is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
-    Right,
+enum ReadVerdict {
+    Valid,
     Wrong,
     Stale,
 }
 
-impl Ledger {
-    pub(crate) fn new(share: Share) -> Self {
-        let (found, findings) = (Verification::default(), Vec::new());
-        Self { share, entries: Vec::new(), unsure: BTreeMap::new(), found, findings }
+impl Verifier {
+    pub(crate) fn new(share: WorkerShare) -> Self {
+        let (counts, violations) = (VerificationStats::default(), Vec::new());
+        Self { share, entries: Vec::new(), indeterminate: BTreeMap::new(), counts, violations }
     }
 
     /// A key's new write begins: its number.
-    pub(crate) fn begin_write(&mut self, key: u64, change: Change) -> u64 {
+    pub(crate) fn begin_write(&mut self, key: u64, change: WriteKind) -> u64 {
         let entry = self.entry_mut(key);
         // Four thousand million writes of one key outlast every run.
         entry.issued = entry.issued.saturating_add(1);
-        if change == Change::Delete {
+        if change == WriteKind::Delete {
             entry.deleted = entry.issued;
         }
         entry.issued.into()
     }
 
     /// It was acknowledged.
-    pub(crate) fn acknowledge(&mut self, key: u64, number: u64) {
+    pub(crate) fn acknowledge(&mut self, key: u64, sequence: u64) {
         let entry = self.entry_mut(key);
-        entry.acked = entry.acked.max(u32::try_from(number).unwrap_or(u32::MAX));
+        entry.acked = entry.acked.max(u32::try_from(sequence).unwrap_or(u32::MAX));
     }
 
     /// It had no answer, or a refusal: it may surface.
-    pub(crate) fn give_up(&mut self, key: u64, number: u64) {
-        self.unsure.entry(key).or_default().push(u32::try_from(number).unwrap_or(u32::MAX));
+    pub(crate) fn mark_indeterminate(&mut self, key: u64, sequence: u64) {
+        self.indeterminate.entry(key).or_default().push(u32::try_from(sequence).unwrap_or(u32::MAX));
     }
 
     /// A read of a key begins.
-    pub(crate) fn begin_read(&self, key: u64) -> Acked {
-        Acked(self.entry(key).acked)
+    pub(crate) fn begin_read(&self, key: u64) -> AckedSequence {
+        AckedSequence(self.entry(key).acked)
     }
 
     /// It has ended.
-    pub(crate) fn end_read(&mut self, key: u64, floor: Acked, shown: &[Shown]) {
-        self.found.checked += 1;
-        match self.judge(key, floor, shown) {
-            Verdict::Right => {}
-            Verdict::Wrong => {
-                self.found.wrong += 1;
-                self.tell(key, floor, shown, "wrong");
+    pub(crate) fn end_read(&mut self, key: u64, min_acked: AckedSequence, observed: &[ObservedVersion]) {
+        self.counts.checked += 1;
+        match self.check_read(key, min_acked, observed) {
+            ReadVerdict::Valid => {}
+            ReadVerdict::Wrong => {
+                self.counts.wrong += 1;
+                self.record_violation(key, min_acked, observed, "wrong");
             }
-            Verdict::Stale => {
-                self.found.stale += 1;
-                self.tell(key, floor, shown, "stale");
+            ReadVerdict::Stale => {
+                self.counts.stale += 1;
+                self.record_violation(key, min_acked, observed, "stale");
             }
         }
     }
 
     /// The last read of a key has ended; nothing is being written.
-    pub(crate) fn end_last_read(&mut self, key: u64, shown: &[Shown]) {
-        self.found.checked += 1;
-        let floor = self.begin_read(key);
-        match self.judge(key, floor, shown) {
-            Verdict::Right => {}
-            Verdict::Wrong => {
-                self.found.wrong += 1;
-                self.tell(key, floor, shown, "wrong at the end");
+    pub(crate) fn end_final_read(&mut self, key: u64, observed: &[ObservedVersion]) {
+        self.counts.checked += 1;
+        let min_acked = self.begin_read(key);
+        match self.check_read(key, min_acked, observed) {
+            ReadVerdict::Valid => {}
+            ReadVerdict::Wrong => {
+                self.counts.wrong += 1;
+                self.record_violation(key, min_acked, observed, "wrong at the end");
             }
-            Verdict::Stale => {
-                self.found.lost += 1;
-                self.tell(key, floor, shown, "lost");
+            ReadVerdict::Stale => {
+                self.counts.lost += 1;
+                self.record_violation(key, min_acked, observed, "lost");
             }
         }
     }
 
     /// What an earlier run has left of a key is where its numbers begin. False when it is nothing that such a run
     /// wrote.
-    pub(crate) fn adopt(&mut self, key: u64, shown: &[Shown]) -> bool {
+    pub(crate) fn adopt(&mut self, key: u64, observed: &[ObservedVersion]) -> bool {
         let mut newest = 0;
-        for version in shown {
-            let Some(number) = version.and_then(|number| u32::try_from(number).ok()) else { return false };
-            newest = newest.max(number);
+        for version in observed {
+            let Some(sequence) = version.and_then(|sequence| u32::try_from(sequence).ok()) else { return false };
+            newest = newest.max(sequence);
         }
-        *self.entry_mut(key) = Entry { acked: newest, issued: newest, deleted: 0 };
-        self.unsure.remove(&key);
+        *self.entry_mut(key) = KeyHistory { acked: newest, issued: newest, deleted: 0 };
+        self.indeterminate.remove(&key);
         true
     }
 
     /// What was found so far, and the first findings in words. The next run begins with none.
-    pub(crate) fn take_found(&mut self) -> (Verification, Vec<String>) {
-        (std::mem::take(&mut self.found), std::mem::take(&mut self.findings))
+    pub(crate) fn take_results(&mut self) -> (VerificationStats, Vec<String>) {
+        (std::mem::take(&mut self.counts), std::mem::take(&mut self.violations))
     }
 
-    fn judge(&self, key: u64, Acked(floor): Acked, shown: &[Shown]) -> Verdict {
+    fn check_read(
+        &self,
+        key: u64,
+        AckedSequence(min_acked): AckedSequence,
+        observed: &[ObservedVersion],
+    ) -> ReadVerdict {
         let entry = self.entry(key);
-        let is_ours = |number: u64| (1..=u64::from(entry.issued)).contains(&number);
-        if !shown.iter().all(|version| version.is_some_and(is_ours)) {
-            return Verdict::Wrong;
+        let was_issued = |sequence: u64| (1..=u64::from(entry.issued)).contains(&sequence);
+        if !observed.iter().all(|version| version.is_some_and(was_issued)) {
+            return ReadVerdict::Wrong;
         }
-        let numbers = || shown.iter().flatten().copied();
-        if numbers().max().is_some_and(|newest| newest >= u64::from(floor)) {
-            return Verdict::Right;
+        let sequences = || observed.iter().flatten().copied();
+        if sequences().max().is_some_and(|newest| newest >= u64::from(min_acked)) {
+            return ReadVerdict::Valid;
         }
-        let may_be_absent = floor == 0 || entry.deleted >= floor;
-        let unsure = self.unsure.get(&key).map_or(&[][..], Vec::as_slice);
-        let is_unsure = |number: u64| unsure.iter().any(|unsure| u64::from(*unsure) == number);
-        if may_be_absent && numbers().all(is_unsure) { Verdict::Right } else { Verdict::Stale }
+        let may_be_absent = min_acked == 0 || entry.deleted >= min_acked;
+        let indeterminate = self.indeterminate.get(&key).map_or(&[][..], Vec::as_slice);
+        let is_indeterminate =
+            |sequence: u64| indeterminate.iter().any(|indeterminate| u64::from(*indeterminate) == sequence);
+        if may_be_absent && sequences().all(is_indeterminate) { ReadVerdict::Valid } else { ReadVerdict::Stale }
     }
 
-    fn tell(&mut self, key: u64, Acked(floor): Acked, shown: &[Shown], what: &str) {
-        if self.findings.len() >= FINDINGS_MAX {
+    fn record_violation(
+        &mut self,
+        key: u64,
+        AckedSequence(min_acked): AckedSequence,
+        observed: &[ObservedVersion],
+        label: &str,
+    ) {
+        if self.violations.len() >= VIOLATIONS_MAX {
             return;
         }
-        let versions: Vec<String> = shown
+        let versions: Vec<String> = observed
             .iter()
-            .map(|version| version.map_or_else(|| "a value of nobody's".to_owned(), |number| format!("write {number}")))
+            .map(|version| {
+                version.map_or_else(|| "a value of nobody's".to_owned(), |sequence| format!("write {sequence}"))
+            })
             .collect();
         let versions = if versions.is_empty() { "nothing".to_owned() } else { versions.join(" and ") };
         let issued = self.entry(key).issued;
-        self.findings.push(format!(
-            "{what}: key {key} showed {versions}; write {floor} was acknowledged before, {issued} were begun"
+        self.violations.push(format!(
+            "{label}: key {key} showed {versions}; write {min_acked} was acknowledged before, {issued} were begun"
         ));
     }
 
-    fn entry(&self, key: u64) -> Entry {
-        let place = usize::try_from(self.share.place(key)).ok();
-        place.and_then(|place| self.entries.get(place)).copied().unwrap_or_default()
+    fn entry(&self, key: u64) -> KeyHistory {
+        let index = usize::try_from(self.share.local_index(key)).ok();
+        index.and_then(|index| self.entries.get(index)).copied().unwrap_or_default()
     }
 
-    fn entry_mut(&mut self, key: u64) -> &mut Entry {
-        let at = usize::try_from(self.share.place(key)).expect("keys are below KEYS_MAX");
+    fn entry_mut(&mut self, key: u64) -> &mut KeyHistory {
+        let at = usize::try_from(self.share.local_index(key)).expect("keys are below KEYS_MAX");
         if self.entries.len() <= at {
-            self.entries.resize(at + 1, Entry::default());
+            self.entries.resize(at + 1, KeyHistory::default());
         }
         self.entries.get_mut(at).expect("there is a place for it now")
     }

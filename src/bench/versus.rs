@@ -23,19 +23,19 @@ use serde::Serialize;
 use tokio::task::{JoinSet, LocalSet};
 
 use crate::error::{LoadError, SettingsError};
-use crate::observer::{Nobody, Watched};
-use crate::operations::Mix;
-use crate::redis::{Connection, Redis, RedisError};
-use crate::report::{Distribution, LATENCY_MAX_US, Run};
-use crate::resource_usage::Usage;
-use crate::rng::Chance;
+use crate::observer::{MonitoredProcess, NoopObserver};
+use crate::operations::OpMix;
+use crate::redis::{RedisCluster, RedisConnection, RedisError};
+use crate::report::{LATENCY_MAX_US, LatencyDistribution, RunReport};
+use crate::resource_usage::UsageTracker;
+use crate::rng::WorkloadRng;
 use crate::run::{Preparation, prepare, run};
-use crate::settings::{Keys, Pace, Settings, ValueSize};
-use crate::values::Values;
+use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
+use crate::values::ValueGenerator;
 
 /// What is asked of both.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Contest {
+pub struct ComparisonConfig {
     /// Size of values, bytes.
     pub value_bytes: usize,
     /// Requests in flight.
@@ -53,7 +53,7 @@ pub struct Contest {
 /// One line of the comparison: a request, and who is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Entrant {
+pub enum Contender {
     /// SET, and WAIT for one replica.
     RedisPut,
     /// With the context of what it replaces.
@@ -66,13 +66,13 @@ pub enum Entrant {
     Get,
 }
 
-impl Entrant {
+impl Contender {
     /// All of them, as they are shown.
     pub const ALL: [Self; 5] = [Self::RedisPut, Self::Put, Self::PutUnread, Self::RedisGet, Self::Get];
 
     /// What it is held against.
     #[must_use]
-    pub const fn rival(self) -> Option<Self> {
+    pub const fn redis_counterpart(self) -> Option<Self> {
         match self {
             Self::RedisPut | Self::RedisGet => None,
             Self::Put | Self::PutUnread => Some(Self::RedisPut),
@@ -83,7 +83,7 @@ impl Entrant {
 
 /// What one slice showed.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Slice {
+pub struct SliceStats {
     /// CPU of all three servers for one request, microseconds.
     pub cpu_us: f64,
     /// Answers a second.
@@ -96,7 +96,7 @@ pub struct Slice {
 
 /// The slices of each line, round by round.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Standing(pub BTreeMap<Entrant, Vec<Slice>>);
+pub struct VersusResults(pub BTreeMap<Contender, Vec<SliceStats>>);
 
 /// Why there is no comparison. What was measured before is not told: half of a round compares nothing.
 #[derive(Debug, thiserror::Error)]
@@ -108,10 +108,10 @@ pub enum VersusError {
     #[error(transparent)]
     Redis(#[from] RedisError),
     /// A slice that says nothing.
-    #[error("a slice of {entrant:?} says nothing: {reason}")]
+    #[error("a slice of {contender:?} says nothing: {reason}")]
     Slice {
         /// The store that failed.
-        entrant: Entrant,
+        contender: Contender,
         /// What its server or its connection said.
         reason: String,
     },
@@ -122,67 +122,67 @@ const WARMUP: Duration = Duration::from_millis(250);
 
 /// Holds one cluster against one Redis. Both keep what was loaded.
 ///
-/// Must be awaited on a `current_thread` runtime, the client's own. `tell` hears how many slices are done.
+/// Must be awaited on a `current_thread` runtime, the client's own. `on_progress` hears how many slices are done.
 ///
 /// # Errors
 /// See [`VersusError`].
 pub async fn compare(
-    contest: &Contest,
-    (client, servers): (&Client, &[Watched]),
-    redis: &Redis,
-    mut tell: impl FnMut(usize),
-) -> Result<Standing, VersusError> {
-    let mut items = prepare(client, &contest.settings(Entrant::Put), Preparation::Load, &mut Nobody).await?;
-    let rival = Rival::load(contest, redis).await?;
-    let (mut chance, mut standing, mut done) = (Chance::new(contest.seed, 0), Standing::default(), 0);
-    for round in 0..contest.rounds {
-        let mut order = Entrant::ALL.to_vec();
+    config: &ComparisonConfig,
+    (client, servers): (&Client, &[MonitoredProcess]),
+    redis: &RedisCluster,
+    mut on_progress: impl FnMut(usize),
+) -> Result<VersusResults, VersusError> {
+    let mut items = prepare(client, &config.settings(Contender::Put), Preparation::Load, &mut NoopObserver).await?;
+    let target = RedisTarget::load(config, redis).await?;
+    let (mut rng, mut results, mut done) = (WorkloadRng::new(config.seed, 0), VersusResults::default(), 0);
+    for round in 0..config.rounds {
+        let mut order = Contender::ALL.to_vec();
         while !order.is_empty() {
-            let entrant = order.swap_remove(chance.size(0, order.len() - 1));
-            let seed = contest.seed.wrapping_add(u64::from(round));
-            let slice = match entrant {
-                Entrant::RedisPut | Entrant::RedisGet => rival.slice(entrant, seed).await?,
-                Entrant::Put | Entrant::PutUnread | Entrant::Get => {
-                    let settings = Settings { seed, ..contest.settings(entrant) };
-                    let run = run(client, &settings, &mut items, servers, &mut Nobody).await?;
-                    Slice::of(&run).map_err(|reason| VersusError::Slice { entrant, reason })?
+            let contender = order.swap_remove(rng.range_inclusive(0, order.len() - 1));
+            let seed = config.seed.wrapping_add(u64::from(round));
+            let slice = match contender {
+                Contender::RedisPut | Contender::RedisGet => target.run_slice(contender, seed).await?,
+                Contender::Put | Contender::PutUnread | Contender::Get => {
+                    let settings = RunSettings { seed, ..config.settings(contender) };
+                    let run = run(client, &settings, &mut items, servers, &mut NoopObserver).await?;
+                    SliceStats::from_run(&run).map_err(|reason| VersusError::Slice { contender, reason })?
                 }
             };
-            standing.0.entry(entrant).or_default().push(slice);
+            results.0.entry(contender).or_default().push(slice);
             done += 1;
-            tell(done);
+            on_progress(done);
         }
     }
-    Ok(standing)
+    Ok(results)
 }
 
-impl Contest {
+impl ComparisonConfig {
     /// Whether it can be held.
     ///
     /// # Errors
     /// Names the first field that is wrong, its limit, and the way out.
     pub fn check(&self) -> Result<(), SettingsError> {
-        Entrant::ALL.iter().try_for_each(|entrant| self.settings(*entrant).check())
+        Contender::ALL.iter().try_for_each(|contender| self.settings(*contender).check())
     }
 
     /// As the harness says it.
-    pub(crate) fn settings(&self, entrant: Entrant) -> Settings {
-        let mix = match entrant {
-            Entrant::Get | Entrant::RedisGet => Mix { get: 1, ..Mix::default() },
-            Entrant::Put | Entrant::PutUnread | Entrant::RedisPut => Mix { put: 1, ..Mix::default() },
+    pub(crate) fn settings(&self, contender: Contender) -> RunSettings {
+        let mix = match contender {
+            Contender::Get | Contender::RedisGet => OpMix { get: 1, ..OpMix::default() },
+            Contender::Put | Contender::PutUnread | Contender::RedisPut => OpMix { put: 1, ..OpMix::default() },
         };
-        Settings {
+        RunSettings {
             mix,
-            keys: Keys::Uniform,
+            keys: KeyDistribution::Uniform,
             key_count: self.keys,
             items_per_key: 1,
             value: ValueSize::Fixed(self.value_bytes),
-            pace: Pace::Closed,
+            pace: Pacing::Closed,
             in_flight: self.in_flight,
             duration: self.duration,
             warmup: WARMUP,
             blind: false,
-            replace: entrant == Entrant::PutUnread,
+            replace: contender == Contender::PutUnread,
             verify: false,
             timeout: REQUEST_TIMEOUT,
             seed: self.seed,
@@ -192,9 +192,9 @@ impl Contest {
     }
 }
 
-impl Slice {
+impl SliceStats {
     /// Of one of our runs, or why it says nothing.
-    fn of(run: &Run) -> Result<Self, String> {
+    fn from_run(run: &RunReport) -> Result<Self, String> {
         let all = run.all()?;
         // A request that failed costs another than one that was answered.
         let errors: Vec<&String> = all.errors.keys().chain(&run.invalid).collect();
@@ -206,17 +206,17 @@ impl Slice {
     }
 }
 
-impl Standing {
+impl VersusResults {
     /// The median of what a line's slices show.
     #[must_use]
-    pub fn median(&self, entrant: Entrant, of: impl Fn(&Slice) -> f64) -> f64 {
-        quartiles(self.0.get(&entrant).into_iter().flatten().map(of).collect())[1]
+    pub fn median(&self, contender: Contender, of: impl Fn(&SliceStats) -> f64) -> f64 {
+        quartiles(self.0.get(&contender).into_iter().flatten().map(of).collect())[1]
     }
 
     /// CPU of a line's requests, divided by that of its rival's in the same round: quartiles.
     #[must_use]
-    pub fn ratio(&self, entrant: Entrant) -> Option<[f64; 3]> {
-        let (ours, theirs) = (self.0.get(&entrant)?, self.0.get(&entrant.rival()?)?);
+    pub fn ratio(&self, contender: Contender) -> Option<[f64; 3]> {
+        let (ours, theirs) = (self.0.get(&contender)?, self.0.get(&contender.redis_counterpart()?)?);
         Some(quartiles(ours.iter().zip(theirs).map(|(ours, theirs)| ours.cpu_us / theirs.cpu_us.max(0.001)).collect()))
     }
 }
@@ -233,74 +233,74 @@ fn quartiles(mut values: Vec<f64>) -> [f64; 3] {
 }
 
 /// Redis with what is asked of it: a connection for each request in flight, for WAIT holds up its connection.
-struct Rival<'a> {
-    contest: &'a Contest,
-    servers: Vec<Watched>,
-    values: Rc<Values>,
-    idle: RefCell<Vec<Connection>>,
+struct RedisTarget<'a> {
+    config: &'a ComparisonConfig,
+    servers: Vec<MonitoredProcess>,
+    values: Rc<ValueGenerator>,
+    idle: RefCell<Vec<RedisConnection>>,
 }
 
 /// What the workers of one slice count.
-struct Counts {
+struct SliceRecorder {
     latency: RefCell<Histogram<u64>>,
     measured_from: Instant,
     until: Instant,
 }
 
-impl<'a> Rival<'a> {
-    async fn load(contest: &'a Contest, redis: &'a Redis) -> Result<Self, RedisError> {
+impl<'a> RedisTarget<'a> {
+    async fn load(config: &'a ComparisonConfig, redis: &'a RedisCluster) -> Result<Self, RedisError> {
         let mut idle = Vec::new();
-        for _ in 0..contest.in_flight {
+        for _ in 0..config.in_flight {
             idle.push(redis.connect().await?);
         }
-        let values = Rc::new(Values::new(ValueSize::Fixed(contest.value_bytes)));
-        let servers = redis.watched();
-        let rival = Self { contest, servers, values, idle: RefCell::new(idle) };
-        let next = Rc::new(RefCell::new(0..contest.keys));
-        let work = |worker: u64, mut connection: Connection| {
-            let (next, values, size) = (next.clone(), rival.values.clone(), contest.value_bytes);
-            let mut chance = Chance::new(contest.seed, worker);
+        let values = Rc::new(ValueGenerator::new(ValueSize::Fixed(config.value_bytes)));
+        let servers = redis.monitored_processes();
+        let target = Self { config, servers, values, idle: RefCell::new(idle) };
+        let next = Rc::new(RefCell::new(0..config.keys));
+        let work = |worker: u64, mut connection: RedisConnection| {
+            let (next, values, size) = (next.clone(), target.values.clone(), config.value_bytes);
+            let mut rng = WorkloadRng::new(config.seed, worker);
             async move {
                 loop {
                     let Some(key) = next.borrow_mut().next() else { return Ok(connection) };
-                    stored(connection.set(&name(size, key), &values.plain(size, &mut chance), 1).await?)?;
+                    check_replicated(connection.set(&redis_key(size, key), &values.plain(size, &mut rng), 1).await?)?;
                 }
             }
         };
-        rival.all(work).await?;
-        Ok(rival)
+        target.for_each_connection(work).await?;
+        Ok(target)
     }
 
-    async fn slice(&self, entrant: Entrant, seed: u64) -> Result<Slice, VersusError> {
-        let began = Instant::now();
-        let measured_from = began + WARMUP;
+    async fn run_slice(&self, contender: Contender, seed: u64) -> Result<SliceStats, VersusError> {
+        let started_at = Instant::now();
+        let measured_from = started_at + WARMUP;
         let latency = Histogram::new_with_max(LATENCY_MAX_US, 3).expect("a minute, to three digits");
-        let counts = Rc::new(Counts {
+        let recorder = Rc::new(SliceRecorder {
             latency: RefCell::new(latency),
             measured_from,
-            until: measured_from + self.contest.duration,
+            until: measured_from + self.config.duration,
         });
-        let Contest { keys, value_bytes: size, .. } = *self.contest;
-        let work = |worker: u64, mut connection: Connection| {
-            let (counts, values) = (counts.clone(), self.values.clone());
-            let mut chance = Chance::new(seed, worker);
+        let ComparisonConfig { keys, value_bytes: size, .. } = *self.config;
+        let work = |worker: u64, mut connection: RedisConnection| {
+            let (recorder, values) = (recorder.clone(), self.values.clone());
+            let mut rng = WorkloadRng::new(seed, worker);
             async move {
                 loop {
                     let sent = Instant::now();
-                    if sent >= counts.until {
+                    if sent >= recorder.until {
                         return Ok(connection);
                     }
-                    let key = name(size, chance.below(keys));
-                    match entrant {
-                        Entrant::RedisGet if connection.get(&key).await? == Some(size) => {}
-                        Entrant::RedisGet => {
+                    let key = redis_key(size, rng.below(keys));
+                    match contender {
+                        Contender::RedisGet if connection.get(&key).await? == Some(size) => {}
+                        Contender::RedisGet => {
                             return Err(std::io::Error::other("a key has not the value that it was given"));
                         }
-                        _ => stored(connection.set(&key, &values.plain(size, &mut chance), 1).await?)?,
+                        _ => check_replicated(connection.set(&key, &values.plain(size, &mut rng), 1).await?)?,
                     }
-                    if sent >= counts.measured_from {
-                        let took = u64::try_from(sent.elapsed().as_micros()).unwrap_or(LATENCY_MAX_US);
-                        counts.latency.borrow_mut().saturating_record(took);
+                    if sent >= recorder.measured_from {
+                        let latency_us = u64::try_from(sent.elapsed().as_micros()).unwrap_or(LATENCY_MAX_US);
+                        recorder.latency.borrow_mut().saturating_record(latency_us);
                     }
                 }
             }
@@ -308,31 +308,31 @@ impl<'a> Rival<'a> {
         let measure = async {
             tokio::time::sleep_until(measured_from.into()).await;
             let servers = self.servers.clone();
-            let usage = crate::run::blocking(move || Usage::begin(&servers)).await?;
-            tokio::time::sleep_until(counts.until.into()).await;
+            let usage = crate::run::blocking(move || UsageTracker::start(&servers)).await?;
+            tokio::time::sleep_until(recorder.until.into()).await;
             crate::run::blocking(move || usage.finish()).await
         };
-        let (worked, measured) = tokio::join!(self.all(work), measure);
-        worked?;
-        let (processes, missed) = measured?;
-        let latency = Distribution::of(&counts.latency.borrow());
+        let (work_result, measured) = tokio::join!(self.for_each_connection(work), measure);
+        work_result?;
+        let (processes, warnings) = measured?;
+        let latency = LatencyDistribution::from_histogram(&recorder.latency.borrow());
         let count = latency.count();
-        if count == 0 || !missed.is_empty() {
-            return Err(VersusError::Slice { entrant, reason: format!("{count} answers; {}", missed.join("; ")) });
+        if count == 0 || !warnings.is_empty() {
+            return Err(VersusError::Slice { contender, reason: format!("{count} answers; {}", warnings.join("; ")) });
         }
         let used: u64 = processes.iter().filter(|process| process.is_server).map(|process| process.cpu_us).sum();
-        Ok(Slice {
+        Ok(SliceStats {
             cpu_us: used as f64 / count as f64,
-            rate: count as f64 / self.contest.duration.as_secs_f64(),
+            rate: count as f64 / self.config.duration.as_secs_f64(),
             p50_us: latency.quantile(0.5),
             p99_us: latency.quantile(0.99),
         })
     }
 
     /// Has each connection do something, and keeps it for the next slice.
-    async fn all<Work>(&self, work: impl Fn(u64, Connection) -> Work) -> Result<(), RedisError>
+    async fn for_each_connection<Work>(&self, work: impl Fn(u64, RedisConnection) -> Work) -> Result<(), RedisError>
     where
-        Work: Future<Output = std::io::Result<Connection>> + 'static,
+        Work: Future<Output = std::io::Result<RedisConnection>> + 'static,
     {
         let mut workers = JoinSet::new();
         let local = LocalSet::new();
@@ -341,8 +341,8 @@ impl<'a> Rival<'a> {
         }
         local
             .run_until(async {
-                while let Some(ended) = workers.join_next().await {
-                    let connection = ended.map_err(std::io::Error::other)??;
+                while let Some(joined) = workers.join_next().await {
+                    let connection = joined.map_err(std::io::Error::other)??;
                     self.idle.borrow_mut().push(connection);
                 }
                 Ok(())
@@ -352,11 +352,11 @@ impl<'a> Rival<'a> {
 }
 
 /// As long as table and key of ours.
-fn name(size: usize, key: u64) -> Vec<u8> {
+fn redis_key(size: usize, key: u64) -> Vec<u8> {
     format!("bench{size}key-{key:012}").into_bytes()
 }
 
-fn stored(replicas: u64) -> std::io::Result<()> {
+fn check_replicated(replicas: u64) -> std::io::Result<()> {
     match replicas {
         0 => Err(std::io::Error::other("no replica had a write within five seconds")),
         _ => Ok(()),
@@ -369,14 +369,14 @@ mod tests {
 
     #[test]
     fn slices_of_one_round_are_divided_by_each_other() {
-        let slice = |cpu_us: f64| Slice { cpu_us, rate: 1.0, p50_us: 1, p99_us: 2 };
+        let slice = |cpu_us: f64| SliceStats { cpu_us, rate: 1.0, p50_us: 1, p99_us: 2 };
         // The machine was twice as slow in the second round, and again in the third.
         let slices = |first: f64| [first, first * 2.0, first * 4.0].map(slice).to_vec();
-        let standing = Standing([(Entrant::RedisPut, slices(10.0)), (Entrant::Put, slices(8.0))].into());
-        let [low, median, high] = standing.ratio(Entrant::Put).expect("both are there");
+        let results = VersusResults([(Contender::RedisPut, slices(10.0)), (Contender::Put, slices(8.0))].into());
+        let [low, median, high] = results.ratio(Contender::Put).expect("both are there");
         assert!([low, median, high].iter().all(|ratio| (ratio - 0.8).abs() < 1e-9));
-        assert!((standing.median(Entrant::Put, |slice| slice.cpu_us) - 16.0).abs() < 1e-9);
-        assert_eq!((standing.ratio(Entrant::RedisPut), standing.ratio(Entrant::Get)), (None, None));
+        assert!((results.median(Contender::Put, |slice| slice.cpu_us) - 16.0).abs() < 1e-9);
+        assert_eq!((results.ratio(Contender::RedisPut), results.ratio(Contender::Get)), (None, None));
     }
 
     #[test]

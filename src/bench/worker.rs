@@ -10,61 +10,62 @@ use std::time::{Duration, Instant};
 use quorate_client::{Client, ClientError, Context, Versions};
 use quorate_protocol::types::Address;
 
-use crate::item_state::{Drawn, State};
-use crate::keys::KeyChoice;
-use crate::operations::{Kind, Mix};
-use crate::recorder::{Answer, Recorder};
-use crate::rng::Chance;
-use crate::schedule::{Turn, Turns};
-use crate::values::{Mark, Values};
-use crate::verify::Change;
+use crate::item_state::{ItemState, SampledKey};
+use crate::keys::KeySampler;
+use crate::operations::{OpKind, OpMix};
+use crate::recorder::{CompletedOp, Recorder};
+use crate::rng::WorkloadRng;
+use crate::schedule::{Scheduler, SendSlot};
+use crate::values::{ValueGenerator, ValueTag};
+use crate::verify::WriteKind;
 
 /// Addresses that a scan lists, and items that a range reads, at most, as YCSB has it.
 const SCAN_KEYS_MAX: u16 = 100;
 
 /// What a write replaces.
-enum Over {
+enum WriteMode {
     /// What its client has read or written.
-    Seen(Context),
+    WithContext(Context),
     /// What a quorum shows when it arrives.
-    Shown,
+    Overwrite,
     /// Nothing.
-    Nothing,
+    Blind,
 }
 
 /// What the workers of a process share.
-pub(crate) struct Session {
+pub(crate) struct WorkerContext {
     pub(crate) client: Client,
     pub(crate) timeout: Duration,
     pub(crate) is_blind: bool,
-    pub(crate) replaces_shown: bool,
-    pub(crate) turns: Turns,
-    pub(crate) items: Rc<RefCell<State>>,
-    pub(crate) values: Values,
-    pub(crate) plan: RefCell<Plan>,
+    pub(crate) overwrites: bool,
+    pub(crate) scheduler: Scheduler,
+    pub(crate) items: Rc<RefCell<ItemState>>,
+    pub(crate) values: ValueGenerator,
+    pub(crate) generator: RefCell<OpGenerator>,
     pub(crate) recorder: RefCell<Recorder>,
-    pub(crate) notes: RefCell<Notes>,
+    pub(crate) counters: RefCell<WriteCounters>,
 }
 
 /// What is drawn.
 #[derive(Debug)]
-pub(crate) struct Plan {
-    pub(crate) chance: Chance,
+pub(crate) struct OpGenerator {
+    pub(crate) rng: WorkloadRng,
     /// Sizes and bytes, which are drawn when a request is laid, some after an answer.
-    pub(crate) values: Chance,
-    pub(crate) mix: Mix,
-    pub(crate) choice: KeyChoice,
+    pub(crate) value_rng: WorkloadRng,
+    pub(crate) mix: OpMix,
+    pub(crate) sampler: KeySampler,
     /// Where scans begin.
     pub(crate) partitions: u64,
 }
 
 /// What makes the load another one than was asked for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Notes {
+pub(crate) struct WriteCounters {
     /// Writes of the measured time.
     pub(crate) writes: u64,
     /// Of these: took another key, for theirs was being written.
-    pub(crate) moved: u64,
+    #[serde(rename = "moved")]
+    pub(crate) redrawn: u64,
     /// Of these: had to read the context first.
     pub(crate) read_first: u64,
     /// Keys that the last read could not read.
@@ -72,172 +73,172 @@ pub(crate) struct Notes {
 }
 
 /// When a request was really sent, and what became of it.
-type Sent = (Instant, Result<(), ClientError>);
+type OpResult = (Instant, Result<(), ClientError>);
 
-impl Session {
+impl WorkerContext {
     /// Does what is due until the time is over.
-    pub(crate) async fn work(&self, worker: usize) {
-        while let Some(turn) = self.turns.next(worker).await {
+    pub(crate) async fn run_worker(&self, worker: usize) {
+        while let Some(slot) = self.scheduler.next(worker).await {
             let kind = {
-                let Plan { chance, mix, .. } = &mut *self.plan.borrow_mut();
-                mix.draw(chance)
+                let OpGenerator { rng, mix, .. } = &mut *self.generator.borrow_mut();
+                mix.sample(rng)
             };
             let (sent, result) = match kind {
-                Kind::Get => self.get(turn).await,
-                Kind::Put => self.put(turn, Change::Value).await,
-                Kind::Delete => self.put(turn, Change::Delete).await,
-                Kind::Scan => self.scan(turn).await,
-                Kind::Range => self.range(turn).await,
-                Kind::ReadModifyWrite => self.read_modify_write(turn).await,
-                Kind::Insert => self.insert(turn).await,
+                OpKind::Get => self.get(slot).await,
+                OpKind::Put => self.put(slot, WriteKind::Put).await,
+                OpKind::Delete => self.put(slot, WriteKind::Delete).await,
+                OpKind::Scan => self.scan(slot).await,
+                OpKind::Range => self.range(slot).await,
+                OpKind::ReadModifyWrite => self.read_modify_write(slot).await,
+                OpKind::Insert => self.insert(slot).await,
             };
             let error = result.err().map(|error| error_name(&error));
-            self.recorder.borrow_mut().note(Answer { kind, turn, sent, answered: Instant::now(), error });
+            self.recorder.borrow_mut().record(CompletedOp { kind, slot, sent, completed: Instant::now(), error });
         }
     }
 
-    async fn get(&self, turn: Turn) -> Sent {
+    async fn get(&self, slot: SendSlot) -> OpResult {
         let (key, address) = {
-            let (plan, items) = (&mut *self.plan.borrow_mut(), &mut *self.items.borrow_mut());
-            let key = items.draw(&plan.choice, &mut plan.chance);
+            let (generator, items) = (&mut *self.generator.borrow_mut(), &mut *self.items.borrow_mut());
+            let key = items.sample(&generator.sampler, &mut generator.rng);
             (key, items.address(key))
         };
-        let read = self.read(turn, key, address).await;
+        let read = self.read(slot, key, address).await;
         if let Ok(read) = &read
             && !self.is_blind
         {
             self.items.borrow_mut().offer_context(key, read);
         }
-        (turn.taken, read.map(drop))
+        (slot.taken, read.map(drop))
     }
 
     /// Reads, and checks what is read.
-    async fn read(&self, turn: Turn, key: u64, address: Address) -> Result<Versions, ClientError> {
-        let floor = self.items.borrow().begin_read(key);
+    async fn read(&self, slot: SendSlot, key: u64, address: Address) -> Result<Versions, ClientError> {
+        let min_acked = self.items.borrow().begin_read(key);
         let read = self.client.get(address).timeout(self.timeout).send().await?;
-        self.items.borrow_mut().end_read(key, floor, &read, &self.values);
-        self.recorder.borrow_mut().note_versions(turn, read.values.len());
+        self.items.borrow_mut().end_read(key, min_acked, &read, &self.values);
+        self.recorder.borrow_mut().record_versions(slot, read.values.len());
         Ok(read)
     }
 
-    async fn put(&self, turn: Turn, change: Change) -> Sent {
-        let (key, address) = self.take(turn);
-        let known = match (self.is_blind, self.replaces_shown) {
-            (true, _) => Some(Over::Nothing),
-            (_, true) => Some(Over::Shown),
-            (false, false) => self.items.borrow_mut().context(key).map(Over::Seen),
+    async fn put(&self, slot: SendSlot, change: WriteKind) -> OpResult {
+        let (key, address) = self.claim_key(slot);
+        let known_mode = match (self.is_blind, self.overwrites) {
+            (true, _) => Some(WriteMode::Blind),
+            (_, true) => Some(WriteMode::Overwrite),
+            (false, false) => self.items.borrow_mut().context(key).map(WriteMode::WithContext),
         };
-        let (sent, over) = if let Some(over) = known {
-            (turn.taken, Ok(over))
+        let (sent, mode) = if let Some(mode) = known_mode {
+            (slot.taken, Ok(mode))
         } else {
-            self.note(turn, |notes| notes.read_first += 1);
-            let read = self.read(turn, key, address.clone()).await;
+            self.update_counters(slot, |counters| counters.read_first += 1);
+            let read = self.read(slot, key, address.clone()).await;
             // What the reading took is in the latency, which counts from the intended time, and not in the service.
-            (Instant::now(), read.map(|read| Over::Seen(read.context)))
+            (Instant::now(), read.map(|read| WriteMode::WithContext(read.context)))
         };
-        let result = match over {
-            Ok(over) => self.write(turn, key, address, change, &over).await,
+        let result = match mode {
+            Ok(mode) => self.write(slot, key, address, change, &mode).await,
             Err(error) => Err(error),
         };
         self.items.borrow_mut().release(key);
         (sent, result)
     }
 
-    async fn read_modify_write(&self, turn: Turn) -> Sent {
-        let (key, address) = self.take(turn);
-        let result = match self.read(turn, key, address.clone()).await {
-            Ok(read) => self.write(turn, key, address, Change::Value, &Over::Seen(read.context)).await,
+    async fn read_modify_write(&self, slot: SendSlot) -> OpResult {
+        let (key, address) = self.claim_key(slot);
+        let result = match self.read(slot, key, address.clone()).await {
+            Ok(read) => self.write(slot, key, address, WriteKind::Put, &WriteMode::WithContext(read.context)).await,
             Err(error) => Err(error),
         };
         self.items.borrow_mut().release(key);
-        (turn.taken, result)
+        (slot.taken, result)
     }
 
-    async fn insert(&self, turn: Turn) -> Sent {
+    async fn insert(&self, slot: SendSlot) -> OpResult {
         let (number, key, address) = {
             let mut items = self.items.borrow_mut();
             let (number, key) = items.begin_insert();
             (number, key, items.address(key))
         };
-        let result = self.write(turn, key, address, Change::Value, &Over::Nothing).await;
+        let result = self.write(slot, key, address, WriteKind::Put, &WriteMode::Blind).await;
         let mut items = self.items.borrow_mut();
         items.release(key);
         // Also after an error: the keys after it have to be read some time, and an absent one is no error.
         let more = items.end_insert(number);
-        let mut plan = self.plan.borrow_mut();
-        (0..more).for_each(|_| plan.choice.grow());
-        (turn.taken, result)
+        let mut generator = self.generator.borrow_mut();
+        (0..more).for_each(|_| generator.sampler.grow());
+        (slot.taken, result)
     }
 
     /// Reads neighbours of one key, and checks what is read.
-    async fn range(&self, turn: Turn) -> Sent {
-        let (floors, first, wanted) = {
-            let (plan, items) = (&mut *self.plan.borrow_mut(), &mut *self.items.borrow_mut());
-            let key = items.draw(&plan.choice, &mut plan.chance);
-            (items.begin_range(key), items.address(key), scanned(&mut plan.chance))
+    async fn range(&self, slot: SendSlot) -> OpResult {
+        let (min_acked_by_key, first, limit) = {
+            let (generator, items) = (&mut *self.generator.borrow_mut(), &mut *self.items.borrow_mut());
+            let key = items.sample(&generator.sampler, &mut generator.rng);
+            (items.begin_range(key), items.address(key), sample_scan_length(&mut generator.rng))
         };
-        let page = self.client.range(first).limit(wanted).timeout(self.timeout).send().await;
+        let page = self.client.range(first).limit(limit).timeout(self.timeout).send().await;
         if let Ok(page) = &page {
-            self.items.borrow_mut().end_range(floors, page, &self.values);
+            self.items.borrow_mut().end_range(min_acked_by_key, page, &self.values);
             let mut recorder = self.recorder.borrow_mut();
-            page.items.iter().for_each(|item| recorder.note_versions(turn, item.versions.values.len()));
+            page.items.iter().for_each(|item| recorder.record_versions(slot, item.versions.values.len()));
         }
-        (turn.taken, page.map(drop))
+        (slot.taken, page.map(drop))
     }
 
-    async fn scan(&self, turn: Turn) -> Sent {
-        let (skipped, wanted) = {
-            let Plan { chance, partitions, .. } = &mut *self.plan.borrow_mut();
-            (chance.below(*partitions), scanned(chance))
+    async fn scan(&self, slot: SendSlot) -> OpResult {
+        let (skipped, limit) = {
+            let OpGenerator { rng, partitions, .. } = &mut *self.generator.borrow_mut();
+            (rng.below(*partitions), sample_scan_length(rng))
         };
         let table = self.items.borrow().table().clone();
         let mut scan = self.client.scan(Some(&table)).skip_partitions(usize::try_from(skipped).unwrap_or(0));
         let listing = async {
-            for _ in 0..wanted {
+            for _ in 0..limit {
                 if scan.next().await?.is_none() {
                     break;
                 }
             }
             Ok(())
         };
-        (turn.taken, listing.await)
+        (slot.taken, listing.await)
     }
 
     /// Draws a key to write, and takes it.
-    fn take(&self, turn: Turn) -> (u64, Address) {
-        let (plan, items) = (&mut *self.plan.borrow_mut(), &mut *self.items.borrow_mut());
-        let Drawn { key, is_moved } = items.draw_free(&plan.choice, &mut plan.chance, self.is_blind);
-        self.note(turn, |notes| {
-            notes.writes += 1;
-            notes.moved += u64::from(is_moved);
+    fn claim_key(&self, slot: SendSlot) -> (u64, Address) {
+        let (generator, items) = (&mut *self.generator.borrow_mut(), &mut *self.items.borrow_mut());
+        let SampledKey { key, is_redrawn } = items.sample_free(&generator.sampler, &mut generator.rng, self.is_blind);
+        self.update_counters(slot, |counters| {
+            counters.writes += 1;
+            counters.redrawn += u64::from(is_redrawn);
         });
         (key, items.address(key))
     }
 
-    fn note(&self, turn: Turn, change: impl FnOnce(&mut Notes)) {
-        if turn.is_measured {
-            change(&mut self.notes.borrow_mut());
+    fn update_counters(&self, slot: SendSlot, change: impl FnOnce(&mut WriteCounters)) {
+        if slot.is_measured {
+            change(&mut self.counters.borrow_mut());
         }
     }
 
     /// Writes a key that was taken.
     async fn write(
         &self,
-        turn: Turn,
+        slot: SendSlot,
         key: u64,
         address: Address,
-        change: Change,
-        over: &Over,
+        change: WriteKind,
+        mode: &WriteMode,
     ) -> Result<(), ClientError> {
         let number = self.items.borrow_mut().begin_write(key, change);
         let put = match change {
-            Change::Value => self.client.put(address, self.value(key, number)),
-            Change::Delete => self.client.delete(address),
+            WriteKind::Put => self.client.put(address, self.value(key, number)),
+            WriteKind::Delete => self.client.delete(address),
         };
-        let put = match over {
-            Over::Seen(context) => put.context(context),
-            Over::Shown => put,
-            Over::Nothing => put.beside(),
+        let put = match mode {
+            WriteMode::WithContext(context) => put.context(context),
+            WriteMode::Overwrite => put,
+            WriteMode::Blind => put.sibling(),
         };
         let written = put.timeout(self.timeout).send().await;
         let mut items = self.items.borrow_mut();
@@ -246,42 +247,42 @@ impl Session {
         match self.is_blind {
             // Later runs with contexts find out what stands there.
             true => items.forget_context(key),
-            false => items.keep_context(key, &written.context, usize::from(written.versions)),
+            false => items.store_context(key, &written.context, usize::from(written.versions)),
         }
-        self.recorder.borrow_mut().note_versions(turn, usize::from(written.versions));
+        self.recorder.borrow_mut().record_versions(slot, usize::from(written.versions));
         Ok(())
     }
 
     fn value(&self, key: u64, number: Option<u64>) -> bytes::Bytes {
-        let chance = &mut self.plan.borrow_mut().values;
-        let size = self.values.draw_size(chance);
+        let rng = &mut self.generator.borrow_mut().value_rng;
+        let size = self.values.sample_size(rng);
         match number {
-            Some(sequence) => self.values.marked(Mark { key, sequence }, size, self.items.borrow_mut().arena()),
-            None => self.values.plain(size, chance),
+            Some(sequence) => self.values.tagged(ValueTag { key, sequence }, size, self.items.borrow_mut().arena()),
+            None => self.values.plain(size, rng),
         }
     }
 }
 
 /// How many a scan lists, or a range reads.
-fn scanned(chance: &mut Chance) -> u16 {
-    1 + u16::try_from(chance.below(SCAN_KEYS_MAX.into())).unwrap_or(0)
+fn sample_scan_length(rng: &mut WorkloadRng) -> u16 {
+    1 + u16::try_from(rng.below(SCAN_KEYS_MAX.into())).unwrap_or(0)
 }
 
 /// An error as reports name it.
 pub(crate) fn error_name(error: &ClientError) -> &'static str {
     match error {
-        ClientError::Refused { failure, .. } => failure.code.as_str(),
-        ClientError::Unanswered { .. } => "unanswered",
+        ClientError::Rejected { failure, .. } => failure.code.as_str(),
+        ClientError::NoResponse { .. } => "unanswered",
         ClientError::Corrupt { .. } => "corrupt",
         ClientError::Malformed { .. } => "malformed",
         ClientError::TooLarge { .. } => "too_large",
         ClientError::Tls(_)
         | ClientError::Bind(_)
         | ClientError::NoNodes
-        | ClientError::NoAnswer { .. }
+        | ClientError::Unreachable { .. }
         | ClientError::Session { .. }
         | ClientError::Layout { .. }
-        | ClientError::Charter { .. }
+        | ClientError::Metadata { .. }
         | ClientError::NoSuchNode(_) => "unreachable",
         ClientError::Cursor(_) => "cursor",
         ClientError::Record(_) | ClientError::Cell(_) => "model",

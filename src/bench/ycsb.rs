@@ -14,14 +14,14 @@
 //! them. A scan lists addresses of the table from a random partition on, without their values.
 
 use crate::keys::ZIPF_EXPONENT;
-use crate::operations::Mix;
-use crate::settings::Keys;
+use crate::operations::OpMix;
+use crate::settings::KeyDistribution;
 
-pub use crate::operations::Kind;
+pub use crate::operations::OpKind;
 
 /// One of YCSB's workloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Workload {
+pub enum YcsbWorkload {
     /// Half updates.
     A,
     /// Mostly reads.
@@ -36,7 +36,7 @@ pub enum Workload {
     F,
 }
 
-impl Workload {
+impl YcsbWorkload {
     /// All of them.
     pub const ALL: [Self; 6] = [Self::A, Self::B, Self::C, Self::D, Self::E, Self::F];
 
@@ -55,15 +55,15 @@ impl Workload {
 
     /// Which operations it has, and how often each.
     #[must_use]
-    pub fn mix(self) -> Mix {
-        let mix = Mix::default();
+    pub fn mix(self) -> OpMix {
+        let mix = OpMix::default();
         match self {
-            Self::A => Mix { get: 50, put: 50, ..mix },
-            Self::B => Mix { get: 95, put: 5, ..mix },
-            Self::C => Mix { get: 100, ..mix },
-            Self::D => Mix { get: 95, insert: 5, ..mix },
-            Self::E => Mix { range: 95, insert: 5, ..mix },
-            Self::F => Mix { get: 50, read_modify_write: 50, ..mix },
+            Self::A => OpMix { get: 50, put: 50, ..mix },
+            Self::B => OpMix { get: 95, put: 5, ..mix },
+            Self::C => OpMix { get: 100, ..mix },
+            Self::D => OpMix { get: 95, insert: 5, ..mix },
+            Self::E => OpMix { range: 95, insert: 5, ..mix },
+            Self::F => OpMix { get: 50, read_modify_write: 50, ..mix },
         }
     }
 
@@ -78,10 +78,10 @@ impl Workload {
 
     /// Its choice of keys.
     #[must_use]
-    pub const fn keys(self) -> Keys {
+    pub const fn keys(self) -> KeyDistribution {
         match self {
-            Self::D => Keys::Latest,
-            Self::A | Self::B | Self::C | Self::E | Self::F => Keys::Zipfian(ZIPF_EXPONENT),
+            Self::D => KeyDistribution::Latest,
+            Self::A | Self::B | Self::C | Self::E | Self::F => KeyDistribution::Zipfian(ZIPF_EXPONENT),
         }
     }
 }

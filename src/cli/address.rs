@@ -9,7 +9,7 @@ use quorate_protocol::types::{Address, TableName};
 use super::exit_code::UsageError;
 
 /// The table when none is named.
-pub(super) const TABLE: &str = "default";
+pub(super) const DEFAULT_TABLE: &str = "default";
 
 /// Which item.
 #[derive(Debug, Args)]
@@ -18,7 +18,7 @@ pub(super) struct AddressArgs {
     #[arg(value_name = "KEY", allow_hyphen_values = true)]
     key: String,
     /// Table of the item.
-    #[arg(long, default_value = TABLE, value_name = "TABLE")]
+    #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE")]
     table: String,
     /// Sort key: orders the items of one key; at most 1024 bytes.
     #[arg(long, default_value = "", value_name = "KEY", allow_hyphen_values = true)]
@@ -30,10 +30,10 @@ pub(super) struct AddressArgs {
 
 impl AddressArgs {
     /// The address, within all limits.
-    pub(super) fn check(&self) -> Result<Address, UsageError> {
+    pub(super) fn validate(&self) -> Result<Address, UsageError> {
         let bytes = |argument: &str, text: &str| {
             if self.base64 {
-                from_base64(text).ok_or_else(|| not_base64(argument, text))
+                from_base64(text).ok_or_else(|| invalid_base64(argument, text))
             } else {
                 Ok(text.to_owned().into())
             }
@@ -44,7 +44,7 @@ impl AddressArgs {
     }
 }
 
-fn not_base64(argument: &str, text: &str) -> UsageError {
+fn invalid_base64(argument: &str, text: &str) -> UsageError {
     UsageError(format!("{argument}: {text:?} is not base64, which --base64 says it is"))
 }
 
@@ -55,6 +55,6 @@ pub(super) fn from_base64(text: &str) -> Option<Bytes> {
 }
 
 /// For clap: a table's name.
-pub(super) fn table_name(text: &str) -> Result<TableName, String> {
+pub(super) fn parse_table_name(text: &str) -> Result<TableName, String> {
     TableName::new(Bytes::copy_from_slice(text.as_bytes())).map_err(|error| error.to_string())
 }

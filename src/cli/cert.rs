@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use files::{authority, write};
-use lifetime::Lifetime;
+use files::{load_authority, write_leaf};
+use lifetime::ValidityArgs;
 use quorate_pki::authority::{
     AUTHORITY_LIFETIME, Authority, CERTIFICATE_FILE, KEY_FILE, LEAF_LIFETIME, random_cluster, random_node,
 };
-use quorate_pki::{Moment, Role};
+use quorate_pki::{CertTime, Role};
 use quorate_protocol::types::{ClusterId, NodeId};
 
 /// Make the cluster's authority, and certificates for nodes, clients and administrators.
@@ -27,18 +27,18 @@ pub(crate) struct CertArgs {
     dir: PathBuf,
 
     #[command(subcommand)]
-    what: CertWhat,
+    command: CertCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum CertWhat {
+enum CertCommand {
     /// Make an authority: ca.crt for everyone, ca.key for nobody but you.
     Ca {
         /// Id of the cluster, 32 hexadecimal digits; random when not given. Give it when replacing an authority.
         #[arg(long, value_name = "ID")]
         cluster: Option<ClusterId>,
         #[command(flatten)]
-        making: Making,
+        options: IssueArgs,
     },
     /// Issue a certificate for a node.
     Node {
@@ -52,21 +52,21 @@ enum CertWhat {
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]
-        making: Making,
+        options: IssueArgs,
     },
     /// Issue a certificate for a program that reads and writes items.
     Client {
         /// Name of the client, and of the files.
         name: String,
         #[command(flatten)]
-        making: Making,
+        options: IssueArgs,
     },
     /// Issue a certificate for a person who changes the cluster.
     Admin {
         /// Name of the administrator, and of the files.
         name: String,
         #[command(flatten)]
-        making: Making,
+        options: IssueArgs,
     },
     /// Issue a certificate of the same identity again, with a new key, in place of the one that is there.
     Renew {
@@ -76,7 +76,7 @@ enum CertWhat {
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
         #[command(flatten)]
-        lifetime: Lifetime,
+        lifetime: ValidityArgs,
     },
     /// Show who certificates are of, who issued them and how long they last.
     Show {
@@ -94,9 +94,9 @@ enum CertWhat {
 }
 
 #[derive(Debug, Args)]
-struct Making {
+struct IssueArgs {
     #[command(flatten)]
-    lifetime: Lifetime,
+    lifetime: ValidityArgs,
     /// Replace files that are there.
     #[arg(long)]
     force: bool,
@@ -107,7 +107,7 @@ struct Making {
 /// # Errors
 /// Whatever the authority refuses; no file was changed then.
 pub(crate) fn run(args: CertArgs) -> anyhow::Result<()> {
-    let report = make(args, Moment::now())?;
+    let report = execute(args, CertTime::now())?;
     match io::stdout().lock().write_all(report.as_bytes()) {
         // `quorate cert .. | head -1`: the reader has seen enough, and the files are made.
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -116,44 +116,49 @@ pub(crate) fn run(args: CertArgs) -> anyhow::Result<()> {
 }
 
 /// Makes the files; the report is for people.
-fn make(args: CertArgs, now: Moment) -> anyhow::Result<String> {
+fn execute(args: CertArgs, now: CertTime) -> anyhow::Result<String> {
     let dir = args.dir;
-    match args.what {
-        CertWhat::Ca { cluster, making } => make_authority(&dir, cluster, &making, now),
-        CertWhat::Node { name, id, hosts, making } => {
-            let there = if making.force { renew::node_there(&dir, &name)? } else { None };
-            let id = id.or(there).map_or_else(random_node, Ok)?;
+    match args.command {
+        CertCommand::Ca { cluster, options } => create_authority(&dir, cluster, &options, now),
+        CertCommand::Node { name, id, hosts, options } => {
+            let existing = if options.force { renew::existing_node_id(&dir, &name)? } else { None };
+            let id = id.or(existing).map_or_else(random_node, Ok)?;
             let files = format!("{name}.crt, {name}.key and {CERTIFICATE_FILE}");
             let next = format!(
                 "bring {files} to the node and name them under [tls] in its quorate.toml\n      \
                  to renew later: quorate cert renew {name}{}",
                 dir_option(&dir),
             );
-            let authority = authority(&dir)?;
-            let lifetime = making.lifetime.or(LEAF_LIFETIME);
+            let authority = load_authority(&dir)?;
+            let lifetime = options.lifetime.duration_or(LEAF_LIFETIME);
             let leaf = authority.issue_for_hosts(&name, Role::Node(id), &hosts, lifetime, now)?;
-            write(&leaf, &dir, &name, making.force, &next)
+            write_leaf(&leaf, &dir, &name, options.force, &next)
         }
-        CertWhat::Client { name, making } => {
-            let lifetime = making.lifetime.or(LEAF_LIFETIME);
-            let leaf = authority(&dir)?.issue(&name, Role::client(&name)?, lifetime, now)?;
-            write(&leaf, &dir, &name, making.force, &profile_step(&name))
+        CertCommand::Client { name, options } => {
+            let lifetime = options.lifetime.duration_or(LEAF_LIFETIME);
+            let leaf = load_authority(&dir)?.issue(&name, Role::client(&name)?, lifetime, now)?;
+            write_leaf(&leaf, &dir, &name, options.force, &profile_instructions(&name))
         }
-        CertWhat::Admin { name, making } => {
-            let lifetime = making.lifetime.or(LEAF_LIFETIME);
-            let leaf = authority(&dir)?.issue(&name, Role::admin(&name)?, lifetime, now)?;
-            write(&leaf, &dir, &name, making.force, &profile_step(&name))
+        CertCommand::Admin { name, options } => {
+            let lifetime = options.lifetime.duration_or(LEAF_LIFETIME);
+            let leaf = load_authority(&dir)?.issue(&name, Role::admin(&name)?, lifetime, now)?;
+            write_leaf(&leaf, &dir, &name, options.force, &profile_instructions(&name))
         }
-        CertWhat::Renew { name, from, lifetime } => renew::renew(&dir, &name, from, &lifetime, now),
-        CertWhat::Show { files, within } => show::show(&dir, files, within, now),
-        CertWhat::Revoke { file } => renew::revoke(&dir, &file, now),
+        CertCommand::Renew { name, from, lifetime } => renew::renew(&dir, &name, from, &lifetime, now),
+        CertCommand::Show { files, within } => show::show(&dir, files, within, now),
+        CertCommand::Revoke { file } => renew::revoke(&dir, &file, now),
     }
 }
 
-fn make_authority(dir: &Path, cluster: Option<ClusterId>, making: &Making, now: Moment) -> anyhow::Result<String> {
+fn create_authority(
+    dir: &Path,
+    cluster: Option<ClusterId>,
+    options: &IssueArgs,
+    now: CertTime,
+) -> anyhow::Result<String> {
     let cluster = cluster.map_or_else(random_cluster, Ok)?;
-    let authority = Authority::generate(cluster, making.lifetime.or(AUTHORITY_LIFETIME), now)?;
-    match making.force {
+    let authority = Authority::generate(cluster, options.lifetime.duration_or(AUTHORITY_LIFETIME), now)?;
+    match options.force {
         true => authority.replace(dir)?,
         false => authority.write(dir)?,
     }
@@ -170,7 +175,7 @@ fn make_authority(dir: &Path, cluster: Option<ClusterId>, making: &Making, now: 
     ))
 }
 
-fn profile_step(name: &str) -> String {
+fn profile_instructions(name: &str) -> String {
     format!("name {name}.crt, {name}.key and {CERTIFICATE_FILE} in a client.toml, and pass it as --profile")
 }
 

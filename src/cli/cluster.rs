@@ -14,25 +14,25 @@ use admin::AdminArgs;
 pub(super) use admin::MemberArgs;
 use anyhow::{Context as _, bail, ensure};
 use change::{ChangeArgs, PauseArgs, ResumeArgs, UndoArgs};
-pub(super) use change::{change_now, check_that_it_runs};
+pub(super) use change::{change_unconfirmed, ensure_reachable};
 use clap::{Args, Subcommand};
-pub(super) use desired::Wish;
-use name_value::{Named, last};
+pub(super) use desired::DesiredChange;
+use name_value::{NameValue, last_value};
 use progress::ProgressArgs;
-use quorate_client::{ClientError, Control};
+use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Credentials;
-use quorate_protocol::ring::{Charter, Layout, LayoutId, Member, Parameters, Roster, partitions_for};
+use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, RingParameters, Roster, partitions_for};
 use quorate_protocol::types::limits::PARTITIONS_MAX;
 use quorate_protocol::types::{ClusterId, TableName};
 use quorate_protocol::version::ConflictPolicy;
-use quorate_protocol::wire::{Creation, NodeState, TableRecord};
+use quorate_protocol::wire::{ClusterSpec, NodeState, TableRecord};
 use tokens::RotateArgs;
 use tokio::task::JoinSet;
 
-use super::connection::{Contact, block_on};
-use super::exit_code::{Outcome, UsageError};
+use super::connection::{Connector, block_on};
+use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
-use super::request::{replicas, timeout};
+use super::request::{parse_timeout, replica_count_parser};
 
 mod admin;
 mod change;
@@ -50,11 +50,11 @@ mod tokens;
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
-    what: ClusterWhat,
+    command: ClusterCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum ClusterWhat {
+enum ClusterCommand {
     Create(CreateArgs),
     Change(ChangeArgs),
     Progress(ProgressArgs),
@@ -65,7 +65,7 @@ enum ClusterWhat {
 }
 
 /// Partitions of the smallest clusters, unless fewer are asked for: enough for twelve nodes with three copies.
-const PARTITIONS_LEAST: u32 = 64;
+const DEFAULT_PARTITIONS_MIN: u32 = 64;
 
 /// Make a cluster of nodes that wait for one.
 ///
@@ -74,38 +74,38 @@ const PARTITIONS_LEAST: u32 = 64;
 struct CreateArgs {
     /// The members: a label and the control address of each, such as n1=10.0.0.1:7400.
     #[arg(required = true, value_name = "NAME=ADDR")]
-    nodes: Vec<Named<SocketAddr>>,
+    nodes: Vec<NameValue<SocketAddr>>,
     /// Copies of everything (N), 1 to 7. While there are fewer nodes, each of them has one.
-    #[arg(long, default_value = "3", value_name = "N", value_parser = replicas())]
+    #[arg(long, default_value = "3", value_name = "N", value_parser = replica_count_parser())]
     replicas: u8,
     /// Slices of the hash space, a power of two; fixed for the life of the cluster. Without it as many as --grow-to
     /// needs, and 64 at least.
-    #[arg(long, value_name = "Q", value_parser = partitions)]
+    #[arg(long, value_name = "Q", value_parser = parse_partitions)]
     partitions: Option<u32>,
     /// Nodes that the cluster may have one day [default: twice as many as now].
     #[arg(long, value_name = "N", conflicts_with = "partitions")]
     grow_to: Option<u16>,
     /// Failure zone of a node (rack, site): copies go to distinct zones as far as they go. May be repeated.
     #[arg(long = "zone", value_name = "NAME=ZONE")]
-    zones: Vec<Named<String>>,
+    zones: Vec<NameValue<String>>,
     /// Share of a node relative to the others, 1 when not given. May be repeated.
     #[arg(long = "weight", value_name = "NAME=N")]
-    weights: Vec<Named<u32>>,
+    weights: Vec<NameValue<u32>>,
     /// What a table does with concurrent versions: lww keeps the last one, siblings (the default) all. May be repeated.
     #[arg(long = "table", value_name = "TABLE=lww|siblings")]
-    tables: Vec<Named<Policy>>,
+    tables: Vec<NameValue<ConflictPolicyArg>>,
     #[command(flatten)]
     admin: AdminArgs,
     /// Time for each node, such as 5s.
-    #[arg(long, default_value = "5s", value_name = "TIME", value_parser = timeout)]
+    #[arg(long, default_value = "5s", value_name = "TIME", value_parser = parse_timeout)]
     timeout: Duration,
 }
 
 /// A conflict policy by its short name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Policy(pub(super) ConflictPolicy);
+pub(super) struct ConflictPolicyArg(pub(super) ConflictPolicy);
 
-impl FromStr for Policy {
+impl FromStr for ConflictPolicyArg {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -117,27 +117,27 @@ impl FromStr for Policy {
     }
 }
 
-fn partitions(text: &str) -> Result<u32, String> {
-    let most = u32::try_from(PARTITIONS_MAX).unwrap_or(u32::MAX);
+fn parse_partitions(text: &str) -> Result<u32, String> {
+    let max = u32::try_from(PARTITIONS_MAX).unwrap_or(u32::MAX);
     match text.parse::<u32>() {
-        Ok(count) if count.is_power_of_two() && count <= most => Ok(count),
-        _ => Err(format!("use a power of two from 1 to {most}")),
+        Ok(count) if count.is_power_of_two() && count <= max => Ok(count),
+        _ => Err(format!("use a power of two from 1 to {max}")),
     }
 }
 
 /// What is to be made; only the ids of the nodes are missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Plan {
-    members: Vec<Planned>,
+struct CreatePlan {
+    members: Vec<PlannedMember>,
     partitions: u32,
     /// Their number was asked for: a cluster that is there has to have it.
-    is_asked_for: bool,
+    partitions_explicit: bool,
     replicas: u8,
     tables: Vec<TableRecord>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Planned {
+struct PlannedMember {
     name: String,
     address: SocketAddr,
     zone: String,
@@ -145,43 +145,43 @@ struct Planned {
 }
 
 impl CreateArgs {
-    fn check(&self) -> Result<Plan, UsageError> {
-        let known = |argument: &str, name: &str| {
+    fn validate(&self) -> Result<CreatePlan, UsageError> {
+        let require_node = |argument: &str, name: &str| {
             let found = self.nodes.iter().any(|node| node.name == name);
             found
                 .then_some(())
                 .ok_or_else(|| UsageError(format!("{argument} {name}=..: the command has no node {name}")))
         };
-        self.zones.iter().try_for_each(|zone| known("--zone", &zone.name))?;
-        self.weights.iter().try_for_each(|weight| known("--weight", &weight.name))?;
+        self.zones.iter().try_for_each(|zone| require_node("--zone", &zone.name))?;
+        self.weights.iter().try_for_each(|weight| require_node("--weight", &weight.name))?;
         let mut tables = BTreeMap::new();
-        for Named { name, value } in &self.tables {
-            TableName::new(name.clone().into()).map_err(|error| UsageError::of("--table", &error))?;
+        for NameValue { name, value } in &self.tables {
+            TableName::new(name.clone().into()).map_err(|error| UsageError::for_argument("--table", &error))?;
             if tables.insert(name.clone(), value.0).is_some_and(|before| before != value.0) {
                 return Err(UsageError(format!("--table {name}=.. is given twice, and differently")));
             }
         }
-        let planned = |node: &Named<SocketAddr>| Planned {
+        let planned = |node: &NameValue<SocketAddr>| PlannedMember {
             name: node.name.clone(),
             address: node.value,
-            zone: last(&self.zones, &node.name).cloned().unwrap_or_default(),
-            weight: last(&self.weights, &node.name).copied().unwrap_or(1),
+            zone: last_value(&self.zones, &node.name).cloned().unwrap_or_default(),
+            weight: last_value(&self.weights, &node.name).copied().unwrap_or(1),
         };
         let nodes = self.grow_to.map_or(2 * self.nodes.len(), usize::from).max(self.nodes.len());
-        Ok(Plan {
+        Ok(CreatePlan {
             members: self.nodes.iter().map(planned).collect(),
-            partitions: self.partitions.unwrap_or(partitions_for(nodes, self.replicas).max(PARTITIONS_LEAST)),
-            is_asked_for: self.partitions.is_some(),
+            partitions: self.partitions.unwrap_or(partitions_for(nodes, self.replicas).max(DEFAULT_PARTITIONS_MIN)),
+            partitions_explicit: self.partitions.is_some(),
             replicas: self.replicas,
             tables: tables.into_iter().map(|(name, policy)| TableRecord { name, policy }).collect(),
         })
     }
 }
 
-impl Plan {
+impl CreatePlan {
     /// The roster, with the ids that the nodes have shown, in the plan's order.
     fn roster(&self, states: &[NodeState]) -> anyhow::Result<Roster> {
-        let member = |(planned, state): (&Planned, &NodeState)| Member {
+        let member = |(planned, state): (&PlannedMember, &NodeState)| Member {
             id: state.node,
             name: planned.name.clone(),
             zone: planned.zone.clone(),
@@ -192,17 +192,17 @@ impl Plan {
     }
 
     /// The record that all nodes are given: the one that some of them have already, or a new one.
-    fn creation(&self, cluster: ClusterId, states: &[NodeState]) -> anyhow::Result<Creation> {
+    fn cluster_spec(&self, cluster: ClusterId, states: &[NodeState]) -> anyhow::Result<ClusterSpec> {
         let roster = self.roster(states)?;
         let mut existing = states
             .iter()
             .zip(&self.members)
-            .filter_map(|(state, planned)| state.creation.as_ref().map(|creation| (creation, planned.name.as_str())));
-        let Some((first, holder)) = existing.next() else { return self.fresh(cluster, roster) };
+            .filter_map(|(state, planned)| state.spec.as_ref().map(|spec| (spec, planned.name.as_str())));
+        let Some((first, holder)) = existing.next() else { return self.new_spec(cluster, roster) };
         for (other, name) in existing {
             // Token keys may differ while they are rotated; the next rotation brings them into line.
             ensure!(
-                *first == Creation { token_keys: first.token_keys, ..other.clone() },
+                *first == ClusterSpec { token_keys: first.token_keys, ..other.clone() },
                 "the nodes belong to two clusters: {holder} to cluster {} with layout {}, {name} to cluster {} with \
                  layout {}; nothing was changed; leave out the nodes that are in use, or empty their data directories",
                 first.cluster,
@@ -214,7 +214,7 @@ impl Plan {
         let differences = self.differences(first, cluster, &roster);
         if !differences.is_empty() {
             let wanted =
-                layout_id(&roster, Parameters { hash_seed: first.parameters.hash_seed, ..self.parameters(0) })?;
+                layout_id(&roster, RingParameters { hash_seed: first.parameters.hash_seed, ..self.parameters(0) })?;
             bail!(
                 "{holder} belongs to cluster {} with layout {} already; this command asks for cluster {cluster} with \
                  layout {wanted}, which differs in {}; nothing was changed; repeat the command that made the cluster, \
@@ -227,21 +227,21 @@ impl Plan {
         Ok(first.clone())
     }
 
-    const fn parameters(&self, hash_seed: u64) -> Parameters {
-        Parameters { partitions: self.partitions, replicas: self.replicas, hash_seed }
+    const fn parameters(&self, hash_seed: u64) -> RingParameters {
+        RingParameters { partitions: self.partitions, replicas: self.replicas, hash_seed }
     }
 
-    fn differences(&self, existing: &Creation, cluster: ClusterId, roster: &Roster) -> Vec<String> {
+    fn differences(&self, existing: &ClusterSpec, cluster: ClusterId, roster: &Roster) -> Vec<String> {
         let mut out = Vec::new();
-        let (there, wanted) = (existing.parameters, self.parameters(0));
+        let (actual, wanted) = (existing.parameters, self.parameters(0));
         if existing.cluster != cluster {
             out.push("the cluster id".to_owned());
         }
-        if self.is_asked_for && there.partitions != wanted.partitions {
-            out.push(format!("partitions ({} there)", there.partitions));
+        if self.partitions_explicit && actual.partitions != wanted.partitions {
+            out.push(format!("partitions ({} there)", actual.partitions));
         }
-        if there.replicas != wanted.replicas {
-            out.push(format!("replicas ({} there)", there.replicas));
+        if actual.replicas != wanted.replicas {
+            out.push(format!("replicas ({} there)", actual.replicas));
         }
         // A cluster that has changed since has other members, weights and zones than on its first day.
         let same = match existing.layout.number() {
@@ -249,12 +249,12 @@ impl Plan {
             _ => roster
                 .members()
                 .iter()
-                .all(|member| existing.roster.member(member.id).is_some_and(|there| there.address == member.address)),
+                .all(|member| existing.roster.member(member.id).is_some_and(|actual| actual.address == member.address)),
         };
         if !same {
             let members = existing.roster.members().iter();
-            let shown = members.map(|member| format!("{}={}", member.name, member.address)).collect::<Vec<_>>();
-            out.push(format!("members, zones or weights ({} there)", shown.join(" ")));
+            let formatted = members.map(|member| format!("{}={}", member.name, member.address)).collect::<Vec<_>>();
+            out.push(format!("members, zones or weights ({} there)", formatted.join(" ")));
         }
         if !self.tables.is_empty() && existing.tables != self.tables {
             out.push("tables".to_owned());
@@ -262,58 +262,58 @@ impl Plan {
         out
     }
 
-    fn fresh(&self, cluster: ClusterId, roster: Roster) -> anyhow::Result<Creation> {
+    fn new_spec(&self, cluster: ClusterId, roster: Roster) -> anyhow::Result<ClusterSpec> {
         let (mut seed, mut secret) = ([0; 8], [0; 16]);
         getrandom::fill(&mut seed).context("the operating system gives no random bytes")?;
         getrandom::fill(&mut secret).context("the operating system gives no random bytes")?;
         let parameters = self.parameters(u64::from_be_bytes(seed));
-        let first = Creation::first(cluster, roster, parameters, secret);
-        Ok(Creation { tables: self.tables.clone(), ..first.context("no layout can be made of these nodes")? })
+        let first = ClusterSpec::initial(cluster, roster, parameters, secret);
+        Ok(ClusterSpec { tables: self.tables.clone(), ..first.context("no layout can be made of these nodes")? })
     }
 }
 
-fn layout_id(roster: &Roster, parameters: Parameters) -> anyhow::Result<LayoutId> {
-    Ok(Layout::first(roster, parameters).context("no layout can be made of these nodes")?.id())
+fn layout_id(roster: &Roster, parameters: RingParameters) -> anyhow::Result<LayoutId> {
+    Ok(Layout::initial(roster, parameters).context("no layout can be made of these nodes")?.id())
 }
 
 /// Runs the subcommand.
 ///
 /// # Errors
 /// A node that does not answer, or belongs to another cluster: nothing was changed then.
-pub(crate) fn run(args: ClusterArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let args = match args.what {
-        ClusterWhat::Create(args) => args,
-        ClusterWhat::Change(args) => return change::run(args, contact),
-        ClusterWhat::Progress(args) => return progress::run(args, contact),
-        ClusterWhat::Pause(args) => return args.run(contact),
-        ClusterWhat::Resume(args) => return args.run(contact),
-        ClusterWhat::Undo(args) => return args.run(contact),
-        ClusterWhat::RotateTokens(args) => return tokens::run(args),
+pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let args = match args.command {
+        ClusterCommand::Create(args) => args,
+        ClusterCommand::Change(args) => return change::run(args, connector),
+        ClusterCommand::Progress(args) => return progress::run(args, connector),
+        ClusterCommand::Pause(args) => return args.run(connector),
+        ClusterCommand::Resume(args) => return args.run(connector),
+        ClusterCommand::Undo(args) => return args.run(connector),
+        ClusterCommand::RotateTokens(args) => return tokens::run(args),
     };
-    let plan = args.check()?;
+    let plan = args.validate()?;
     let credentials = args.admin.credentials()?;
     block_on(create(&plan, &credentials, args.timeout))
 }
 
-async fn create(plan: &Plan, credentials: &Credentials, timeout: Duration) -> anyhow::Result<Outcome> {
-    let (controls, states) = greet(plan, credentials, timeout).await?;
-    let creation = plan.creation(credentials.cluster(), &states)?;
+async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration) -> anyhow::Result<CommandOutcome> {
+    let (controls, states) = connect_all(plan, credentials, timeout).await?;
+    let spec = plan.cluster_spec(credentials.cluster(), &states)?;
     // Whoever comes later gets the cluster as it is now, and its part from those who have it.
     let member =
-        controls.iter().zip(&states).find(|(control, state)| state.creation.is_some() && control.hello().can_move());
-    let charter = match member {
-        Some((control, _)) => Some(control.charter().await?),
+        controls.iter().zip(&states).find(|(control, state)| state.spec.is_some() && control.hello().can_move());
+    let metadata = match member {
+        Some((control, _)) => Some(control.metadata().await?),
         None => None,
     };
-    let mut report = format!("cluster {}, layout {}\n", creation.cluster, creation.layout);
-    let mut outcome = Outcome::Done;
+    let mut report = format!("cluster {}, layout {}\n", spec.cluster, spec.layout);
+    let mut outcome = CommandOutcome::Success;
     for ((control, state), planned) in controls.iter().zip(&states).zip(&plan.members) {
-        let result = match &state.creation {
+        let result = match &state.spec {
             Some(_) => "was a member already".to_owned(),
-            None => match found(control, &creation, charter.as_ref()).await {
+            None => match bootstrap_node(control, &spec, metadata.as_ref()).await {
                 Ok(_) => "is a member now".to_owned(),
                 Err(error) => {
-                    outcome = Outcome::Failed;
+                    outcome = CommandOutcome::Failed;
                     format!("failed: {error}")
                 }
             },
@@ -322,7 +322,7 @@ async fn create(plan: &Plan, credentials: &Credentials, timeout: Duration) -> an
         writeln!(report, "  {} ({}, node {}{label}): {result}", planned.name, planned.address, state.node)?;
     }
     report.push_str(&match outcome {
-        Outcome::Done => next_step(plan),
+        CommandOutcome::Success => next_steps(plan),
         _ => "run the same command again for the rest; nodes that are members keep what they have\n".to_owned(),
     });
     output::print(report.as_bytes())?;
@@ -332,36 +332,40 @@ async fn create(plan: &Plan, credentials: &Credentials, timeout: Duration) -> an
     Ok(outcome)
 }
 
-async fn found(control: &Control, creation: &Creation, charter: Option<&Charter>) -> Result<NodeState, ClientError> {
-    match charter.filter(|_| control.hello().can_move()) {
-        Some(charter) => control.join(creation, charter).await,
-        None => control.create(creation).await,
+async fn bootstrap_node(
+    control: &AdminClient,
+    spec: &ClusterSpec,
+    metadata: Option<&ClusterMetadata>,
+) -> Result<NodeState, ClientError> {
+    match metadata.filter(|_| control.hello().can_move()) {
+        Some(metadata) => control.join(spec, metadata).await,
+        None => control.create(spec).await,
     }
 }
 
 /// A session with every node, and its state, in the plan's order. Changes nothing.
-async fn greet(
-    plan: &Plan,
+async fn connect_all(
+    plan: &CreatePlan,
     credentials: &Credentials,
     timeout: Duration,
-) -> anyhow::Result<(Vec<Control>, Vec<NodeState>)> {
-    let mut asking = JoinSet::new();
+) -> anyhow::Result<(Vec<AdminClient>, Vec<NodeState>)> {
+    let mut tasks = JoinSet::new();
     for (at, planned) in plan.members.iter().enumerate() {
         let (address, credentials) = (planned.address, credentials.clone());
-        asking.spawn(async move {
-            let asked = async {
-                let control = Control::dial(&credentials, address, timeout).await?;
+        tasks.spawn(async move {
+            let request = async {
+                let control = AdminClient::connect(&credentials, address, timeout).await?;
                 let state = control.state().await?;
                 Ok::<_, ClientError>((control, state))
             };
-            (at, asked.await)
+            (at, request.await)
         });
     }
-    let mut answers = asking.join_all().await;
-    answers.sort_by_key(|(at, _)| *at);
+    let mut responses = tasks.join_all().await;
+    responses.sort_by_key(|(at, _)| *at);
     let (mut controls, mut states, mut failures) = (Vec::new(), Vec::new(), Vec::new());
-    for ((_, answer), planned) in answers.into_iter().zip(&plan.members) {
-        match answer {
+    for ((_, response), planned) in responses.into_iter().zip(&plan.members) {
+        match response {
             Ok((control, state)) => {
                 controls.push(control);
                 states.push(state);
@@ -374,10 +378,10 @@ async fn greet(
 }
 
 /// A client profile to copy.
-fn next_step(plan: &Plan) -> String {
+fn next_steps(plan: &CreatePlan) -> String {
     let nodes: Vec<String> = plan.members.iter().map(|planned| format!("\"{}\"", planned.address)).collect();
     let copies = plan.members.len();
-    let few = match copies < usize::from(plan.replicas) {
+    let under_replicated_note = match copies < usize::from(plan.replicas) {
         true => format!(
             "everything has {copies} of {} copies until there are more nodes: quorate cluster change --add NAME=ADDR\n",
             plan.replicas
@@ -385,7 +389,7 @@ fn next_step(plan: &Plan) -> String {
         false => String::new(),
     };
     format!(
-        "{few}next: quorate cert client app, and a client.toml beside its files, to name with --profile or \
+        "{under_replicated_note}next: quorate cert client app, and a client.toml beside its files, to name with --profile or \
          QUORATE_PROFILE:\n\
          \x20 nodes = [{}]\n\
          \x20 certificate = \"app.crt\"\n\

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use quorate_config::ServerConfig;
-use quorate_config::server::Loaded;
-use quorate_pki::{Credentials, Moment, Role};
+use quorate_config::server::LoadedConfig;
+use quorate_pki::{CertTime, Credentials, Role};
 
 use super::output;
 
@@ -15,11 +15,11 @@ use super::output;
 #[derive(Debug, Args)]
 pub(crate) struct ConfigArgs {
     #[command(subcommand)]
-    what: ConfigWhat,
+    command: ConfigCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum ConfigWhat {
+enum ConfigCommand {
     /// Print a configuration with every field, its meaning, limits and default.
     Reference,
     /// Check a node's configuration without starting it.
@@ -44,11 +44,11 @@ enum ConfigWhat {
 /// # Errors
 /// The first mistake in the configuration.
 pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
-    match args.what {
-        ConfigWhat::Reference => output::print(ServerConfig::reference().as_bytes()),
-        ConfigWhat::Check { file, tls, show } => {
+    match args.command {
+        ConfigCommand::Reference => output::print(ServerConfig::reference().as_bytes()),
+        ConfigCommand::Check { file, tls, show } => {
             let loaded = ServerConfig::load(&file, std::env::vars_os())?;
-            let identity = if tls { Some(identity(&loaded.config)?) } else { None };
+            let identity = if tls { Some(describe_identity(&loaded.config)?) } else { None };
             let mut report = summary(&loaded, identity.as_deref());
             if show {
                 for (field, value) in loaded.config.effective() {
@@ -60,8 +60,8 @@ pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
     }
 }
 
-fn summary(loaded: &Loaded, identity: Option<&str>) -> String {
-    let Loaded { config, overridden, ignored } = loaded;
+fn summary(loaded: &LoadedConfig, identity: Option<&str>) -> String {
+    let LoadedConfig { config, overridden, ignored } = loaded;
     let last = config.shard_address(config.shards - 1).map_or(0, |address| address.port());
     let mut lines = vec![format!(
         "  node {}, data in {}, ports {} to {last}/udp of {}, http on {}",
@@ -82,8 +82,8 @@ fn summary(loaded: &Loaded, identity: Option<&str>) -> String {
 }
 
 /// Whose the certificate is, once all three files are right.
-fn identity(config: &ServerConfig) -> anyhow::Result<String> {
-    let credentials = Credentials::load_at(&config.tls, Moment::now()).context("[tls]")?;
+fn describe_identity(config: &ServerConfig) -> anyhow::Result<String> {
+    let credentials = Credentials::load_at(&config.tls, CertTime::now()).context("[tls]")?;
     let role = &credentials.identity().role;
     if !matches!(role, Role::Node(_)) {
         bail!(

@@ -8,22 +8,22 @@ use anyhow::bail;
 ///
 /// # Errors
 /// There is nobody to ask.
-pub(super) fn agrees(what: &str, yes: bool) -> anyhow::Result<bool> {
+pub(super) fn confirm(prompt: &str, yes: bool) -> anyhow::Result<bool> {
     if yes {
         return Ok(true);
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        bail!("{what}; nothing was changed, for there is nobody to ask: add --yes if that is what you want");
+        bail!("{prompt}; nothing was changed, for there is nobody to ask: add --yes if that is what you want");
     }
     let mut out = io::stderr().lock();
-    write!(out, "{what}. Go on? [y/N] ")?;
+    write!(out, "{prompt}. Go on? [y/N] ")?;
     out.flush()?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;
-    Ok(means_yes(&answer))
+    Ok(is_yes(&answer))
 }
 
-fn means_yes(answer: &str) -> bool {
+fn is_yes(answer: &str) -> bool {
     matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
 }
 
@@ -33,7 +33,7 @@ mod tests {
 
     #[test]
     fn only_a_yes_is_one() {
-        assert!(["y\n", "Yes\r\n", " YES "].into_iter().all(means_yes));
-        assert!(!["", "\n", "n\n", "yep\n", "yy\n"].into_iter().any(means_yes));
+        assert!(["y\n", "Yes\r\n", " YES "].into_iter().all(is_yes));
+        assert!(!["", "\n", "n\n", "yep\n", "yy\n"].into_iter().any(is_yes));
     }
 }

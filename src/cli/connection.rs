@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use quorate_client::{Client, ClientOptions};
 use quorate_config::Profile;
-use quorate_pki::{Credentials, Moment};
+use quorate_pki::{CertTime, Credentials};
 use tracing_subscriber::EnvFilter;
 
 /// The environment variable that makes the transport talk: `QUORATE_LOG=debug`.
@@ -15,11 +15,11 @@ const LOG_VARIABLE: &str = "QUORATE_LOG";
 
 /// Where the profile is, as far as the command line says.
 #[derive(Debug)]
-pub(crate) struct Contact {
+pub(crate) struct Connector {
     profile: Option<PathBuf>,
 }
 
-impl Contact {
+impl Connector {
     pub(super) const fn new(profile: Option<PathBuf>) -> Self {
         Self { profile }
     }
@@ -34,7 +34,7 @@ impl Contact {
     pub(super) fn options(&self, timeout: Option<Duration>) -> anyhow::Result<ClientOptions> {
         let profile = Profile::discover(self.profile.as_deref())?;
         let credentials =
-            Credentials::load_at(&profile.tls, Moment::now()).context("the profile's certificate cannot be used")?;
+            Credentials::load_at(&profile.tls, CertTime::now()).context("the profile's certificate cannot be used")?;
         let mut options = ClientOptions::new(profile.nodes, credentials);
         options.timeouts.request = timeout.unwrap_or(profile.timeout);
         options.quorums.read = profile.read_quorum;
@@ -51,9 +51,9 @@ impl Contact {
         let options = self.options(timeout)?;
         block_on(async {
             let client = Client::connect(options).await?;
-            let done = work(&client).await;
+            let result = work(&client).await;
             client.close().await;
-            done
+            result
         })
     }
 }

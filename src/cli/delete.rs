@@ -3,8 +3,8 @@
 use clap::Args;
 
 use super::address::AddressArgs;
-use super::connection::Contact;
-use super::exit_code::Outcome;
+use super::connection::Connector;
+use super::exit_code::CommandOutcome;
 use super::output;
 use super::put::WriteArgs;
 use super::request::RequestArgs;
@@ -27,18 +27,18 @@ pub(crate) struct DeleteArgs {
 ///
 /// # Errors
 /// The client's; a refused quorum says what is stored all the same.
-pub(crate) fn run(args: &DeleteArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let address = args.address.check()?;
-    let deleted = contact.with_client(args.request.timeout, async |client| {
+pub(crate) fn run(args: &DeleteArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let address = args.address.validate()?;
+    let deleted = connector.with_client(args.request.timeout, async |client| {
         let delete = args.write.apply(client.delete(address), args.request.strict);
         Ok((delete.send().await?, client.view().roster))
     });
     let (deleted, roster) = deleted?;
     if args.request.json {
-        output::print_json(&output::written_json(&deleted, &roster))?;
+        output::print_json(&output::write_result_json(&deleted, &roster))?;
     } else {
-        output::print(output::written_text("deleted", &deleted, &roster).as_bytes())?;
-        output::note(&format!("context: {}", deleted.context));
+        output::print(output::write_result_text("deleted", &deleted, &roster).as_bytes())?;
+        output::print_stderr(&format!("context: {}", deleted.context));
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }

@@ -10,20 +10,20 @@ use quorate_config::server::LogFormat;
 use quorate_server::node::dev;
 use quorate_server::node::dev::{DevCluster, DevOptions, NODES_MAX};
 
-use super::cluster::{self, Wish};
-use super::connection::Contact;
+use super::cluster::{self, DesiredChange};
+use super::connection::Connector;
 
 /// Runs a cluster of three nodes on this machine until Ctrl-C.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct DevArgs {
     #[command(subcommand)]
-    what: Option<DevWhat>,
+    command: Option<DevCommand>,
     /// Where certificates, data and the client's profile are kept between runs.
-    #[arg(long, value_name = "DIR", default_value = DIR)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// Nodes of a new cluster; one that was kept has those that it had.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = nodes())]
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = node_count_parser())]
     nodes: u16,
     /// Keep nothing: a fresh cluster in a temporary directory, removed at the end.
     #[arg(long, conflicts_with = "dir")]
@@ -44,11 +44,11 @@ pub(crate) struct DevArgs {
 
 /// What to do with a cluster that runs in another terminal.
 #[derive(Debug, Subcommand)]
-enum DevWhat {
+enum DevCommand {
     /// Start one more node, and give it its share.
     Add {
         /// The directory of the cluster.
-        #[arg(long, value_name = "DIR", default_value = DIR)]
+        #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
     /// Have a node give away what it holds, and end.
@@ -56,78 +56,80 @@ enum DevWhat {
         /// Which one, such as n4.
         name: String,
         /// The directory of the cluster.
-        #[arg(long, value_name = "DIR", default_value = DIR)]
+        #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
         dir: PathBuf,
     },
 }
 
-fn nodes() -> clap::builder::RangedI64ValueParser<u16> {
+fn node_count_parser() -> clap::builder::RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(1..=i64::from(NODES_MAX))
 }
 
 /// Where a cluster is kept when nothing else is said.
-const DIR: &str = ".quorate";
+const DEFAULT_DIR: &str = ".quorate";
 /// A node that was added starts within so long.
-const STARTED_WITHIN: Duration = Duration::from_secs(20);
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Carries the command out.
 pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
-    match args.what {
-        Some(DevWhat::Add { dir }) => return add(&dir),
-        Some(DevWhat::Remove { name, dir }) => return cluster::change_now(&Wish::to_remove(name), &contact(&dir)?),
+    match args.command {
+        Some(DevCommand::Add { dir }) => return add(&dir),
+        Some(DevCommand::Remove { name, dir }) => {
+            return cluster::change_unconfirmed(&DesiredChange::remove_node(name), &admin_connector(&dir)?);
+        }
         None => {}
     }
-    super::log::start(None, &args.log, LogFormat::Text);
-    quorate_storage::keep_files_private();
-    let temporary = args.ephemeral.then(Temporary::new).transpose()?;
+    super::log::init(None, &args.log, LogFormat::Text);
+    quorate_storage::set_private_umask();
+    let temporary = args.ephemeral.then(EphemeralDir::new).transpose()?;
     let dir = temporary.as_ref().map_or(args.dir, |temporary| temporary.0.clone());
     let DevArgs { nodes, base_port, shards, durability, .. } = args;
     let options = DevOptions { dir: dir.clone(), nodes, base_port, shards, durability, commit: crate::COMMIT };
-    say(&format!("starting a cluster in {} ..\n", dir.display()));
+    print(&format!("starting a cluster in {} ..\n", dir.display()));
     let ephemeral = temporary.is_some();
-    dev::run(&options, |cluster| say(&greeting(cluster, &dir, ephemeral)))?;
-    say("stopped; everything that was acknowledged is on the disk\n");
+    dev::run(&options, |cluster| print(&banner(cluster, &dir, ephemeral)))?;
+    print("stopped; everything that was acknowledged is on the disk\n");
     Ok(())
 }
 
 /// The administrator of a cluster that runs here.
-fn contact(dir: &Path) -> anyhow::Result<Contact> {
+fn admin_connector(dir: &Path) -> anyhow::Result<Connector> {
     let profile = dir.join("admin.toml");
     anyhow::ensure!(
         profile.exists(),
         "no cluster is kept in {}: start one with `quorate dev`, or name its directory with --dir",
         dir.display()
     );
-    Ok(Contact::new(Some(profile)))
+    Ok(Connector::new(Some(profile)))
 }
 
 /// Has the process that runs the cluster start one more node, and gives that its share.
 fn add(dir: &Path) -> anyhow::Result<()> {
-    let contact = contact(dir)?;
+    let connector = admin_connector(dir)?;
     // Nobody would start it.
-    cluster::check_that_it_runs(&contact)?;
-    let before = contact.options(None)?.nodes;
-    let name = dev::enlist(dir)?;
-    let began = Instant::now();
+    cluster::ensure_reachable(&connector)?;
+    let before = connector.options(None)?.nodes;
+    let name = dev::add_node(dir)?;
+    let started = Instant::now();
     let address = loop {
-        let nodes = contact.options(None)?.nodes;
+        let nodes = connector.options(None)?.nodes;
         if let Some(address) = nodes.into_iter().find(|address| !before.contains(address)) {
             break address;
         }
         anyhow::ensure!(
-            began.elapsed() < STARTED_WITHIN,
+            started.elapsed() < NODE_START_TIMEOUT,
             "{name} was not started within {} s; the terminal of `quorate dev` says why",
-            STARTED_WITHIN.as_secs()
+            NODE_START_TIMEOUT.as_secs()
         );
         std::thread::sleep(Duration::from_millis(50));
     };
-    cluster::change_now(&Wish::to_add(name, address), &contact)
+    cluster::change_unconfirmed(&DesiredChange::add_node(name, address), &connector)
 }
 
 /// A directory that goes when the command ends.
-struct Temporary(PathBuf);
+struct EphemeralDir(PathBuf);
 
-impl Temporary {
+impl EphemeralDir {
     fn new() -> anyhow::Result<Self> {
         let mut name = [0; 8];
         getrandom::fill(&mut name).map_err(|error| anyhow::anyhow!("no entropy for a directory name: {error}"))?;
@@ -137,7 +139,7 @@ impl Temporary {
     }
 }
 
-impl Drop for Temporary {
+impl Drop for EphemeralDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
             tracing::warn!(path = %self.0.display(), %error, "the temporary directory was not removed");
@@ -145,9 +147,9 @@ impl Drop for Temporary {
     }
 }
 
-fn greeting(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
+fn banner(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
     let mut text = String::new();
-    let kept = match (ephemeral, cluster.kept) {
+    let kept = match (ephemeral, cluster.reused) {
         (true, _) => "removed at the end",
         (false, true) => "kept from an earlier run",
         (false, false) => "new",
@@ -180,14 +182,16 @@ fn greeting(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
     line(format!("    {program}{profile} status"));
     line(format!("    curl -i http://{http}/v1/kv/default/greeting"));
     line(format!("    curl -X PUT --data-binary 'from curl' http://{http}/v1/kv/default/greeting"));
-    let named = if dir == Path::new(DIR) { String::new() } else { format!(" --dir {}", dir.display()) };
-    line(format!("    {program} dev add{named}            # a fourth node takes its share; `dev remove n4` undoes it"));
+    let dir_option = if dir == Path::new(DEFAULT_DIR) { String::new() } else { format!(" --dir {}", dir.display()) };
+    line(format!(
+        "    {program} dev add{dir_option}            # a fourth node takes its share; `dev remove n4` undoes it"
+    ));
     line("\n  Ctrl-C stops it".to_owned());
     text
 }
 
 /// Nobody reading the terminal is no error.
-fn say(text: &str) {
+fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     if write!(out, "{text}").and_then(|()| out.flush()).is_err() {
         tracing::debug!("nobody reads standard output");

@@ -420,7 +420,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
 pub(super) fn attach(command: Command) -> Command {
     EXAMPLES.iter().fold(command, |command, (path, examples)| {
         let names: Vec<&str> = path.split(' ').collect();
-        attach_to(command, &names, &text(examples))
+        attach_to(command, &names, &format_examples(examples))
     })
 }
 
@@ -433,10 +433,10 @@ fn attach_to(command: Command, names: &[&str], text: &str) -> Command {
     command.mut_subcommand(name, |inner| attach_to(inner, rest, text))
 }
 
-fn text(examples: &[Example]) -> String {
+fn format_examples(examples: &[Example]) -> String {
     let mut text = "Examples:".to_owned();
-    for (line, what) in examples {
-        write!(text, "\n  {line}\n      {what}").expect("a String takes all that is written to it");
+    for (line, description) in examples {
+        write!(text, "\n  {line}\n      {description}").expect("a String takes all that is written to it");
     }
     text
 }

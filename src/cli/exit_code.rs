@@ -7,31 +7,31 @@ use quorate_client::ClientError;
 use quorate_model::objects::ObjectError;
 
 /// The exit code of a usage error, as clap has it.
-pub(super) const USAGE: u8 = 2;
+pub(super) const EXIT_USAGE: u8 = 2;
 
 /// The exit code of a request that too few replicas answered.
-const QUORUM_NOT_MET: u8 = 5;
+const EXIT_QUORUM_NOT_MET: u8 = 5;
 
 /// How a command ended that has said everything it had to say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum CommandOutcome {
     /// All of it was done.
-    Done,
+    Success,
     /// Some of it was not, and that was reported.
     Failed,
     /// There are several versions.
     Siblings,
     /// There is nothing.
-    Absent,
+    NotFound,
 }
 
-impl From<Outcome> for ExitCode {
-    fn from(outcome: Outcome) -> Self {
+impl From<CommandOutcome> for ExitCode {
+    fn from(outcome: CommandOutcome) -> Self {
         Self::from(match outcome {
-            Outcome::Done => 0,
-            Outcome::Failed => 1,
-            Outcome::Siblings => 3,
-            Outcome::Absent => 4,
+            CommandOutcome::Success => 0,
+            CommandOutcome::Failed => 1,
+            CommandOutcome::Siblings => 3,
+            CommandOutcome::NotFound => 4,
         })
     }
 }
@@ -43,24 +43,24 @@ pub(super) struct UsageError(pub(super) String);
 
 impl UsageError {
     /// What was wrong with which argument.
-    pub(super) fn of(argument: &str, reason: &impl ToString) -> Self {
+    pub(super) fn for_argument(argument: &str, reason: &impl ToString) -> Self {
         Self(format!("{argument}: {}", reason.to_string()))
     }
 }
 
 /// The exit code of an error.
-pub(super) fn code_of(error: &anyhow::Error) -> u8 {
+pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if error.chain().any(<dyn std::error::Error>::is::<UsageError>) {
-        return USAGE;
+        return EXIT_USAGE;
     }
     let client = |e: &(dyn std::error::Error + 'static)| {
-        let of_object = e.downcast_ref::<ObjectError<ClientError>>().and_then(|error| match error {
-            ObjectError::Items(error) => Some(&**error),
+        let object_error = e.downcast_ref::<ObjectError<ClientError>>().and_then(|error| match error {
+            ObjectError::Store(error) => Some(&**error),
             _ => None,
         });
-        e.downcast_ref::<ClientError>().or(of_object).is_some_and(ClientError::is_quorum_not_met)
+        e.downcast_ref::<ClientError>().or(object_error).is_some_and(ClientError::is_quorum_not_met)
     };
-    if error.chain().any(client) { QUORUM_NOT_MET } else { 1 }
+    if error.chain().any(client) { EXIT_QUORUM_NOT_MET } else { 1 }
 }
 
 /// Whether the reader of our output has gone: it has seen enough.

@@ -40,9 +40,9 @@ pub(crate) struct OpenapiArgs {}
 /// The directory cannot be written.
 pub(crate) fn write_man(args: &ManArgs, command: Command) -> anyhow::Result<()> {
     let dir = &args.dir;
-    let cannot = || format!("cannot write man pages to {}", dir.display());
-    fs::create_dir_all(dir).with_context(cannot)?;
-    clap_mangen::generate_to(command, dir).with_context(cannot)?;
+    let write_error = || format!("cannot write man pages to {}", dir.display());
+    fs::create_dir_all(dir).with_context(write_error)?;
+    clap_mangen::generate_to(command, dir).with_context(write_error)?;
     output::print(format!("wrote quorate.1 and the pages of its subcommands to {}\n", dir.display()).as_bytes())
 }
 
@@ -61,5 +61,5 @@ pub(crate) fn print_completions(args: &CompletionsArgs, mut command: Command) ->
 /// # Errors
 /// Nobody reads it.
 pub(crate) fn print_openapi(_: &OpenapiArgs) -> anyhow::Result<()> {
-    output::print(openapi::page().as_bytes())
+    output::print(openapi::document().as_bytes())
 }

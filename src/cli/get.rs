@@ -6,10 +6,10 @@ use clap::Args;
 use quorate_client::{Value, Versions};
 
 use super::address::AddressArgs;
-use super::connection::Contact;
-use super::exit_code::Outcome;
-use super::output::{Paint, paint};
-use super::request::{RequestArgs, replicas};
+use super::connection::Connector;
+use super::exit_code::CommandOutcome;
+use super::output::{TextStyle, paint};
+use super::request::{RequestArgs, replica_count_parser};
 use super::{escape, output};
 
 /// Read an item.
@@ -24,7 +24,7 @@ pub(crate) struct GetArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Replicas that must answer, 1 to 7. Default: the profile's, else the cluster's.
-    #[arg(short, value_name = "REPLICAS", value_parser = replicas())]
+    #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     r: Option<u8>,
     #[command(flatten)]
     request: RequestArgs,
@@ -34,10 +34,10 @@ pub(crate) struct GetArgs {
 ///
 /// # Errors
 /// The client's.
-pub(crate) fn run(args: &GetArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let address = args.address.check()?;
-    let shown = format!("{address:?}");
-    let read = contact.with_client(args.request.timeout, async |client| {
+pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let address = args.address.validate()?;
+    let label = format!("{address:?}");
+    let read = connector.with_client(args.request.timeout, async |client| {
         let get = client.get(address);
         let get = if let Some(r) = args.r { get.r(r) } else { get };
         let get = if args.request.strict { get.strict() } else { get };
@@ -48,61 +48,62 @@ pub(crate) fn run(args: &GetArgs, contact: &Contact) -> anyhow::Result<Outcome> 
         output::print_json(&output::versions_json(&read))?;
     } else {
         if !read.is_absent() {
-            let for_people = io::stdout().is_terminal();
-            output::print(&text(&read.values, for_people))?;
-            if for_people && read.values.iter().any(|value| !escape::is_plain(&value.bytes)) {
-                output::note(
+            let is_terminal = io::stdout().is_terminal();
+            output::print(&format_values(&read.values, is_terminal))?;
+            if is_terminal && read.values.iter().any(|value| !escape::is_plain(&value.bytes)) {
+                output::print_stderr(
                     "control characters are shown escaped; `quorate get .. > FILE` gives the bytes as they are",
                 );
             }
         }
-        note(&read, &shown);
+        print_notes(&read, &label);
     }
     Ok(match read.values.len() {
-        0 => Outcome::Absent,
-        1 => Outcome::Done,
-        _ => Outcome::Siblings,
+        0 => CommandOutcome::NotFound,
+        1 => CommandOutcome::Success,
+        _ => CommandOutcome::Siblings,
     })
 }
 
 /// What stands on standard error.
-fn note(read: &Versions, address: &str) {
+fn print_notes(read: &Versions, address: &str) {
     match (read.values.len(), read.context.has_seen_nothing()) {
-        (0, true) => output::note(&format!("{address} is absent")),
-        (0, false) => output::note(&format!("{address} is deleted, or its time is over")),
+        (0, true) => output::print_stderr(&format!("{address} is absent")),
+        (0, false) => output::print_stderr(&format!("{address} is deleted, or its time is over")),
         (1, _) => {
-            if let Some(end) = read.single().and_then(|only| only.expires_at) {
-                output::note(&format!("expires: {}", output::time(end)));
+            if let Some(expiry) = read.single().and_then(|only| only.expires_at) {
+                output::print_stderr(&format!("expires: {}", output::format_time(expiry)));
             }
         }
-        (count, _) => output::note(&format!(
+        (count, _) => output::print_stderr(&format!(
             "{address} has {count} concurrent versions; merge them and `quorate put` the result with --context"
         )),
     }
     if !read.context.is_none() {
-        output::note(&format!("context: {}", read.context));
+        output::print_stderr(&format!("context: {}", read.context));
     }
 }
 
 /// The only version as it is; several under a line each. Nothing is added to a value that a program reads, and nothing
 /// in one that a person reads reaches the terminal as an order.
-fn text(values: &[Value], for_people: bool) -> Vec<u8> {
+fn format_values(values: &[Value], is_terminal: bool) -> Vec<u8> {
     let mut out = Vec::new();
     let count = values.len();
     for (at, value) in values.iter().enumerate() {
         if count > 1 {
-            let written = output::time(value.written_at);
-            let end = value.expires_at.map(|end| format!(", expires {}", output::time(end))).unwrap_or_default();
-            let head = format!("--- version {} of {count}, dot {}, written {written}{end}", at + 1, value.dot);
-            out.extend_from_slice(paint(Paint::Bold, &head).as_bytes());
+            let written = output::format_time(value.written_at);
+            let expiry =
+                value.expires_at.map(|expiry| format!(", expires {}", output::format_time(expiry))).unwrap_or_default();
+            let header = format!("--- version {} of {count}, dot {}, written {written}{expiry}", at + 1, value.dot);
+            out.extend_from_slice(paint(TextStyle::Bold, &header).as_bytes());
             out.push(b'\n');
         }
-        match for_people {
-            true => out.extend_from_slice(escape::escaped(&value.bytes).as_bytes()),
+        match is_terminal {
+            true => out.extend_from_slice(escape::escape_bytes(&value.bytes).as_bytes()),
             false => out.extend_from_slice(&value.bytes),
         }
         let is_complete = value.bytes.last() == Some(&b'\n');
-        if (count > 1 || for_people) && !is_complete {
+        if (count > 1 || is_terminal) && !is_complete {
             out.push(b'\n');
         }
     }

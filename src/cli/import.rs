@@ -26,24 +26,24 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
-use progress::{Progress, Tracker};
+use progress::{ImportCheckpoint, LineTracker};
 use quorate_client::{Client, ClientError};
 use quorate_protocol::types::{Address, TableName};
-use source::{Digest, Entry, Source, Unit};
-use store::{Existing, Stored, store};
+use source::{FileDigest, ImportEntry, ImportItem, ImportReader};
+use store::{ExistingPolicy, WriteCounts, store};
 use tokio::task::JoinSet;
 
-use super::address::table_name;
-use super::connection::Contact;
-use super::exit_code::Outcome;
+use super::address::parse_table_name;
+use super::connection::Connector;
+use super::exit_code::CommandOutcome;
 use super::output;
-use super::progress_bar::Meter;
-use super::request::timeout;
+use super::progress_bar::ProgressReporter;
+use super::request::parse_timeout;
 
 /// Bytes of values in flight: with 64 tasks, 1 MiB each.
 const BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 /// Between two writes of the progress file.
-const SAVE_PAUSE: Duration = Duration::from_secs(1);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Store the items of a file of JSON lines.
 ///
@@ -58,11 +58,11 @@ pub(crate) struct ImportArgs {
     #[arg(value_name = "FILE.jsonl")]
     file: PathBuf,
     /// Table of the lines that name none.
-    #[arg(long, default_value = super::address::TABLE, value_name = "TABLE", value_parser = table_name)]
+    #[arg(long, default_value = super::address::DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
     /// What to do with an item that is there already: skip the line, replace the item, or add the line as a sibling.
-    #[arg(long, value_enum, default_value_t = Existing::Skip, value_name = "WHAT")]
-    existing: Existing,
+    #[arg(long, value_enum, default_value_t = ExistingPolicy::Skip, value_name = "WHAT")]
+    existing: ExistingPolicy,
     /// Also write to the tables behind buckets (quorate.*). Only for an export as it was: one wrong line there can cost
     /// an object.
     #[arg(long)]
@@ -74,31 +74,31 @@ pub(crate) struct ImportArgs {
     #[arg(long, default_value = "1000", value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_errors: u64,
     /// Time for each request with its retries.
-    #[arg(long, default_value = "10s", value_name = "TIME", value_parser = timeout)]
+    #[arg(long, default_value = "10s", value_name = "TIME", value_parser = parse_timeout)]
     timeout: Duration,
 }
 
 /// Lines by what became of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Counts {
-    stored: Stored,
+struct ImportStats {
+    stored: WriteCounts,
     /// Lines that are no items.
-    bad: u64,
+    invalid: u64,
     /// Lines that the cluster did not take.
     failed: u64,
 }
 
-impl Counts {
+impl ImportStats {
     const fn errors(&self) -> u64 {
-        self.bad.saturating_add(self.failed)
+        self.invalid.saturating_add(self.failed)
     }
 
     /// `12 stored, 3 skipped (existing), 0 already there, 1 errors`
-    fn text(&self) -> String {
-        let Stored { written, skipped, already, over } = self.stored;
-        let over = if over > 0 { format!(", {over} over by now") } else { String::new() };
+    fn summary(&self) -> String {
+        let WriteCounts { written, skipped, already_stored, expired } = self.stored;
+        let expired = if expired > 0 { format!(", {expired} over by now") } else { String::new() };
         format!(
-            "{written} stored, {skipped} skipped (existing), {already} stored by an earlier run{over}, {} errors",
+            "{written} stored, {skipped} skipped (existing), {already_stored} stored by an earlier run{expired}, {} errors",
             self.errors()
         )
     }
@@ -108,192 +108,202 @@ impl Counts {
 ///
 /// # Errors
 /// A file that cannot be read, no cluster; lines that fail are reported one by one instead.
-pub(crate) fn run(args: &ImportArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &ImportArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let path = &args.file;
-    let unreadable = || format!("cannot read {}", path.display());
+    let read_error = || format!("cannot read {}", path.display());
     // Two passes and a resumed run need a file that can be read again.
     anyhow::ensure!(
         !path.is_dir() && path != Path::new("-"),
         "{} is not a file; name a file of JSON lines",
         path.display()
     );
-    let digest = Digest::of(File::open(path).with_context(unreadable)?).with_context(unreadable)?;
-    let place = Progress::place(path);
-    let before = Progress::load(&place)?;
-    let progress = match before {
-        Some(progress) if progress.digest == digest.hash => progress,
+    let digest = FileDigest::compute(File::open(path).with_context(read_error)?).with_context(read_error)?;
+    let checkpoint_path = ImportCheckpoint::path_for(path);
+    let before = ImportCheckpoint::load(&checkpoint_path)?;
+    let checkpoint = match before {
+        Some(checkpoint) if checkpoint.digest == digest.hash => checkpoint,
         Some(_) => {
-            output::note(&format!(
+            output::print_stderr(&format!(
                 "{} has changed since {} was written; beginning at line 1",
                 path.display(),
-                place.display()
+                checkpoint_path.display()
             ));
-            begin(digest)?
+            new_checkpoint(digest)?
         }
-        None => begin(digest)?,
+        None => new_checkpoint(digest)?,
     };
     // Before the first write leaves: whoever goes on after a kill needs the run's number.
-    progress.save(&place)?;
-    let reader = BufReader::new(File::open(path).with_context(unreadable)?);
-    let source = Source::new(reader, progress.names(), args.table.clone(), progress.line);
-    contact.with_client(Some(args.timeout), async |client| {
-        let meter = Meter::new("importing", "lines", digest.lines, progress.line);
-        let mut import = Import::new(args, client, place, progress, meter);
+    checkpoint.save(&checkpoint_path)?;
+    let reader = BufReader::new(File::open(path).with_context(read_error)?);
+    let source = ImportReader::new(reader, checkpoint.write_id_seed(), args.table.clone(), checkpoint.line);
+    connector.with_client(Some(args.timeout), async |client| {
+        let progress_bar = ProgressReporter::new("importing", "lines", digest.lines, checkpoint.line);
+        let mut import = Importer::new(args, client, checkpoint_path, checkpoint, progress_bar);
         import.run(source).await
     })
 }
 
 /// A run of its own.
-fn begin(digest: Digest) -> anyhow::Result<Progress> {
+fn new_checkpoint(digest: FileDigest) -> anyhow::Result<ImportCheckpoint> {
     let mut run = [0; 8];
     getrandom::fill(&mut run).map_err(|error| anyhow::anyhow!("no random number for the import: {error}"))?;
-    Ok(Progress::new(digest.hash, u64::from_be_bytes(run)))
+    Ok(ImportCheckpoint::new(digest.hash, u64::from_be_bytes(run)))
 }
 
 /// An import under way.
-struct Import<'a> {
+struct Importer<'a> {
     args: &'a ImportArgs,
     client: &'a Client,
-    place: PathBuf,
-    tracker: Tracker,
-    saved: Instant,
-    meter: Meter,
-    counts: Counts,
+    checkpoint_path: PathBuf,
+    tracker: LineTracker,
+    last_checkpoint: Instant,
+    progress: ProgressReporter,
+    stats: ImportStats,
     lines_seen: u64,
-    tasks: JoinSet<Finished>,
+    tasks: JoinSet<TaskResult>,
     /// Items that are being written.
-    busy: HashSet<Address>,
-    bytes: usize,
+    in_flight: HashSet<Address>,
+    bytes_in_flight: usize,
 }
 
 /// A unit whose task is over.
-struct Finished {
+struct TaskResult {
     address: Address,
     lines: std::ops::RangeInclusive<u64>,
     bytes: usize,
-    result: Result<Stored, ClientError>,
+    result: Result<WriteCounts, ClientError>,
 }
 
-impl<'a> Import<'a> {
-    fn new(args: &'a ImportArgs, client: &'a Client, place: PathBuf, progress: Progress, meter: Meter) -> Self {
-        let lines_seen = progress.line;
+impl<'a> Importer<'a> {
+    fn new(
+        args: &'a ImportArgs,
+        client: &'a Client,
+        checkpoint_path: PathBuf,
+        checkpoint: ImportCheckpoint,
+        progress_bar: ProgressReporter,
+    ) -> Self {
+        let lines_seen = checkpoint.line;
         Self {
             args,
             client,
-            place,
+            checkpoint_path,
             // What an earlier run has reported is still wrong.
-            counts: Counts { bad: progress.bad, ..Counts::default() },
-            tracker: Tracker::new(progress),
-            saved: Instant::now(),
-            meter,
+            stats: ImportStats { invalid: checkpoint.invalid, ..ImportStats::default() },
+            tracker: LineTracker::new(checkpoint),
+            last_checkpoint: Instant::now(),
+            progress: progress_bar,
             lines_seen,
             tasks: JoinSet::new(),
-            busy: HashSet::new(),
-            bytes: 0,
+            in_flight: HashSet::new(),
+            bytes_in_flight: 0,
         }
     }
 
-    async fn run(&mut self, mut source: Source<BufReader<File>>) -> anyhow::Result<Outcome> {
+    async fn run(&mut self, mut source: ImportReader<BufReader<File>>) -> anyhow::Result<CommandOutcome> {
         if self.lines_seen > 0 {
-            self.meter.say(&format!("going on after line {}", self.lines_seen));
+            self.progress.println(&format!("going on after line {}", self.lines_seen));
         }
-        while self.counts.errors() < self.args.max_errors {
+        while self.stats.errors() < self.args.max_errors {
             match source.next().with_context(|| format!("cannot read {}", self.args.file.display()))? {
                 None => break,
-                Some(Entry::Blank(line)) => self.tracker.finish(line..=line),
-                Some(Entry::Bad { line, reason }) => {
-                    self.counts.bad += 1;
-                    self.tracker.finish_bad(line);
-                    self.meter.say(&format!("line {line}: {reason}"));
+                Some(ImportEntry::Blank(line)) => self.tracker.finish(line..=line),
+                Some(ImportEntry::Invalid { line, reason }) => {
+                    self.stats.invalid += 1;
+                    self.tracker.finish_invalid(line);
+                    self.progress.println(&format!("line {line}: {reason}"));
                 }
-                Some(Entry::Unit(unit)) => {
-                    self.make_room(&unit).await?;
-                    self.begin(unit);
+                Some(ImportEntry::Item(item)) => {
+                    self.wait_for_capacity(&item).await?;
+                    self.spawn(item);
                 }
             }
-            self.show()?;
+            self.report_progress()?;
         }
-        let is_complete = self.counts.errors() < self.args.max_errors;
+        let is_complete = self.stats.errors() < self.args.max_errors;
         while !self.tasks.is_empty() {
-            self.join().await?;
-            self.show()?;
+            self.join_next().await?;
+            self.report_progress()?;
         }
-        self.meter.finish();
-        self.conclude(is_complete)
+        self.progress.finish();
+        self.finish(is_complete)
     }
 
     /// Waits until the unit may run: not too many, not too large, and none of the same item.
-    async fn make_room(&mut self, unit: &Unit) -> anyhow::Result<()> {
-        let most = usize::from(self.args.in_flight);
+    async fn wait_for_capacity(&mut self, item: &ImportItem) -> anyhow::Result<()> {
+        let max = usize::from(self.args.in_flight);
         while !self.tasks.is_empty()
-            && (self.tasks.len() >= most
-                || self.bytes + unit.bytes() > BYTES_IN_FLIGHT_MAX
-                || self.busy.contains(unit.address()))
+            && (self.tasks.len() >= max
+                || self.bytes_in_flight + item.bytes() > BYTES_IN_FLIGHT_MAX
+                || self.in_flight.contains(item.address()))
         {
-            self.join().await?;
+            self.join_next().await?;
         }
         Ok(())
     }
 
-    fn begin(&mut self, unit: Unit) {
+    fn spawn(&mut self, item: ImportItem) {
         let (client, existing, objects) = (self.client.clone(), self.args.existing, self.args.objects);
-        let (address, lines, bytes) = (unit.address().clone(), unit.lines(), unit.bytes());
-        self.busy.insert(address.clone());
-        self.bytes += bytes;
+        let (address, lines, bytes) = (item.address().clone(), item.lines(), item.bytes());
+        self.in_flight.insert(address.clone());
+        self.bytes_in_flight += bytes;
         self.tasks.spawn(async move {
-            let result = store(&client, existing, objects, unit).await;
-            Finished { address, lines, bytes, result }
+            let result = store(&client, existing, objects, item).await;
+            TaskResult { address, lines, bytes, result }
         });
     }
 
-    async fn join(&mut self) -> anyhow::Result<()> {
+    async fn join_next(&mut self) -> anyhow::Result<()> {
         let Some(finished) = self.tasks.join_next().await else { return Ok(()) };
-        let Finished { address, lines, bytes, result } = finished.context("a task of the import has panicked")?;
-        self.busy.remove(&address);
-        self.bytes -= bytes;
+        let TaskResult { address, lines, bytes, result } = finished.context("a task of the import has panicked")?;
+        self.in_flight.remove(&address);
+        self.bytes_in_flight -= bytes;
         match result {
             Ok(stored) => {
-                self.counts.stored.add(stored);
+                self.stats.stored.add(stored);
                 self.tracker.finish(lines);
             }
             // Not finished: a repeated import comes back to these lines.
             Err(error) => {
-                self.counts.failed += lines.clone().count() as u64;
-                self.meter.say(&format!("line {}: {address:?}: {error}", lines.start()));
+                self.stats.failed += lines.clone().count() as u64;
+                self.progress.println(&format!("line {}: {address:?}: {error}", lines.start()));
             }
         }
         Ok(())
     }
 
-    fn show(&mut self) -> anyhow::Result<()> {
-        let counts = self.counts;
-        let Stored { written, skipped, already, over } = counts.stored;
-        let done = self.lines_seen + written + skipped + already + over + counts.errors();
-        self.meter.show(done, || counts.text());
-        if self.saved.elapsed() >= SAVE_PAUSE {
-            self.saved = Instant::now();
-            self.tracker.progress().save(&self.place)?;
+    fn report_progress(&mut self) -> anyhow::Result<()> {
+        let stats = self.stats;
+        let WriteCounts { written, skipped, already_stored, expired } = stats.stored;
+        let done = self.lines_seen + written + skipped + already_stored + expired + stats.errors();
+        self.progress.update(done, || stats.summary());
+        if self.last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
+            self.last_checkpoint = Instant::now();
+            self.tracker.checkpoint().save(&self.checkpoint_path)?;
         }
         Ok(())
     }
 
-    fn conclude(&self, is_complete: bool) -> anyhow::Result<Outcome> {
-        let place = self.place.display();
-        if is_complete && self.counts.failed == 0 {
-            Progress::remove(&self.place)?;
+    fn finish(&self, is_complete: bool) -> anyhow::Result<CommandOutcome> {
+        let checkpoint_path = self.checkpoint_path.display();
+        if is_complete && self.stats.failed == 0 {
+            ImportCheckpoint::remove(&self.checkpoint_path)?;
         } else {
-            self.tracker.progress().save(&self.place)?;
+            self.tracker.checkpoint().save(&self.checkpoint_path)?;
         }
-        let mut report = format!("imported {}: {}", self.args.file.display(), self.counts.text());
+        let mut report = format!("imported {}: {}", self.args.file.display(), self.stats.summary());
         if !is_complete {
-            let most = self.args.max_errors;
-            write!(report, "; stopped at {most} errors (--max-errors)")?;
+            let max = self.args.max_errors;
+            write!(report, "; stopped at {max} errors (--max-errors)")?;
         }
-        if self.counts.failed > 0 || !is_complete {
-            write!(report, "; repeat the command to go on after line {} ({place})", self.tracker.progress().line)?;
+        if self.stats.failed > 0 || !is_complete {
+            write!(
+                report,
+                "; repeat the command to go on after line {} ({checkpoint_path})",
+                self.tracker.checkpoint().line
+            )?;
         }
-        output::note(&report);
-        Ok(if self.counts.errors() == 0 { Outcome::Done } else { Outcome::Failed })
+        output::print_stderr(&report);
+        Ok(if self.stats.errors() == 0 { CommandOutcome::Success } else { CommandOutcome::Failed })
     }
 }
 

@@ -30,97 +30,98 @@ use super::output;
 /// The fields as they stand in a file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Raw<'a> {
+struct RawLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
-    table: Text<'a>,
+    table: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key: Text<'a>,
+    key: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Text<'a>,
+    key_base64: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    sort: Text<'a>,
+    sort: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    sort_base64: Text<'a>,
+    sort_base64: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Text<'a>,
+    value: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Text<'a>,
+    value_base64: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    context: Text<'a>,
+    context: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    dot: Text<'a>,
+    dot: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    written_at: Text<'a>,
-    #[serde(default, skip_serializing_if = "EndText::is_unsaid", deserialize_with = "said")]
-    expires_at: EndText,
+    written_at: TextField<'a>,
+    #[serde(default, skip_serializing_if = "RawExpiry::is_unspecified", deserialize_with = "deserialize_expiry")]
+    expires_at: RawExpiry,
 }
 
 /// When a value is over, as it stands in a file.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
-enum EndText {
+enum RawExpiry {
     /// Nothing stands there.
     #[default]
     #[serde(skip)]
-    Unsaid,
+    Unspecified,
     /// Null.
     Never,
     At(String),
 }
 
-impl EndText {
-    fn is_unsaid(&self) -> bool {
-        *self == Self::Unsaid
+impl RawExpiry {
+    fn is_unspecified(&self) -> bool {
+        *self == Self::Unspecified
     }
 }
 
-fn said<'de, D: Deserializer<'de>>(from: D) -> Result<EndText, D::Error> {
-    Ok(Option::deserialize(from)?.map_or(EndText::Never, EndText::At))
+fn deserialize_expiry<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RawExpiry, D::Error> {
+    Ok(Option::deserialize(deserializer)?.map_or(RawExpiry::Never, RawExpiry::At))
 }
 
 /// When a value is over that is imported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum ImportExpiry {
     /// As its table says.
-    OfTable,
+    TableDefault,
     Never,
     At(WallTime),
 }
 
 /// A field, if it is there. What is written is not copied for it.
-type Text<'a> = Option<Cow<'a, str>>;
+type TextField<'a> = Option<Cow<'a, str>>;
 
 /// A line, within all limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Line {
+pub(super) struct ItemLine {
     pub(super) address: Address,
     pub(super) value: Bytes,
     /// What siblings have in common.
     pub(super) context: Option<String>,
-    pub(super) end: End,
+    pub(super) expiry: ImportExpiry,
 }
 
-impl Line {
+impl ItemLine {
     /// Reads a line; `table` is for lines that name none. The error is a reason for people.
     pub(super) fn parse(text: &[u8], table: &TableName) -> Result<Self, String> {
-        let raw: Raw = serde_json::from_slice(text).map_err(|error| {
+        let raw: RawLine = serde_json::from_slice(text).map_err(|error| {
             // It is one line of its own to the parser.
             error.to_string().replace("line 1 column", "column")
         })?;
-        let key = one_of("key", raw.key, raw.key_base64)?.ok_or("there is no \"key\" or \"key_base64\"")?;
-        let sort = one_of("sort", raw.sort, raw.sort_base64)?.unwrap_or_default();
-        let value = one_of("value", raw.value, raw.value_base64)?.ok_or("there is no \"value\" or \"value_base64\"")?;
+        let key = decode_field("key", raw.key, raw.key_base64)?.ok_or("there is no \"key\" or \"key_base64\"")?;
+        let sort = decode_field("sort", raw.sort, raw.sort_base64)?.unwrap_or_default();
+        let value =
+            decode_field("value", raw.value, raw.value_base64)?.ok_or("there is no \"value\" or \"value_base64\"")?;
         if value.len() > VALUE_BYTES_MAX {
             return Err(format!("the value has {} bytes; the limit is {VALUE_BYTES_MAX}", value.len()));
         }
         let table = raw.table.map_or_else(|| table.as_bytes().clone(), |name| name.into_owned().into());
         let address = Address::new(table, key, sort).map_err(|error| error.to_string())?;
-        let end = match raw.expires_at {
-            EndText::Unsaid => End::OfTable,
-            EndText::Never => End::Never,
-            EndText::At(text) => End::At(moment(&text)?),
+        let expiry = match raw.expires_at {
+            RawExpiry::Unspecified => ImportExpiry::TableDefault,
+            RawExpiry::Never => ImportExpiry::Never,
+            RawExpiry::At(text) => ImportExpiry::At(parse_time(&text)?),
         };
-        Ok(Self { address, value, context: raw.context.map(Cow::into_owned), end })
+        Ok(Self { address, value, context: raw.context.map(Cow::into_owned), expiry })
     }
 
     /// Whether the two are siblings of one item.
@@ -130,15 +131,15 @@ impl Line {
 }
 
 /// A time as `export` writes it.
-fn moment(text: &str) -> Result<WallTime, String> {
-    let wrong = || format!("\"expires_at\" is no time: {text:?}; write it as 2026-11-25T09:00:00Z");
-    let at = humantime::parse_rfc3339(text).map_err(|_| wrong())?;
-    let since = at.duration_since(UNIX_EPOCH).map_err(|_| wrong())?;
-    u64::try_from(since.as_millis()).map(WallTime::from_millis).map_err(|_| wrong())
+fn parse_time(text: &str) -> Result<WallTime, String> {
+    let parse_error = || format!("\"expires_at\" is no time: {text:?}; write it as 2026-11-25T09:00:00Z");
+    let at = humantime::parse_rfc3339(text).map_err(|_| parse_error())?;
+    let since = at.duration_since(UNIX_EPOCH).map_err(|_| parse_error())?;
+    u64::try_from(since.as_millis()).map(WallTime::from_millis).map_err(|_| parse_error())
 }
 
 /// A field or its twin in base64.
-fn one_of(name: &str, text: Text<'_>, base64: Text<'_>) -> Result<Option<Bytes>, String> {
+fn decode_field(name: &str, text: TextField<'_>, base64: TextField<'_>) -> Result<Option<Bytes>, String> {
     match (text, base64) {
         (Some(_), Some(_)) => Err(format!("there are both \"{name}\" and \"{name}_base64\"; keep one")),
         (Some(text), None) => Ok(Some(text.into_owned().into())),
@@ -148,24 +149,24 @@ fn one_of(name: &str, text: Text<'_>, base64: Text<'_>) -> Result<Option<Bytes>,
 }
 
 /// The lines of an item, one for each version, each with its newline.
-pub(super) fn lines_of(address: &Address, read: &Versions) -> Result<String, serde_json::Error> {
+pub(super) fn encode_lines(address: &Address, read: &Versions) -> Result<String, serde_json::Error> {
     let mut out = String::new();
     let has_siblings = read.values.len() > 1;
     // An import stamps them anew, one after the other, and records, cells and objects go by the latest.
     let mut values: Vec<_> = read.values.iter().collect();
     values.sort_by_key(|value| (value.hlc, value.dot));
     for value in values {
-        let mut raw = Raw { table: Some(address.table().as_str().into()), ..Raw::default() };
-        (raw.key, raw.key_base64) = as_text(address.key());
+        let mut raw = RawLine { table: Some(address.table().as_str().into()), ..RawLine::default() };
+        (raw.key, raw.key_base64) = encode_field(address.key());
         if !address.sort().is_empty() {
-            (raw.sort, raw.sort_base64) = as_text(address.sort());
+            (raw.sort, raw.sort_base64) = encode_field(address.sort());
         }
-        (raw.value, raw.value_base64) = as_text(&value.bytes);
-        raw.expires_at = value.expires_at.map_or(EndText::Never, |end| EndText::At(output::time(end)));
+        (raw.value, raw.value_base64) = encode_field(&value.bytes);
+        raw.expires_at = value.expires_at.map_or(RawExpiry::Never, |expiry| RawExpiry::At(output::format_time(expiry)));
         if has_siblings {
             raw.context = Some(read.context.to_string().into());
             raw.dot = Some(value.dot.to_string().into());
-            raw.written_at = Some(output::time(value.written_at).into());
+            raw.written_at = Some(output::format_time(value.written_at).into());
         }
         out.push_str(&serde_json::to_string(&raw)?);
         out.push('\n');
@@ -174,7 +175,7 @@ pub(super) fn lines_of(address: &Address, read: &Versions) -> Result<String, ser
 }
 
 /// Text, or base64 of what is none.
-fn as_text(bytes: &[u8]) -> (Text<'_>, Text<'_>) {
+fn encode_field(bytes: &[u8]) -> (TextField<'_>, TextField<'_>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.into()), None),
         Err(_) => (None, Some(STANDARD.encode(bytes).into())),

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::inspect::Inspection;
-use quorate_client::{Client, ClientError, wall_now};
+use quorate_client::{Client, ClientError, wall_clock_now};
 use quorate_protocol::types::Address;
 
 use super::address::AddressArgs;
-use super::connection::Contact;
-use super::exit_code::{Outcome, UsageError};
+use super::connection::Connector;
+use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
-use super::output::Colours;
-use super::request::timeout;
+use super::output::Colors;
+use super::request::parse_timeout;
 
 mod report;
 
@@ -44,36 +44,36 @@ pub(crate) struct InspectArgs {
     #[arg(long)]
     json: bool,
     /// Time for all nodes together, such as 500ms or 2s. Default: the profile's.
-    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
 }
 
 /// Carries the command out.
-pub(crate) fn run(args: &KeyArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &KeyArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
-        KeyCommand::Inspect(args) => inspect(args, contact),
+        KeyCommand::Inspect(args) => inspect(args, connector),
     }
 }
 
-fn inspect(args: &InspectArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let address = args.address.check()?;
-    let (seen, partitions) = contact.with_client(args.timeout, async |client| {
-        let seen = ask(client, &address, args.node.as_deref()).await?;
-        Ok((seen, client.view().parameters.partitions))
+fn inspect(args: &InspectArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let address = args.address.validate()?;
+    let (inspection, partitions) = connector.with_client(args.timeout, async |client| {
+        let inspection = fetch_inspection(client, &address, args.node.as_deref()).await?;
+        Ok((inspection, client.view().parameters.partitions))
     })?;
-    let now = wall_now();
+    let now = wall_clock_now();
     if args.json {
-        output::print_json(&report::to_json(&address, &seen, now))?;
+        output::print_json(&report::to_json(&address, &inspection, now))?;
     } else {
-        let (width, colours) = (output::width(), Colours::of_stdout());
-        let text = report::to_text(&address, &seen, partitions, now, width, colours);
+        let (width, colors) = (output::terminal_width(), Colors::for_stdout());
+        let text = report::to_text(&address, &inspection, partitions, now, width, colors);
         output::print(text.as_bytes())?;
     }
-    let answered = seen.replicas.iter().any(|replica| replica.answer.is_ok());
-    Ok(if answered { Outcome::Done } else { Outcome::Failed })
+    let answered = inspection.replicas.iter().any(|replica| replica.report.is_ok());
+    Ok(if answered { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
-async fn ask(client: &Client, address: &Address, only: Option<&str>) -> anyhow::Result<Inspection> {
+async fn fetch_inspection(client: &Client, address: &Address, only: Option<&str>) -> anyhow::Result<Inspection> {
     client.inspect(address, only).await.map_err(|error| match error {
         ClientError::NoSuchNode(name) => {
             let view = client.view();

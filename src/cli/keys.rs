@@ -4,9 +4,9 @@ use clap::Args;
 use quorate_client::KeysCursor;
 use quorate_protocol::types::TableName;
 
-use super::address::{TABLE, table_name};
-use super::connection::Contact;
-use super::exit_code::Outcome;
+use super::address::{DEFAULT_TABLE, parse_table_name};
+use super::connection::Connector;
+use super::exit_code::CommandOutcome;
 use super::output;
 
 /// List the keys of a table, each on a line.
@@ -16,7 +16,7 @@ use super::output;
 #[derive(Debug, Args)]
 pub(crate) struct KeysArgs {
     /// Which table.
-    #[arg(long, default_value = TABLE, value_name = "TABLE", value_parser = table_name)]
+    #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
     /// Only keys that begin with this. All of the table's are listed for it.
     #[arg(long, default_value = "", value_name = "KEY", hide_default_value = true, allow_hyphen_values = true)]
@@ -36,14 +36,14 @@ pub(crate) struct KeysArgs {
 ///
 /// # Errors
 /// The client's.
-pub(crate) fn run(args: &KeysArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &KeysArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
-    let page = contact.with_client(None, async |client| {
-        Ok(client.keys_beginning(&args.table, args.prefix.as_bytes(), args.after.as_ref(), limit).await?)
+    let page = connector.with_client(None, async |client| {
+        Ok(client.keys_with_prefix(&args.table, args.prefix.as_bytes(), args.after.as_ref(), limit).await?)
     })?;
     output::print_lines(page.keys.iter(), args.json.then_some("key"))?;
     if let Some(next) = &page.next {
-        output::note(&format!("there is more: --after {next}"));
+        output::print_stderr(&format!("there is more: --after {next}"));
     }
-    Ok(if page.keys.is_empty() && page.next.is_none() { Outcome::Absent } else { Outcome::Done })
+    Ok(if page.keys.is_empty() && page.next.is_none() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }

@@ -30,31 +30,31 @@ const FILTER_VARIABLE: &str = "RUST_LOG";
 /// Where systemd says which file standard error is, if it is the journal.
 const JOURNAL_VARIABLE: &str = "JOURNAL_STREAM";
 
-/// Changes the level of the log that [`start`] has started.
-pub(super) struct Log(Option<SetFilter>);
+/// Changes the level of the log that [`init`] has started.
+pub(super) struct LogHandle(Option<SetFilter>);
 
 /// Puts another filter in place of the one that is there.
 type SetFilter = Box<dyn Fn(EnvFilter) -> Result<(), String>>;
 
-impl Log {
+impl LogHandle {
     /// Takes another level, unless the environment decides it.
     pub(super) fn set_level(&self, level: &str) -> Result<(), String> {
         match &self.0 {
             None => Err(format!("{FILTER_VARIABLE} decides it")),
-            Some(change) => change(filter(level)),
+            Some(change) => change(default_filter(level)),
         }
     }
 }
 
 /// Of the libraries, warnings; of `quinn_proto` errors only: it warns of packets that make no sense, and those anybody
-/// can send, as many as he likes. Nothing of `s3s` (see [`quiet`]).
-fn filter(level: &str) -> EnvFilter {
-    quiet(EnvFilter::new(format!("quorate={level},quinn_proto=error,warn")))
+/// can send, as many as he likes. Nothing of `s3s` (see [`silence_s3s`]).
+fn default_filter(level: &str) -> EnvFilter {
+    silence_s3s(EnvFilter::new(format!("quorate={level},quinn_proto=error,warn")))
 }
 
 /// `s3s` calls every object that somebody did not find an error, and writes signatures that are right beside those that
 /// are wrong: whoever reads the log could use them.
-fn quiet(filter: EnvFilter) -> EnvFilter {
+fn silence_s3s(filter: EnvFilter) -> EnvFilter {
     match "s3s=off".parse() {
         Ok(directive) => filter.add_directive(directive),
         Err(_) => filter,
@@ -62,45 +62,47 @@ fn quiet(filter: EnvFilter) -> EnvFilter {
 }
 
 /// Sends the log to standard error. A process of several nodes names none.
-pub(super) fn start(node: Option<&str>, level: &str, format: LogFormat) -> Log {
-    let wanted = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.trim().is_empty());
-    let given = wanted.as_ref().map(EnvFilter::try_new);
-    let changes = !matches!(given, Some(Ok(_)));
-    let (given, mistake) = match given {
-        Some(Ok(filter)) => (Some(quiet(filter)), None),
+pub(super) fn init(node: Option<&str>, level: &str, format: LogFormat) -> LogHandle {
+    let directives = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.trim().is_empty());
+    let env_filter = directives.as_ref().map(EnvFilter::try_new);
+    let is_reloadable = !matches!(env_filter, Some(Ok(_)));
+    let (env_filter, parse_error) = match env_filter {
+        Some(Ok(filter)) => (Some(silence_s3s(filter)), None),
         Some(Err(error)) => (None, Some(error)),
         None => (None, None),
     };
     let log = tracing_subscriber::fmt()
-        .with_env_filter(given.unwrap_or_else(|| filter(level)))
-        .event_format(Lines::new(node, format))
+        .with_env_filter(env_filter.unwrap_or_else(|| default_filter(level)))
+        .event_format(EventFormatter::new(node, format))
         .with_writer(std::io::stderr)
         .with_filter_reloading();
     let handle = log.reload_handle();
     if let Err(error) = log.try_init() {
         tracing::debug!(%error, "the log was started before");
     }
-    if let Some(error) = mistake {
+    if let Some(error) = parse_error {
         tracing::warn!(%error, "{FILTER_VARIABLE} is no filter and has no effect; write it as quorate=debug,warn");
     }
-    Log(changes.then(|| Box::new(move |filter| handle.reload(filter).map_err(|error| error.to_string())) as _))
+    LogHandle(
+        is_reloadable.then(|| Box::new(move |filter| handle.reload(filter).map_err(|error| error.to_string())) as _),
+    )
 }
 
 /// How lines look.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shape {
-    Text { colours: bool },
+enum LineFormat {
+    Text { colors: bool },
     Json,
     Journal,
 }
 
-impl Shape {
-    fn of(format: LogFormat) -> Self {
+impl LineFormat {
+    fn resolve(format: LogFormat) -> Self {
         let terminal = || std::io::stderr().is_terminal();
         let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         match format {
-            LogFormat::Text => Self::Text { colours: terminal() && !plain },
-            LogFormat::Auto if terminal() => Self::Text { colours: !plain },
+            LogFormat::Text => Self::Text { colors: terminal() && !plain },
+            LogFormat::Auto if terminal() => Self::Text { colors: !plain },
             LogFormat::Auto if is_journal() => Self::Journal,
             LogFormat::Journal => Self::Journal,
             LogFormat::Json | LogFormat::Auto => Self::Json,
@@ -118,85 +120,86 @@ fn is_journal() -> bool {
 
 /// Makes a line of an event.
 #[derive(Debug)]
-struct Lines {
+struct EventFormatter {
     node: Option<String>,
-    shape: Shape,
+    format: LineFormat,
 }
 
-impl Lines {
+impl EventFormatter {
     fn new(node: Option<&str>, format: LogFormat) -> Self {
-        Self { node: node.map(str::to_owned), shape: Shape::of(format) }
+        Self { node: node.map(str::to_owned), format: LineFormat::resolve(format) }
     }
 
-    fn line(&self, at: SystemTime, level: Level, said: &Said) -> String {
-        match self.shape {
-            Shape::Json => self.json(at, level, said),
-            Shape::Text { colours } => {
+    fn format_line(&self, at: SystemTime, level: Level, event_fields: &EventFields) -> String {
+        match self.format {
+            LineFormat::Json => self.format_json(at, level, event_fields),
+            LineFormat::Text { colors } => {
                 let time = humantime::format_rfc3339_millis(at);
-                match colours {
-                    true => format!("\x1b[2m{time}\x1b[0m {} {}", coloured(level), self.words(said)),
-                    false => format!("{time} {:>5} {}", level.as_str(), self.words(said)),
+                match colors {
+                    true => format!("\x1b[2m{time}\x1b[0m {} {}", colored_level(level), self.format_text(event_fields)),
+                    false => format!("{time} {:>5} {}", level.as_str(), self.format_text(event_fields)),
                 }
             }
-            Shape::Journal => format!("<{}>{}", priority(level), self.words(said)),
+            LineFormat::Journal => format!("<{}>{}", priority(level), self.format_text(event_fields)),
         }
     }
 
     /// Node, message and fields.
-    fn words(&self, said: &Said) -> String {
-        let mut words = self.node.clone().unwrap_or_default();
-        if !words.is_empty() {
-            words.push(' ');
+    fn format_text(&self, event: &EventFields) -> String {
+        let mut line = self.node.clone().unwrap_or_default();
+        if !line.is_empty() {
+            line.push(' ');
         }
-        words.push_str(&on_one_line(&said.message));
-        for (name, value) in &said.fields {
+        line.push_str(&escape_control(&event.message));
+        for (name, value) in &event.fields {
             let value = match value {
                 Json::String(text) if is_plain(text) => text.clone(),
                 value => value.to_string(),
             };
-            write!(words, " {name}={value}").expect("a String takes all that is written to it");
+            write!(line, " {name}={value}").expect("a String takes all that is written to it");
         }
-        words
+        line
     }
 
     /// An object with its parts in the order in which they are read.
-    fn json(&self, at: SystemTime, level: Level, said: &Said) -> String {
-        let head = [
+    fn format_json(&self, at: SystemTime, level: Level, event: &EventFields) -> String {
+        let standard_fields = [
             ("timestamp", Some(Json::from(humantime::format_rfc3339_millis(at).to_string()))),
             ("level", Some(Json::from(level.as_str()))),
             ("node", self.node.clone().map(Json::from)),
-            ("message", Some(Json::from(said.message.clone()))),
+            ("message", Some(Json::from(event.message.clone()))),
         ];
-        let head = head.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.as_ref()?)));
-        let fields = said.fields.iter().map(|(name, value)| match *name {
-            taken @ ("timestamp" | "level" | "node" | "message") => (format!("{taken}_"), value),
+        let standard_fields =
+            standard_fields.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.as_ref()?)));
+        let fields = event.fields.iter().map(|(name, value)| match *name {
+            reserved @ ("timestamp" | "level" | "node" | "message") => (format!("{reserved}_"), value),
             name => (name.to_owned(), value),
         });
-        let parts = head.chain(fields).map(|(name, value)| format!("{}:{value}", Json::from(name)));
+        let parts = standard_fields.chain(fields).map(|(name, value)| format!("{}:{value}", Json::from(name)));
         format!("{{{}}}", parts.collect::<Vec<_>>().join(","))
     }
 }
 
-impl<S, N> FormatEvent<S, N> for Lines
+impl<S, N> FormatEvent<S, N> for EventFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let mut said = Said::default();
-        event.record(&mut said);
-        writeln!(writer, "{}", self.line(SystemTime::now(), *event.metadata().level(), &said))
+        let mut fields = EventFields::default();
+        event.record(&mut fields);
+        writeln!(writer, "{}", self.format_line(SystemTime::now(), *event.metadata().level(), &fields))
     }
 }
 
 /// What an event says.
 #[derive(Debug, Default)]
-struct Said {
+struct EventFields {
     message: String,
     fields: Vec<(&'static str, Json)>,
 }
 
-impl Said {
+impl EventFields {
     fn add(&mut self, field: &Field, value: Json) {
         match (field.name(), value) {
             ("message", Json::String(text)) => self.message = text,
@@ -205,7 +208,7 @@ impl Said {
     }
 }
 
-impl Visit for Said {
+impl Visit for EventFields {
     fn record_f64(&mut self, field: &Field, value: f64) {
         self.add(field, value.into());
     }
@@ -233,11 +236,11 @@ impl Visit for Said {
 
 /// Whether a value needs no quotes to be told from what follows.
 fn is_plain(text: &str) -> bool {
-    let awkward = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '=');
-    !text.is_empty() && !text.chars().any(awkward)
+    let needs_quotes = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '=');
+    !text.is_empty() && !text.chars().any(needs_quotes)
 }
 
-fn on_one_line(text: &str) -> String {
+fn escape_control(text: &str) -> String {
     let control = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
     text.chars().map(control).collect()
 }
@@ -252,14 +255,14 @@ fn priority(level: Level) -> u8 {
     }
 }
 
-fn coloured(level: Level) -> String {
-    let colour = match level {
+fn colored_level(level: Level) -> String {
+    let color = match level {
         Level::ERROR => 31,
         Level::WARN => 33,
         Level::INFO => 32,
         _ => 34,
     };
-    format!("\x1b[{colour}m{:>5}\x1b[0m", level.as_str())
+    format!("\x1b[{color}m{:>5}\x1b[0m", level.as_str())
 }
 
 #[cfg(test)]
@@ -268,31 +271,31 @@ mod tests {
 
     use super::*;
 
-    fn line(shape: Shape, node: Option<&str>) -> String {
+    fn line(format: LineFormat, node: Option<&str>) -> String {
         let fields = vec![
             ("kind", Json::from("put")),
             ("took_ms", Json::from(612.3)),
             ("peers", Json::from("n2 asked at 0.2, n3 \"silent\"")),
             ("node", Json::from("n9")),
         ];
-        let said = Said { message: "slow\nrequest".to_owned(), fields };
-        let lines = Lines { node: node.map(str::to_owned), shape };
-        lines.line(UNIX_EPOCH + Duration::from_millis(1_700_000_000_123), Level::WARN, &said)
+        let event_fields = EventFields { message: "slow\nrequest".to_owned(), fields };
+        let lines = EventFormatter { node: node.map(str::to_owned), format };
+        lines.format_line(UNIX_EPOCH + Duration::from_millis(1_700_000_000_123), Level::WARN, &event_fields)
     }
 
     #[test]
     fn text_is_for_people_and_stays_on_its_line() {
-        let words = "slow\\nrequest kind=put took_ms=612.3 peers=\"n2 asked at 0.2, n3 \\\"silent\\\"\" node=n9";
-        let text = line(Shape::Text { colours: false }, Some("n1"));
-        assert_eq!(text, format!("2023-11-14T22:13:20.123Z  WARN n1 {words}"));
-        assert_eq!(line(Shape::Journal, Some("n1")), format!("<4>n1 {words}"));
-        assert_eq!(line(Shape::Journal, None), format!("<4>{words}"));
-        assert!(line(Shape::Text { colours: true }, None).contains("\x1b[33m WARN\x1b[0m slow"));
+        let expected = "slow\\nrequest kind=put took_ms=612.3 peers=\"n2 asked at 0.2, n3 \\\"silent\\\"\" node=n9";
+        let text = line(LineFormat::Text { colors: false }, Some("n1"));
+        assert_eq!(text, format!("2023-11-14T22:13:20.123Z  WARN n1 {expected}"));
+        assert_eq!(line(LineFormat::Journal, Some("n1")), format!("<4>n1 {expected}"));
+        assert_eq!(line(LineFormat::Journal, None), format!("<4>{expected}"));
+        assert!(line(LineFormat::Text { colors: true }, None).contains("\x1b[33m WARN\x1b[0m slow"));
     }
 
     #[test]
     fn json_has_a_place_for_everything_and_no_name_twice() {
-        let json: Json = serde_json::from_str(&line(Shape::Json, Some("n1"))).unwrap();
+        let json: Json = serde_json::from_str(&line(LineFormat::Json, Some("n1"))).unwrap();
         assert_eq!(json["timestamp"], "2023-11-14T22:13:20.123Z");
         assert_eq!((json["level"].as_str(), json["node"].as_str()), (Some("WARN"), Some("n1")));
         assert_eq!((json["message"].as_str(), json["node_"].as_str()), (Some("slow\nrequest"), Some("n9")));

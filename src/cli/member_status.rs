@@ -6,18 +6,18 @@ use std::time::Duration;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::NodeStatus;
 
-use super::output::Paint;
-use super::text_table::Cell;
+use super::output::TextStyle;
+use super::text_table::TableCell;
 use super::units;
 
 /// An owner is compared with each other about every ten seconds: from here on something holds that up.
-const IN_SYNC_LATE: Duration = Duration::from_secs(2 * 60);
+const SYNC_AGE_WARNING: Duration = Duration::from_secs(2 * 60);
 /// From here on an alert goes off (`grafana/alerts.yml`).
-const IN_SYNC_OVERDUE: Duration = Duration::from_secs(6 * 3600);
+const SYNC_AGE_CRITICAL: Duration = Duration::from_secs(6 * 3600);
 
 /// A member, or a node that waits to become one.
 #[derive(Debug)]
-pub(super) struct Member {
+pub(super) struct MemberStatus {
     pub(super) name: Option<String>,
     pub(super) node: Option<NodeId>,
     pub(super) address: SocketAddr,
@@ -28,15 +28,15 @@ pub(super) struct Member {
 
 /// How a member stands with the others, from bad to good.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
+pub(super) enum MemberLiveness {
     Unreachable,
     Suspect,
     Alive,
 }
 
-impl Standing {
-    fn of(word: &str) -> Option<Self> {
-        match word {
+impl MemberLiveness {
+    fn parse(name: &str) -> Option<Self> {
+        match name {
             "unreachable" => Some(Self::Unreachable),
             "suspect" => Some(Self::Suspect),
             "alive" => Some(Self::Alive),
@@ -53,95 +53,95 @@ impl Standing {
     }
 }
 
-impl Member {
+impl MemberStatus {
     pub(super) fn label(&self) -> String {
         self.name.clone().unwrap_or_else(|| "?".to_owned())
     }
 
     /// The worst that any other member believes of it; none while nobody says anything.
-    pub(super) fn standing<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Option<Standing> {
+    pub(super) fn liveness<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Option<MemberLiveness> {
         let node = self.node?;
         let peers = all.into_iter().filter_map(|other| other.status.as_ref().ok()).flat_map(|status| &status.peers);
-        peers.filter(|peer| peer.node == node).filter_map(|peer| Standing::of(&peer.standing)).min()
+        peers.filter(|peer| peer.node == node).filter_map(|peer| MemberLiveness::parse(&peer.liveness)).min()
     }
 
     /// In what state it is, in a few words.
-    pub(super) fn state<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Cell {
-        let believed = self.standing(all);
+    pub(super) fn state<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> TableCell {
+        let peer_view = self.liveness(all);
         let Ok(status) = &self.status else {
-            return match believed {
+            return match peer_view {
                 // The others reach it and we do not: what is wrong lies between it and here.
-                Some(standing @ (Standing::Alive | Standing::Suspect)) => {
-                    Cell::painted(format!("{}, no answer", standing.as_str()), Paint::Bad)
+                Some(liveness @ (MemberLiveness::Alive | MemberLiveness::Suspect)) => {
+                    TableCell::styled(format!("{}, no answer", liveness.as_str()), TextStyle::Bad)
                 }
-                Some(Standing::Unreachable) => Cell::painted("unreachable", Paint::Bad),
-                None => Cell::painted("no answer", Paint::Bad),
+                Some(MemberLiveness::Unreachable) => TableCell::styled("unreachable", TextStyle::Bad),
+                None => TableCell::styled("no answer", TextStyle::Bad),
             };
         };
         if status.cluster.is_none() {
-            return Cell::painted("waiting", Paint::Warn);
+            return TableCell::styled("waiting", TextStyle::Warn);
         }
-        let (mut words, mut paint) = match believed {
-            None | Some(Standing::Alive) => ("alive".to_owned(), Paint::Good),
-            Some(Standing::Suspect) => ("suspect".to_owned(), Paint::Warn),
-            Some(Standing::Unreachable) => ("unreachable".to_owned(), Paint::Bad),
+        let (mut text, mut style) = match peer_view {
+            None | Some(MemberLiveness::Alive) => ("alive".to_owned(), TextStyle::Good),
+            Some(MemberLiveness::Suspect) => ("suspect".to_owned(), TextStyle::Warn),
+            Some(MemberLiveness::Unreachable) => ("unreachable".to_owned(), TextStyle::Bad),
         };
-        let mut also = |what: &str, how: Paint| {
-            words = format!("{words}, {what}");
-            paint = if paint == Paint::Bad { paint } else { how };
+        let mut append = |suffix: &str, severity: TextStyle| {
+            text = format!("{text}, {suffix}");
+            style = if style == TextStyle::Bad { style } else { severity };
         };
         if status.unverified {
-            also("unverified", Paint::Warn);
+            append("unverified", TextStyle::Warn);
         }
-        match &*status.room {
+        match &*status.disk_level {
             "" | "plenty" => {}
-            "reserve" => also("disk nearly full", Paint::Warn),
-            _ => also("disk full", Paint::Bad),
+            "reserve" => append("disk nearly full", TextStyle::Warn),
+            _ => append("disk full", TextStyle::Bad),
         }
-        Cell::painted(words, paint)
+        TableCell::styled(text, style)
     }
 
     /// Something of its own account.
-    pub(super) fn told(&self, cell: impl FnOnce(&NodeStatus) -> Cell) -> Cell {
-        self.status.as_ref().map_or_else(|_| Cell::none(), cell)
+    pub(super) fn status_cell(&self, cell: impl FnOnce(&NodeStatus) -> TableCell) -> TableCell {
+        self.status.as_ref().map_or_else(|_| TableCell::none(), cell)
     }
 }
 
 /// How long ago all partitions agreed with their other owners' copies.
-pub(super) fn in_sync(status: &NodeStatus) -> Cell {
+pub(super) fn sync_age_cell(status: &NodeStatus) -> TableCell {
     let Some(age) = status.in_sync_ms.map(Duration::from_millis) else {
         return match status.never_in_sync {
-            0 => Cell::none(),
-            partitions => Cell::painted(format!("{partitions} never"), Paint::Warn),
+            0 => TableCell::none(),
+            partitions => TableCell::styled(format!("{partitions} never"), TextStyle::Warn),
         };
     };
-    let paint = match age {
-        age if age >= IN_SYNC_OVERDUE => Paint::Bad,
-        age if age >= IN_SYNC_LATE => Paint::Warn,
-        _ => Paint::Good,
+    let style = match age {
+        age if age >= SYNC_AGE_CRITICAL => TextStyle::Bad,
+        age if age >= SYNC_AGE_WARNING => TextStyle::Warn,
+        _ => TextStyle::Good,
     };
-    Cell::painted(format!("{} ago", units::age(age)), paint)
+    TableCell::styled(format!("{} ago", units::age(age)), style)
 }
 
 /// What is kept for others.
-pub(super) fn hints(status: &NodeStatus) -> Cell {
+pub(super) fn hints_cell(status: &NodeStatus) -> TableCell {
     match status.hints {
-        0 => Cell::new("0"),
+        0 => TableCell::new("0"),
         hints => {
             let text = format!("{} ({})", units::count(hints as f64), units::bytes(status.hint_bytes));
-            Cell::painted(text, Paint::Warn)
+            TableCell::styled(text, TextStyle::Warn)
         }
     }
 }
 
 /// Members that it is connected with.
-pub(super) fn peers(status: &NodeStatus) -> Cell {
+pub(super) fn peers_cell(status: &NodeStatus) -> TableCell {
     let connected = status.peers.iter().filter(|peer| peer.connected).count();
     let text = format!("{connected}/{}", status.peers.len());
     match status.peers.len() - connected {
-        0 => Cell::new(text),
-        _ if connected == 0 => Cell::painted(text, Paint::Bad),
-        _ => Cell::painted(text, Paint::Warn),
+        0 => TableCell::new(text),
+        _ if connected == 0 => TableCell::styled(text, TextStyle::Bad),
+        _ => TableCell::styled(text, TextStyle::Warn),
     }
 }
 
@@ -166,7 +166,7 @@ pub(super) mod tests {
             shards: 1,
             durability: "sync".to_owned(),
             unverified: false,
-            room: "plenty".to_owned(),
+            disk_level: "plenty".to_owned(),
             disk_free: 1 << 40,
             disk_reserve: 1 << 30,
             stored_bytes: 1_288_490_189,
@@ -181,59 +181,59 @@ pub(super) mod tests {
         }
     }
 
-    pub(in crate::cli) fn peer(node: u128, standing: &str) -> PeerStatus {
+    pub(in crate::cli) fn peer(node: u128, liveness: &str) -> PeerStatus {
         PeerStatus {
             node: NodeId::new(node),
             name: format!("n{node}"),
             address: ([127, 0, 0, 1], 1).into(),
-            connected: standing == "alive",
+            connected: liveness == "alive",
             error: None,
-            standing: standing.to_owned(),
+            liveness: liveness.to_owned(),
         }
     }
 
-    pub(in crate::cli) fn member(node: u128, status: Result<NodeStatus, String>) -> Member {
+    pub(in crate::cli) fn member(node: u128, status: Result<NodeStatus, String>) -> MemberStatus {
         let (name, address) = (Some(format!("n{node}")), ([127, 0, 0, 1], 1).into());
-        Member { name, node: Some(NodeId::new(node)), address, zone: String::new(), status }
+        MemberStatus { name, node: Some(NodeId::new(node)), address, zone: String::new(), status }
     }
 
     #[test]
     fn state_is_its_own_account_and_what_the_others_believe() {
         let plain = status();
-        let of = |believed: &[&str], own: Result<NodeStatus, String>| {
-            let believers = believed.iter().map(|word| {
-                let status = NodeStatus { peers: vec![peer(1, word)], ..plain.clone() };
+        let of = |peer_view: &[&str], own: Result<NodeStatus, String>| {
+            let observers = peer_view.iter().map(|name| {
+                let status = NodeStatus { peers: vec![peer(1, name)], ..plain.clone() };
                 member(2, Ok(status))
             });
-            let all: Vec<Member> = std::iter::once(member(1, own)).chain(believers).collect();
+            let all: Vec<MemberStatus> = std::iter::once(member(1, own)).chain(observers).collect();
             let cell = all[0].state(&all);
-            (cell.text, cell.paint.unwrap())
+            (cell.text, cell.style.unwrap())
         };
-        let silent = || Err("no answer".to_owned());
-        assert_eq!(of(&["alive"], Ok(plain.clone())), ("alive".to_owned(), Paint::Good));
-        assert_eq!(of(&["alive", "suspect"], Ok(plain.clone())), ("suspect".to_owned(), Paint::Warn));
-        assert_eq!(of(&["unreachable"], silent()), ("unreachable".to_owned(), Paint::Bad));
-        assert_eq!(of(&["alive"], silent()), ("alive, no answer".to_owned(), Paint::Bad));
-        assert_eq!(of(&[], silent()), ("no answer".to_owned(), Paint::Bad));
-        let troubled = NodeStatus { unverified: true, room: "emergency".to_owned(), ..plain.clone() };
-        assert_eq!(of(&["alive"], Ok(troubled)), ("alive, unverified, disk full".to_owned(), Paint::Bad));
-        let nearly = NodeStatus { room: "reserve".to_owned(), ..plain.clone() };
-        assert_eq!(of(&["alive"], Ok(nearly)), ("alive, disk nearly full".to_owned(), Paint::Warn));
+        let unresponsive = || Err("no answer".to_owned());
+        assert_eq!(of(&["alive"], Ok(plain.clone())), ("alive".to_owned(), TextStyle::Good));
+        assert_eq!(of(&["alive", "suspect"], Ok(plain.clone())), ("suspect".to_owned(), TextStyle::Warn));
+        assert_eq!(of(&["unreachable"], unresponsive()), ("unreachable".to_owned(), TextStyle::Bad));
+        assert_eq!(of(&["alive"], unresponsive()), ("alive, no answer".to_owned(), TextStyle::Bad));
+        assert_eq!(of(&[], unresponsive()), ("no answer".to_owned(), TextStyle::Bad));
+        let unhealthy = NodeStatus { unverified: true, disk_level: "emergency".to_owned(), ..plain.clone() };
+        assert_eq!(of(&["alive"], Ok(unhealthy)), ("alive, unverified, disk full".to_owned(), TextStyle::Bad));
+        let nearly = NodeStatus { disk_level: "reserve".to_owned(), ..plain.clone() };
+        assert_eq!(of(&["alive"], Ok(nearly)), ("alive, disk nearly full".to_owned(), TextStyle::Warn));
         let waiting = NodeStatus { cluster: None, ..plain.clone() };
-        assert_eq!(of(&[], Ok(waiting)), ("waiting".to_owned(), Paint::Warn));
+        assert_eq!(of(&[], Ok(waiting)), ("waiting".to_owned(), TextStyle::Warn));
     }
 
     #[test]
     fn ages_and_hints_are_coloured_by_what_they_mean() {
         let of = |in_sync_ms, never_in_sync| {
-            let cell = in_sync(&NodeStatus { in_sync_ms, never_in_sync, ..status() });
-            (cell.text, cell.paint)
+            let cell = sync_age_cell(&NodeStatus { in_sync_ms, never_in_sync, ..status() });
+            (cell.text, cell.style)
         };
-        assert_eq!(of(Some(9_000), 0), ("9s ago".to_owned(), Some(Paint::Good)));
-        assert_eq!(of(Some(180_000), 0), ("3m ago".to_owned(), Some(Paint::Warn)));
-        assert_eq!(of(Some(7 * 3_600_000), 0), ("7h ago".to_owned(), Some(Paint::Bad)));
-        assert_eq!(of(None, 5), ("5 never".to_owned(), Some(Paint::Warn)));
-        let kept = hints(&NodeStatus { hints: 1_234, hint_bytes: 5_000, ..status() });
-        assert_eq!((&*kept.text, kept.paint), ("1.2k (4.9 KiB)", Some(Paint::Warn)));
+        assert_eq!(of(Some(9_000), 0), ("9s ago".to_owned(), Some(TextStyle::Good)));
+        assert_eq!(of(Some(180_000), 0), ("3m ago".to_owned(), Some(TextStyle::Warn)));
+        assert_eq!(of(Some(7 * 3_600_000), 0), ("7h ago".to_owned(), Some(TextStyle::Bad)));
+        assert_eq!(of(None, 5), ("5 never".to_owned(), Some(TextStyle::Warn)));
+        let kept = hints_cell(&NodeStatus { hints: 1_234, hint_bytes: 5_000, ..status() });
+        assert_eq!((&*kept.text, kept.style), ("1.2k (4.9 KiB)", Some(TextStyle::Warn)));
     }
 }

@@ -62,15 +62,15 @@ mod request;
 mod text_table;
 mod units;
 
-use connection::Contact;
-use exit_code::Outcome;
+use connection::Connector;
+use exit_code::CommandOutcome;
 
 /// A leaderless, encrypted, replicated key-value cluster.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, arg_required_else_help = true, propagate_version = true)]
 #[command(after_help = "Exit codes: 0 done, 1 failed, 2 usage, 3 get found siblings, 4 get found nothing, \
                         5 quorum not met (a write may still surface).")]
-struct Arguments {
+struct Cli {
     /// Client profile: where the cluster is and who you are there. Else `QUORATE_PROFILE`, else
     /// `./.quorate/client.toml`.
     #[arg(long, global = true, value_name = "PATH")]
@@ -113,59 +113,59 @@ enum Command {
 /// Runs the program's command line.
 #[must_use]
 pub(crate) fn run() -> ExitCode {
-    let parsed = command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches));
-    let arguments = match parsed {
-        Ok(arguments) => arguments,
+    let parsed = command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
+    let cli = match parsed {
+        Ok(cli) => cli,
         Err(error) => {
             // Help goes to standard output and is success; a closed pipe is nobody's fault.
             error.print().unwrap_or_default();
-            return if error.use_stderr() { exit_code::USAGE.into() } else { ExitCode::SUCCESS };
+            return if error.use_stderr() { exit_code::EXIT_USAGE.into() } else { ExitCode::SUCCESS };
         }
     };
-    match carry_out(arguments) {
+    match dispatch(cli) {
         Ok(outcome) => outcome.into(),
         Err(error) if exit_code::is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
             writeln!(io::stderr(), "error: {error:#}").unwrap_or_default();
-            exit_code::code_of(&error).into()
+            exit_code::exit_code_for(&error).into()
         }
     }
 }
 
 /// The definitions of all arguments, with examples.
 fn command() -> clap::Command {
-    examples::attach(Arguments::command())
+    examples::attach(Cli::command())
 }
 
-fn carry_out(arguments: Arguments) -> anyhow::Result<Outcome> {
-    let contact = Contact::new(arguments.profile);
-    match arguments.command {
-        Command::Put(args) => put::run(&args, &contact),
-        Command::Get(args) => get::run(&args, &contact),
-        Command::Range(args) => range::run(&args, &contact),
-        Command::Keys(args) => keys::run(&args, &contact),
-        Command::Values(args) => set::run(&args, &contact),
-        Command::Record(args) => record::run(&args, &contact),
-        Command::Cells(args) => row::run(&args, &contact),
-        Command::Object(args) => object::run(&args, &contact),
-        Command::S3(args) => s3::run(&args, &contact),
-        Command::Delete(args) => delete::run(&args, &contact),
-        Command::Status(args) => status::run(&args, &contact),
-        Command::Top(args) => top::run(&args, &contact),
-        Command::Key(args) => key::run(&args, &contact),
-        Command::Bench(args) => bench::run(&args, &contact),
-        Command::Cluster(args) => cluster::run(args, &contact),
-        Command::Table(args) => tables::run(args, &contact),
-        Command::Import(args) => import::run(&args, &contact),
-        Command::Export(args) => export::run(args, &contact),
-        Command::Dev(args) => dev::run(args).map(|()| Outcome::Done),
-        Command::Server(args) => server::run(&args).map(|()| Outcome::Done),
-        Command::Sim(args) => sim::run(args).map(|()| Outcome::Done),
-        Command::Cert(args) => cert::run(args).map(|()| Outcome::Done),
-        Command::Config(args) => config::run(args).map(|()| Outcome::Done),
-        Command::Man(args) => generate::write_man(&args, command()).map(|()| Outcome::Done),
-        Command::Openapi(args) => generate::print_openapi(&args).map(|()| Outcome::Done),
-        Command::Completions(args) => generate::print_completions(&args, command()).map(|()| Outcome::Done),
+fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
+    let connector = Connector::new(cli.profile);
+    match cli.command {
+        Command::Put(args) => put::run(&args, &connector),
+        Command::Get(args) => get::run(&args, &connector),
+        Command::Range(args) => range::run(&args, &connector),
+        Command::Keys(args) => keys::run(&args, &connector),
+        Command::Values(args) => set::run(&args, &connector),
+        Command::Record(args) => record::run(&args, &connector),
+        Command::Cells(args) => row::run(&args, &connector),
+        Command::Object(args) => object::run(&args, &connector),
+        Command::S3(args) => s3::run(&args, &connector),
+        Command::Delete(args) => delete::run(&args, &connector),
+        Command::Status(args) => status::run(&args, &connector),
+        Command::Top(args) => top::run(&args, &connector),
+        Command::Key(args) => key::run(&args, &connector),
+        Command::Bench(args) => bench::run(&args, &connector),
+        Command::Cluster(args) => cluster::run(args, &connector),
+        Command::Table(args) => tables::run(args, &connector),
+        Command::Import(args) => import::run(&args, &connector),
+        Command::Export(args) => export::run(args, &connector),
+        Command::Dev(args) => dev::run(args).map(|()| CommandOutcome::Success),
+        Command::Server(args) => server::run(&args).map(|()| CommandOutcome::Success),
+        Command::Sim(args) => sim::run(args).map(|()| CommandOutcome::Success),
+        Command::Cert(args) => cert::run(args).map(|()| CommandOutcome::Success),
+        Command::Config(args) => config::run(args).map(|()| CommandOutcome::Success),
+        Command::Man(args) => generate::write_man(&args, command()).map(|()| CommandOutcome::Success),
+        Command::Openapi(args) => generate::print_openapi(&args).map(|()| CommandOutcome::Success),
+        Command::Completions(args) => generate::print_completions(&args, command()).map(|()| CommandOutcome::Success),
     }
 }
 

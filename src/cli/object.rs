@@ -9,14 +9,14 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use futures_util::TryStreamExt as _;
 use quorate_client::{Client, ClientError, read_all};
-use quorate_model::objects::{Info, Labels, Listing, ObjectError, ObjectSelection};
+use quorate_model::objects::{ListOptions, ObjectError, ObjectInfo, ObjectLabels, ObjectListing};
 use serde_json::json;
 use tokio::fs::{self, File, OpenOptions};
 use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 
-use super::connection::Contact;
-use super::exit_code::{Outcome, UsageError};
-use super::progress_bar::Meter;
+use super::connection::Connector;
+use super::exit_code::{CommandOutcome, UsageError};
+use super::progress_bar::ProgressReporter;
 use super::{escape, output};
 
 /// Keep objects of any size in buckets.
@@ -34,21 +34,21 @@ enum ObjectCommand {
     /// Store a file, or standard input; the bucket is made when it is missing.
     ///
     /// A file above 64 MiB that was interrupted goes on where it was when the same command is run again.
-    Put(PutArgs),
+    Put(ObjectPutArgs),
     /// Fetch an object into a file, or to standard output.
     ///
     /// A file that was interrupted goes on where it was when the same command is run again.
-    Get(GetArgs),
+    Get(ObjectGetArgs),
     /// List buckets, or the objects of one.
-    Ls(ListArgs),
+    Ls(ObjectListArgs),
     /// Delete an object, or a bucket that is empty.
-    Rm(RemoveArgs),
+    Rm(ObjectRemoveArgs),
     /// Show what is known of an object beside its bytes; exit code 4 when there is none.
-    Info(InfoArgs),
+    Info(ObjectInfoArgs),
 }
 
 #[derive(Debug, Args)]
-struct PutArgs {
+struct ObjectPutArgs {
     /// Where it goes.
     #[arg(value_name = "BUCKET/NAME")]
     object: String,
@@ -59,12 +59,12 @@ struct PutArgs {
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
     /// Something to note with it; may be given several times.
-    #[arg(long = "meta", value_name = "NAME=VALUE", value_parser = entry)]
+    #[arg(long = "meta", value_name = "NAME=VALUE", value_parser = parse_metadata_entry)]
     metadata: Vec<(String, String)>,
 }
 
 #[derive(Debug, Args)]
-struct GetArgs {
+struct ObjectGetArgs {
     /// Which one.
     #[arg(value_name = "BUCKET/NAME")]
     object: String,
@@ -74,7 +74,7 @@ struct GetArgs {
 }
 
 #[derive(Debug, Args)]
-struct ListArgs {
+struct ObjectListArgs {
     /// A bucket, and what the names begin with; all buckets when it is missing.
     #[arg(value_name = "BUCKET[/PREFIX]")]
     of: Option<String>,
@@ -87,14 +87,14 @@ struct ListArgs {
 }
 
 #[derive(Debug, Args)]
-struct RemoveArgs {
+struct ObjectRemoveArgs {
     /// An object, or an empty bucket.
     #[arg(value_name = "BUCKET[/NAME]")]
     object: String,
 }
 
 #[derive(Debug, Args)]
-struct InfoArgs {
+struct ObjectInfoArgs {
     /// Which one.
     #[arg(value_name = "BUCKET/NAME")]
     object: String,
@@ -104,28 +104,28 @@ struct InfoArgs {
 }
 
 /// Names that a page of a listing has.
-const PAGE: usize = 1000;
+const LIST_PAGE_SIZE: usize = 1000;
 /// Nothing else is written to a file that is fetched, so its name says whose it is.
-const PARTIAL: &str = "quorate-partial";
+const PARTIAL_SUFFIX: &str = "quorate-partial";
 
-fn entry(text: &str) -> Result<(String, String), String> {
+fn parse_metadata_entry(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("it has no =; write NAME=VALUE")?;
     Ok((name.to_lowercase(), value.to_owned()))
 }
 
 /// Bucket and name.
-fn parted(object: &str) -> Result<(&str, &str), UsageError> {
-    let parted = object.split_once('/').filter(|(_, name)| !name.is_empty());
-    parted.ok_or_else(|| UsageError(format!("{object:?} names no object; write BUCKET/NAME")))
+fn split_object_path(object: &str) -> Result<(&str, &str), UsageError> {
+    let parts = object.split_once('/').filter(|(_, name)| !name.is_empty());
+    parts.ok_or_else(|| UsageError(format!("{object:?} names no object; write BUCKET/NAME")))
 }
 
 /// Runs the subcommand.
 ///
 /// # Errors
 /// The client's; files that cannot be read or written.
-pub(crate) fn run(args: &ObjectArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &ObjectArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     // A request of a model has its own time: there are many of them.
-    contact.with_client(None::<Duration>, async |client| match &args.command {
+    connector.with_client(None::<Duration>, async |client| match &args.command {
         ObjectCommand::Put(args) => put(client, args).await,
         ObjectCommand::Get(args) => get(client, args).await,
         ObjectCommand::Ls(args) => list(client, args).await,
@@ -134,9 +134,9 @@ pub(crate) fn run(args: &ObjectArgs, contact: &Contact) -> anyhow::Result<Outcom
     })
 }
 
-async fn put(client: &Client, args: &PutArgs) -> anyhow::Result<Outcome> {
-    let (bucket, name) = parted(&args.object)?;
-    let mut labels = args.content_type.as_deref().map(Labels::of_type).unwrap_or_default();
+async fn put(client: &Client, args: &ObjectPutArgs) -> anyhow::Result<CommandOutcome> {
+    let (bucket, name) = split_object_path(&args.object)?;
+    let mut labels = args.content_type.as_deref().map(ObjectLabels::with_content_type).unwrap_or_default();
     labels.metadata.extend(args.metadata.iter().cloned());
     let bucket = client.bucket(bucket);
     match bucket.create().await {
@@ -144,180 +144,185 @@ async fn put(client: &Client, args: &PutArgs) -> anyhow::Result<Outcome> {
         Err(error) => return Err(error.into()),
     }
     let info = if args.file == Path::new("-") {
-        bucket.put_as(name, labels, read_all(tokio::io::stdin())).await?
+        bucket.put_with_labels(name, labels, read_all(tokio::io::stdin())).await?
     } else {
         let path = &args.file;
-        let about = fs::metadata(path).await.with_context(|| format!("cannot read {}", path.display()))?;
-        let progress = Progress::new("storing", about.len(), 0);
-        let done = progress.clone();
-        let info = bucket.put_file(name, labels, path, move |bytes| done.show(bytes)).await;
+        let file_metadata = fs::metadata(path).await.with_context(|| format!("cannot read {}", path.display()))?;
+        let progress = SharedProgress::new("storing", file_metadata.len(), 0);
+        let reporter = progress.clone();
+        let info = bucket.put_file(name, labels, path, move |bytes| reporter.update(bytes)).await;
         progress.finish();
         info?
     };
     output::print(format!("stored {} bytes as {}, ETag {}\n", info.size, args.object, info.etag).as_bytes())?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
-async fn get(client: &Client, args: &GetArgs) -> anyhow::Result<Outcome> {
-    let (bucket, name) = parted(&args.object)?;
+async fn get(client: &Client, args: &ObjectGetArgs) -> anyhow::Result<CommandOutcome> {
+    let (bucket, name) = split_object_path(&args.object)?;
     let object = match client.bucket(bucket).open(name).await {
-        Err(ObjectError::NoSuchObject(..)) => return Ok(absent(&args.object)),
+        Err(ObjectError::NoSuchObject(..)) => return Ok(report_absent(&args.object)),
         found => found?,
     };
     if args.file == Path::new("-") {
         let mut out = tokio::io::stdout();
         let mut bytes = Box::pin(object.read(0..u64::MAX));
-        while let Some(piece) = bytes.try_next().await? {
-            out.write_all(&piece).await?;
+        while let Some(chunk) = bytes.try_next().await? {
+            out.write_all(&chunk).await?;
         }
         out.flush().await?;
-        return Ok(Outcome::Done);
+        return Ok(CommandOutcome::Success);
     }
     // The ETag is in the name: what was fetched of another object is of no use.
     let size = object.info().size;
     let target = &args.file;
     let file_name = target.file_name().ok_or_else(|| UsageError(format!("{} is no file", target.display())))?;
     let etag: String = object.info().etag.chars().filter(char::is_ascii_alphanumeric).collect();
-    let partial = target.with_file_name(format!(".{}.{etag}.{PARTIAL}", file_name.to_string_lossy()));
+    let partial = target.with_file_name(format!(".{}.{etag}.{PARTIAL_SUFFIX}", file_name.to_string_lossy()));
     let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&partial).await;
     let mut file = opened.with_context(|| format!("cannot write {}", partial.display()))?;
-    let there = file.seek(SeekFrom::End(0)).await?.min(size);
-    let progress = Progress::new("fetching", size, there);
-    let fetched = fetch(Box::pin(object.read(there..u64::MAX)), &mut file, there, &progress).await;
+    let offset = file.seek(SeekFrom::End(0)).await?.min(size);
+    let progress = SharedProgress::new("fetching", size, offset);
+    let fetched = fetch(Box::pin(object.read(offset..u64::MAX)), &mut file, offset, &progress).await;
     progress.finish();
     fetched.with_context(|| format!("what has come is in {}; run the command again to go on", partial.display()))?;
     fs::rename(&partial, target).await.with_context(|| format!("cannot write {}", target.display()))?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
 async fn fetch(
     mut bytes: impl futures_util::Stream<Item = Result<bytes::Bytes, ObjectError<ClientError>>> + Unpin,
     file: &mut File,
     mut done: u64,
-    progress: &Progress,
+    progress: &SharedProgress,
 ) -> anyhow::Result<()> {
-    while let Some(piece) = bytes.try_next().await? {
-        file.write_all(&piece).await?;
-        done += piece.len() as u64;
-        progress.show(done);
+    while let Some(chunk) = bytes.try_next().await? {
+        file.write_all(&chunk).await?;
+        done += chunk.len() as u64;
+        progress.update(done);
     }
     Ok(file.sync_all().await?)
 }
 
-async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<Outcome> {
-    let Some(of) = &args.of else {
+async fn list(client: &Client, args: &ObjectListArgs) -> anyhow::Result<CommandOutcome> {
+    let Some(location) = &args.of else {
         let buckets = client.objects().buckets().await?;
         for bucket in &buckets {
             match args.json {
                 true => output::print_json(&json!({
-                    "bucket": bucket.name.as_str(), "created": output::time(bucket.created),
+                    "bucket": bucket.name.as_str(), "created": output::format_time(bucket.created),
                 }))?,
-                false => output::print(format!("{}\t{}\n", output::time(bucket.created), bucket.name).as_bytes())?,
+                false => {
+                    output::print(format!("{}\t{}\n", output::format_time(bucket.created), bucket.name).as_bytes())?
+                }
             }
         }
-        return Ok(if buckets.is_empty() { Outcome::Absent } else { Outcome::Done });
+        return Ok(if buckets.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success });
     };
-    let (bucket, prefix) = of.split_once('/').unwrap_or((of, ""));
+    let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
     let delimiter = if args.recursive { "" } else { "/" };
-    let mut selection = ObjectSelection {
+    let mut selection = ListOptions {
         prefix: prefix.to_owned(),
         delimiter: delimiter.to_owned(),
-        limit: PAGE,
-        ..ObjectSelection::default()
+        limit: LIST_PAGE_SIZE,
+        ..ListOptions::default()
     };
     let (bucket, mut found) = (client.bucket(bucket), false);
     loop {
         let page = bucket.list(&selection).await?;
-        found |= !page.objects.is_empty() || !page.groups.is_empty();
+        found |= !page.objects.is_empty() || !page.common_prefixes.is_empty();
         print_page(&page, args.json)?;
         let Some(next) = page.next else { break };
         selection.from = next;
     }
-    Ok(if found { Outcome::Done } else { Outcome::Absent })
+    Ok(if found { CommandOutcome::Success } else { CommandOutcome::NotFound })
 }
 
 /// Objects and groups in the order of their names.
-fn print_page(page: &Listing, as_json: bool) -> anyhow::Result<()> {
+fn print_page(page: &ObjectListing, as_json: bool) -> anyhow::Result<()> {
     let objects = page.objects.iter().map(|info| (info.name.as_str(), Some(info)));
-    let mut all: Vec<_> = objects.chain(page.groups.iter().map(|group| (group.as_str(), None))).collect();
+    let mut all: Vec<_> = objects.chain(page.common_prefixes.iter().map(|group| (group.as_str(), None))).collect();
     all.sort_unstable_by_key(|(name, _)| *name);
-    let for_people = io::IsTerminal::is_terminal(&io::stdout());
-    let line = |(name, info): (&str, Option<&Info>)| {
-        let name_shown = if for_people { escape::escaped(name.as_bytes()) } else { name.to_owned() };
+    let is_terminal = io::IsTerminal::is_terminal(&io::stdout());
+    let line = |(name, info): (&str, Option<&ObjectInfo>)| {
+        let display_name = if is_terminal { escape::escape_bytes(name.as_bytes()) } else { name.to_owned() };
         match (info, as_json) {
             (Some(info), true) => format!("{}\n", info_json(info)),
             (None, true) => format!("{}\n", json!({ "prefix": name })),
-            (Some(info), false) => format!("{}\t{}\t{name_shown}\n", output::time(info.modified), info.size),
-            (None, false) => format!("\t\t{name_shown}\n"),
+            (Some(info), false) => format!("{}\t{}\t{display_name}\n", output::format_time(info.modified), info.size),
+            (None, false) => format!("\t\t{display_name}\n"),
         }
     };
     let lines: Vec<String> = all.into_iter().map(line).collect();
     output::print(lines.concat().as_bytes())
 }
 
-async fn remove(client: &Client, args: &RemoveArgs) -> anyhow::Result<Outcome> {
+async fn remove(client: &Client, args: &ObjectRemoveArgs) -> anyhow::Result<CommandOutcome> {
     let bucket = args.object.trim_end_matches('/');
     if bucket.contains('/') {
-        let (bucket, name) = parted(&args.object)?;
+        let (bucket, name) = split_object_path(&args.object)?;
         if !client.bucket(bucket).remove(name).await? {
-            return Ok(absent(&args.object));
+            return Ok(report_absent(&args.object));
         }
     } else {
         client.bucket(bucket).delete().await?;
     }
     output::print(format!("deleted {}\n", args.object).as_bytes())?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
-async fn info(client: &Client, args: &InfoArgs) -> anyhow::Result<Outcome> {
-    let (bucket, name) = parted(&args.object)?;
+async fn info(client: &Client, args: &ObjectInfoArgs) -> anyhow::Result<CommandOutcome> {
+    let (bucket, name) = split_object_path(&args.object)?;
     let object = match client.bucket(bucket).open(name).await {
-        Err(ObjectError::NoSuchObject(..)) => return Ok(absent(&args.object)),
+        Err(ObjectError::NoSuchObject(..)) => return Ok(report_absent(&args.object)),
         found => found?,
     };
     let info = object.info();
     if args.json {
         output::print_json(&info_json(info))?;
-        return Ok(Outcome::Done);
+        return Ok(CommandOutcome::Success);
     }
-    let mut lines =
-        vec![("size", info.size.to_string()), ("modified", output::time(info.modified)), ("etag", info.etag.clone())];
+    let mut lines = vec![
+        ("size", info.size.to_string()),
+        ("modified", output::format_time(info.modified)),
+        ("etag", info.etag.clone()),
+    ];
     lines.extend(info.labels.headers.iter().map(|(name, value)| (name.as_str(), value.clone())));
-    let shown = |value: &str| escape::escaped(value.as_bytes());
-    let lines = lines.iter().map(|(name, value)| format!("{name}: {}", shown(value)));
-    let metadata = info.labels.metadata.iter().map(|(name, value)| format!("meta {}={}", shown(name), shown(value)));
+    let escape = |value: &str| escape::escape_bytes(value.as_bytes());
+    let lines = lines.iter().map(|(name, value)| format!("{name}: {}", escape(value)));
+    let metadata = info.labels.metadata.iter().map(|(name, value)| format!("meta {}={}", escape(name), escape(value)));
     let text: Vec<String> = lines.chain(metadata).collect();
     output::print(format!("{}\n", text.join("\n")).as_bytes())?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
-fn info_json(info: &Info) -> serde_json::Value {
+fn info_json(info: &ObjectInfo) -> serde_json::Value {
     json!({
         "name": info.name,
         "size": info.size,
-        "modified": output::time(info.modified),
+        "modified": output::format_time(info.modified),
         "etag": info.etag,
         "headers": info.labels.headers,
         "metadata": info.labels.metadata,
     })
 }
 
-fn absent(object: &str) -> Outcome {
-    output::note(&format!("there is no object {object}"));
-    Outcome::Absent
+fn report_absent(object: &str) -> CommandOutcome {
+    output::print_stderr(&format!("there is no object {object}"));
+    CommandOutcome::NotFound
 }
 
 /// A meter that several hands turn.
 #[derive(Clone)]
-struct Progress(Arc<Mutex<Meter>>);
+struct SharedProgress(Arc<Mutex<ProgressReporter>>);
 
-impl Progress {
-    fn new(verb: &'static str, total: u64, begun_at: u64) -> Self {
-        Self(Arc::new(Mutex::new(Meter::new(verb, "bytes", total, begun_at))))
+impl SharedProgress {
+    fn new(verb: &'static str, total: u64, initial: u64) -> Self {
+        Self(Arc::new(Mutex::new(ProgressReporter::new(verb, "bytes", total, initial))))
     }
 
-    fn show(&self, done: u64) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).show(done, String::new);
+    fn update(&self, done: u64) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).update(done, String::new);
     }
 
     fn finish(&self) {

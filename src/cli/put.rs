@@ -12,10 +12,10 @@ use quorate_protocol::types::limits::VALUE_BYTES_MAX;
 use quorate_protocol::types::{Expiry, WallTime, WriteId};
 
 use super::address::AddressArgs;
-use super::connection::Contact;
-use super::exit_code::{Outcome, UsageError};
+use super::connection::Connector;
+use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
-use super::request::{RequestArgs, replicas};
+use super::request::{RequestArgs, replica_count_parser};
 
 /// Write an item.
 ///
@@ -30,7 +30,7 @@ pub(crate) struct PutArgs {
     value: String,
     /// The value is over after this time, such as 90s, 1h or 30d; at most ten years. Without it the value lives as its
     /// table says, whatever the one before it had.
-    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     /// Replace nothing: the value stands beside what is there, as a sibling.
     #[arg(long, conflicts_with = "context")]
@@ -48,7 +48,7 @@ pub(super) struct WriteArgs {
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
     context: Option<Context>,
     /// Copies that must be stored, 1 to 7. Default: the profile's, else the cluster's.
-    #[arg(short, value_name = "COPIES", value_parser = replicas())]
+    #[arg(short, value_name = "COPIES", value_parser = replica_count_parser())]
     w: Option<u8>,
     /// Name of the write, 32 hexadecimal digits: repeat it to repeat a write that may have happened.
     #[arg(long, value_name = "ID")]
@@ -75,27 +75,27 @@ impl WriteArgs {
 ///
 /// # Errors
 /// The client's; a refused quorum says what is stored all the same.
-pub(crate) fn run(args: &PutArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let address = args.address.check()?;
+pub(crate) fn run(args: &PutArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let address = args.address.validate()?;
     let value = read_value(&args.value)?;
-    let written = contact.with_client(args.request.timeout, async |client| {
+    let written = connector.with_client(args.request.timeout, async |client| {
         let put = client.put(address, value);
         let put = if let Some(ttl) = args.ttl { put.ttl(ttl) } else { put };
-        let put = args.write.apply(if args.beside { put.beside() } else { put }, args.request.strict);
+        let put = args.write.apply(if args.beside { put.sibling() } else { put }, args.request.strict);
         Ok((put.send().await?, client.view().roster))
     });
     let (written, roster) = written?;
     if args.request.json {
-        output::print_json(&output::written_json(&written, &roster))?;
+        output::print_json(&output::write_result_json(&written, &roster))?;
     } else {
-        output::print(output::written_text("stored", &written, &roster).as_bytes())?;
-        output::note(&format!("context: {}", written.context));
+        output::print(output::write_result_text("stored", &written, &roster).as_bytes())?;
+        output::print_stderr(&format!("context: {}", written.context));
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
 /// For clap: how long a value may live.
-pub(super) fn ttl(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl =
         humantime::parse_duration(text).map_err(|error| format!("{error}; write a time such as 90s, 1h or 30d"))?;
     Expiry::after(ttl, WallTime::default()).map_err(|error| error.to_string()).map(|_| ttl)

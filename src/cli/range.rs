@@ -7,10 +7,10 @@ use quorate_client::{Cursor, Page, RangeItem};
 use quorate_protocol::types::{Address, TableName};
 use quorate_protocol::wire::RANGE_ITEMS_MAX;
 
-use super::address::{from_base64, table_name};
-use super::connection::Contact;
-use super::exit_code::{Outcome, UsageError};
-use super::request::{RequestArgs, replicas};
+use super::address::{from_base64, parse_table_name};
+use super::connection::Connector;
+use super::exit_code::{CommandOutcome, UsageError};
+use super::request::{RequestArgs, replica_count_parser};
 use super::{escape, jsonl, output};
 
 /// Read the items of one key, by their sort keys.
@@ -23,7 +23,7 @@ pub(crate) struct RangeArgs {
     #[arg(value_name = "KEY", allow_hyphen_values = true)]
     key: String,
     /// Their table.
-    #[arg(long, default_value = super::address::TABLE, value_name = "TABLE", value_parser = table_name)]
+    #[arg(long, default_value = super::address::DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
     /// Only sort keys that begin with this.
     #[arg(long, value_name = "SORT", conflicts_with_all = ["from", "until"], allow_hyphen_values = true)]
@@ -41,19 +41,19 @@ pub(crate) struct RangeArgs {
     #[arg(long)]
     reverse: bool,
     /// At most so many items.
-    #[arg(long, default_value = "100", value_name = "N", value_parser = limit())]
+    #[arg(long, default_value = "100", value_name = "N", value_parser = limit_parser())]
     limit: u16,
     /// Go on behind an earlier page of the same range.
     #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
     after: Option<Cursor>,
     /// Replicas that must agree, 1 to 7. Default: the profile's, else the cluster's.
-    #[arg(short, value_name = "REPLICAS", value_parser = replicas())]
+    #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     r: Option<u8>,
     #[command(flatten)]
     request: RequestArgs,
 }
 
-fn limit() -> clap::builder::RangedI64ValueParser<u16> {
+fn limit_parser() -> clap::builder::RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(1..=i64::from(RANGE_ITEMS_MAX))
 }
 
@@ -61,16 +61,16 @@ fn limit() -> clap::builder::RangedI64ValueParser<u16> {
 ///
 /// # Errors
 /// The client's.
-pub(crate) fn run(args: &RangeArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &RangeArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let first = args.address(args.prefix.as_ref().or(args.from.as_ref()))?;
     let until = args.until.as_ref().map(|until| args.address(Some(until))).transpose()?;
-    let page = contact.with_client(args.request.timeout, async |client| {
+    let page = connector.with_client(args.request.timeout, async |client| {
         let mut after = args.after.clone();
         let mut found = Page { items: Vec::new(), next: None };
         // A page may be empty, or short, and not the end.
         loop {
-            let wanted = usize::from(args.limit) - found.items.len();
-            let range = client.range(first.clone()).limit(u16::try_from(wanted).unwrap_or(args.limit));
+            let remaining = usize::from(args.limit) - found.items.len();
+            let range = client.range(first.clone()).limit(u16::try_from(remaining).unwrap_or(args.limit));
             let range = if args.prefix.is_some() { range.prefix() } else { range };
             let range = if let Some(until) = &until { range.until(until.sort().clone()) } else { range };
             let range = if args.reverse { range.reverse() } else { range };
@@ -88,17 +88,17 @@ pub(crate) fn run(args: &RangeArgs, contact: &Contact) -> anyhow::Result<Outcome
     });
     let Page { items, next } = page?;
     let text = match args.request.json {
-        true => items.iter().map(|item| args.json(item)).collect::<anyhow::Result<String>>()?.into_bytes(),
-        false => text(&items, io::stdout().is_terminal()),
+        true => items.iter().map(|item| args.item_json(item)).collect::<anyhow::Result<String>>()?.into_bytes(),
+        false => format_items(&items, io::stdout().is_terminal()),
     };
     output::print(&text)?;
     if let Some(next) = next {
-        output::note(&format!("there is more: --after {next}"));
+        output::print_stderr(&format!("there is more: --after {next}"));
     }
     Ok(match items.iter().map(|item| item.versions.values.len()).max() {
-        None => Outcome::Absent,
-        Some(1) => Outcome::Done,
-        Some(_) => Outcome::Siblings,
+        None => CommandOutcome::NotFound,
+        Some(1) => CommandOutcome::Success,
+        Some(_) => CommandOutcome::Siblings,
     })
 }
 
@@ -114,19 +114,19 @@ impl RangeArgs {
     }
 
     /// An item as `export` writes it.
-    fn json(&self, item: &RangeItem) -> anyhow::Result<String> {
+    fn item_json(&self, item: &RangeItem) -> anyhow::Result<String> {
         let key = self.address(None)?;
         let address = Address::new(key.table().as_bytes().clone(), key.key().clone(), item.sort.clone())?;
-        Ok(jsonl::lines_of(&address, &item.versions)?)
+        Ok(jsonl::encode_lines(&address, &item.versions)?)
     }
 }
 
 /// A line for each value. What a program reads is left as it is.
-fn text(items: &[RangeItem], for_people: bool) -> Vec<u8> {
-    let shown = |bytes: &[u8]| match for_people {
-        true => escape::escaped(bytes).into_bytes(),
+fn format_items(items: &[RangeItem], is_terminal: bool) -> Vec<u8> {
+    let display = |bytes: &[u8]| match is_terminal {
+        true => escape::escape_bytes(bytes).into_bytes(),
         false => bytes.to_vec(),
     };
     let lines = items.iter().flat_map(|item| item.versions.values.iter().map(|value| (&item.sort, &value.bytes)));
-    lines.flat_map(|(sort, value)| [shown(sort), b"\t".to_vec(), shown(value), b"\n".to_vec()].concat()).collect()
+    lines.flat_map(|(sort, value)| [display(sort), b"\t".to_vec(), display(value), b"\n".to_vec()].concat()).collect()
 }

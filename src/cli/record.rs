@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{Record, Written};
+use quorate_client::{Record, WriteResult};
 use serde_json::json;
 
 use super::address::AddressArgs;
-use super::connection::Contact;
-use super::exit_code::{Outcome, UsageError};
+use super::connection::Connector;
+use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
-use super::put::ttl;
-use super::request::{RequestArgs, replicas};
+use super::put::parse_ttl;
+use super::request::{RequestArgs, replica_count_parser};
 
 /// Keep named attributes in an item, each changed by itself.
 ///
@@ -29,56 +29,56 @@ enum RecordCommand {
     /// Print the attributes, NAME=VALUE on a line; exit code 4 when there is no such record.
     ///
     /// When the record is over that was given a time goes to standard error.
-    Get(GetArgs),
+    Get(RecordGetArgs),
     /// Write a record as a whole: what is not named is gone.
-    Put(SetArgs),
+    Put(RecordSetArgs),
     /// Give attributes a value, and leave the others as they are.
-    Set(SetArgs),
+    Set(RecordSetArgs),
     /// Take attributes away, and leave the others as they are.
-    Unset(UnsetArgs),
+    Unset(RecordUnsetArgs),
 }
 
 #[derive(Debug, Args)]
-struct GetArgs {
+struct RecordGetArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Replicas that must answer, 1 to 7. Default: the profile's, else the cluster's.
-    #[arg(short, value_name = "REPLICAS", value_parser = replicas())]
+    #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     r: Option<u8>,
     #[command(flatten)]
     request: RequestArgs,
 }
 
 #[derive(Debug, Args)]
-struct SetArgs {
+struct RecordSetArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Attributes with their values.
     #[arg(value_name = "NAME=VALUE", required = true)]
     attributes: Vec<String>,
     #[command(flatten)]
-    change: ChangeArgs,
+    change: RecordWriteArgs,
 }
 
 #[derive(Debug, Args)]
-struct UnsetArgs {
+struct RecordUnsetArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Names of attributes.
     #[arg(value_name = "NAME", required = true)]
     names: Vec<String>,
     #[command(flatten)]
-    change: ChangeArgs,
+    change: RecordWriteArgs,
 }
 
 #[derive(Debug, Args)]
-struct ChangeArgs {
+struct RecordWriteArgs {
     /// The record is over after this time, such as 90s, 1h or 30d. Without it it lives as its table says,
     /// whatever it had before.
-    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     /// Copies that must be stored, 1 to 7. Default: the profile's, else the cluster's.
-    #[arg(short, value_name = "COPIES", value_parser = replicas())]
+    #[arg(short, value_name = "COPIES", value_parser = replica_count_parser())]
     w: Option<u8>,
     #[command(flatten)]
     request: RequestArgs,
@@ -88,66 +88,66 @@ struct ChangeArgs {
 ///
 /// # Errors
 /// The client's; an attribute without a value.
-pub(crate) fn run(args: &RecordArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &RecordArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
-        RecordCommand::Get(args) => get(args, contact),
-        RecordCommand::Put(args) => set(args, contact, true),
-        RecordCommand::Set(args) => set(args, contact, false),
+        RecordCommand::Get(args) => get(args, connector),
+        RecordCommand::Put(args) => set(args, connector, true),
+        RecordCommand::Set(args) => set(args, connector, false),
         RecordCommand::Unset(args) => {
-            change(&args.address, &args.change, contact, |record| args.names.iter().fold(record, Record::remove))
+            update(&args.address, &args.change, connector, |record| args.names.iter().fold(record, Record::remove))
         }
     }
 }
 
-fn get(args: &GetArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let address = args.address.check()?;
-    let shown = format!("{address:?}");
-    let read = contact.with_client(args.request.timeout, async |client| {
+fn get(args: &RecordGetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let address = args.address.validate()?;
+    let output = format!("{address:?}");
+    let read = connector.with_client(args.request.timeout, async |client| {
         let record = client.record(address);
         let record = if let Some(r) = args.r { record.r(r) } else { record };
         Ok(if args.request.strict { record.strict() } else { record }.get().await?)
     });
     let Some(attributes) = read? else {
-        output::note(&format!("{shown} is absent"));
-        return Ok(Outcome::Absent);
+        output::print_stderr(&format!("{output} is absent"));
+        return Ok(CommandOutcome::NotFound);
     };
     if args.request.json {
-        let mut shown = json!({ "attributes": attributes.to_json() });
-        if let Some(end) = attributes.expires_at() {
-            shown["expires_at"] = output::time(end).into();
+        let mut output = json!({ "attributes": attributes.to_json() });
+        if let Some(expiry) = attributes.expires_at() {
+            output["expires_at"] = output::format_time(expiry).into();
         }
-        output::print_json(&shown)?;
+        output::print_json(&output)?;
     } else {
         let lines: Vec<_> = attributes.iter().map(|(name, value)| [name.as_bytes(), b"=", value].concat()).collect();
         output::print_lines(lines.into_iter().map(Into::into).collect::<Vec<_>>().iter(), None)?;
-        if let Some(end) = attributes.expires_at() {
-            output::note(&format!("expires: {}", output::time(end)));
+        if let Some(expiry) = attributes.expires_at() {
+            output::print_stderr(&format!("expires: {}", output::format_time(expiry)));
         }
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
-fn set(args: &SetArgs, contact: &Contact, is_whole: bool) -> anyhow::Result<Outcome> {
+fn set(args: &RecordSetArgs, connector: &Connector, replace: bool) -> anyhow::Result<CommandOutcome> {
     let split = |text: &'_ String| {
         let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} has no value; write NAME=VALUE"))?;
         Ok((name.to_owned(), value.to_owned()))
     };
     let attributes = args.attributes.iter().map(split).collect::<Result<Vec<_>, _>>().map_err(UsageError)?;
-    change(&args.address, &args.change, contact, |record| {
-        let record = if is_whole { record.whole() } else { record };
+    update(&args.address, &args.change, connector, |record| {
+        let record = if replace { record.replace_all() } else { record };
         attributes.iter().fold(record, |record, (name, value)| record.set(name, value.clone()))
     })
 }
 
-fn change(
+fn update(
     address: &AddressArgs,
-    args: &ChangeArgs,
-    contact: &Contact,
-    how: impl Fn(Record<'_>) -> Record<'_>,
-) -> anyhow::Result<Outcome> {
-    let address = address.check()?;
-    let written = contact.with_client(args.request.timeout, async |client| {
-        let record = how(client.record(address));
+    args: &RecordWriteArgs,
+    connector: &Connector,
+    build: impl Fn(Record<'_>) -> Record<'_>,
+) -> anyhow::Result<CommandOutcome> {
+    let address = address.validate()?;
+    let written = connector.with_client(args.request.timeout, async |client| {
+        let record = build(client.record(address));
         let record = if let Some(w) = args.w { record.w(w) } else { record };
         let record = if let Some(ttl) = args.ttl { record.ttl(ttl) } else { record };
         let record = if args.request.strict { record.strict() } else { record };
@@ -155,10 +155,10 @@ fn change(
     });
     let (written, roster) = written?;
     // Whoever reads the record sees one, however many versions its item has.
-    let written = Written { versions: 1, ..written };
+    let written = WriteResult { versions: 1, ..written };
     match args.request.json {
-        true => output::print_json(&output::written_json(&written, &roster))?,
-        false => output::print(output::written_text("stored", &written, &roster).as_bytes())?,
+        true => output::print_json(&output::write_result_json(&written, &roster))?,
+        false => output::print(output::write_result_text("stored", &written, &roster).as_bytes())?,
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }

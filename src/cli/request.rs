@@ -15,22 +15,22 @@ pub(super) struct RequestArgs {
     #[arg(long)]
     pub(super) json: bool,
     /// Time for the request with its retries, such as 500ms or 2s; at most 60s. Default: the profile's.
-    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     pub(super) timeout: Option<Duration>,
 }
 
 /// For clap: a time from 1 ms to what nodes grant.
-pub(super) fn timeout(text: &str) -> Result<Duration, String> {
-    let longest = Duration::from_millis(u64::from(BUDGET_MS_MAX));
+pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let max = Duration::from_millis(u64::from(BUDGET_MS_MAX));
     match humantime::parse_duration(text) {
-        Ok(time) if (Duration::from_millis(1)..=longest).contains(&time) => Ok(time),
-        Ok(_) => Err(format!("use 1ms to {}s", longest.as_secs())),
+        Ok(time) if (Duration::from_millis(1)..=max).contains(&time) => Ok(time),
+        Ok(_) => Err(format!("use 1ms to {}s", max.as_secs())),
         Err(error) => Err(format!("{error}; write a time such as 500ms or 2s")),
     }
 }
 
 /// For clap: a number of replicas.
-pub(super) fn replicas() -> impl clap::builder::IntoResettable<clap::builder::ValueParser> {
+pub(super) fn replica_count_parser() -> impl clap::builder::IntoResettable<clap::builder::ValueParser> {
     use quorate_protocol::types::limits::REPLICAS_MAX;
     clap::value_parser!(u8).range(1..=i64::try_from(REPLICAS_MAX).unwrap_or(i64::MAX))
 }

@@ -5,20 +5,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::{Cell, CellsPage, Client, Column, Cursor, Family, KeysCursor, Row, Selection, Timestamp, Written};
+use quorate_client::{
+    Cell, CellSelection, CellsPage, Client, Column, ColumnFamily, Cursor, KeysCursor, Row, Timestamp, WriteResult,
+};
 use quorate_model::json;
 use quorate_protocol::types::TableName;
 use serde_json::json;
 
-use super::address::{TABLE, table_name};
-use super::connection::Contact;
-use super::exit_code::{Outcome, UsageError};
+use super::address::{DEFAULT_TABLE, parse_table_name};
+use super::connection::Connector;
+use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
-use super::put::ttl;
-use super::request::{RequestArgs, replicas};
+use super::put::parse_ttl;
+use super::request::{RequestArgs, replica_count_parser};
 
 /// Rows that are read at once.
-const AT_ONCE: usize = 16;
+const SCAN_CONCURRENCY: usize = 16;
 
 /// Keep rows of columns in families, with their newest versions.
 ///
@@ -33,16 +35,16 @@ pub(crate) struct CellsArgs {
 #[derive(Debug, Subcommand)]
 enum CellsCommand {
     /// Write cells of a row.
-    Put(PutArgs),
+    Put(CellsPutArgs),
     /// Print cells of a row, by family and column: column, time and value, with tabs between them; exit code 4 when
     /// there is none.
-    Get(GetArgs),
+    Get(CellsGetArgs),
     /// Print cells of all rows whose keys begin so: key, column, time and value.
     ///
     /// Rows come in the order of their keys' hashes, the same each time. All keys of the table are listed for it.
-    Scan(ScanArgs),
+    Scan(CellsScanArgs),
     /// Delete cells of a row with all their versions.
-    Delete(DeleteArgs),
+    Delete(CellsDeleteArgs),
 }
 
 #[derive(Debug, Args)]
@@ -51,12 +53,12 @@ struct RowArgs {
     #[arg(value_name = "ROW", allow_hyphen_values = true)]
     key: String,
     /// Its table.
-    #[arg(long, default_value = TABLE, value_name = "TABLE", value_parser = table_name)]
+    #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
 }
 
 #[derive(Debug, Args)]
-struct PutArgs {
+struct CellsPutArgs {
     #[command(flatten)]
     row: RowArgs,
     /// Cells with their values.
@@ -66,20 +68,20 @@ struct PutArgs {
     #[arg(long, value_name = "N")]
     versions: Option<u16>,
     /// The cells are over after this time, such as 90s, 1h or 30d. Without it they live as their table says.
-    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     /// Time of the cells, such as 2026-11-25T10:00:04Z, or microseconds since 1970. Default: now.
     #[arg(long, value_name = "TIME")]
     time: Option<Timestamp>,
     /// Copies that must be stored, 1 to 7. Default: the profile's, else the cluster's.
-    #[arg(short, value_name = "COPIES", value_parser = replicas())]
+    #[arg(short, value_name = "COPIES", value_parser = replica_count_parser())]
     w: Option<u8>,
     #[command(flatten)]
     request: RequestArgs,
 }
 
 #[derive(Debug, Args)]
-struct WhichArgs {
+struct CellSelectionArgs {
     /// Only this family, or this column of it. Default: all.
     #[arg(value_name = "FAMILY[:COLUMN]")]
     columns: Option<String>,
@@ -93,18 +95,18 @@ struct WhichArgs {
     #[arg(long)]
     ends: bool,
     /// Replicas that must agree, 1 to 7. Default: the profile's, else the cluster's.
-    #[arg(short, value_name = "REPLICAS", value_parser = replicas())]
+    #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     r: Option<u8>,
     #[command(flatten)]
     request: RequestArgs,
 }
 
 #[derive(Debug, Args)]
-struct GetArgs {
+struct CellsGetArgs {
     #[command(flatten)]
     row: RowArgs,
     #[command(flatten)]
-    which: WhichArgs,
+    select: CellSelectionArgs,
     /// At most so many columns.
     #[arg(long, default_value = "1000", value_name = "N")]
     limit: usize,
@@ -114,15 +116,15 @@ struct GetArgs {
 }
 
 #[derive(Debug, Args)]
-struct ScanArgs {
+struct CellsScanArgs {
     /// What the keys begin with; '' for all rows.
     #[arg(value_name = "PREFIX", allow_hyphen_values = true)]
     key: String,
     /// Their table.
-    #[arg(long, default_value = TABLE, value_name = "TABLE", value_parser = table_name)]
+    #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
     #[command(flatten)]
-    which: WhichArgs,
+    select: CellSelectionArgs,
     /// At most so many rows, of which some may have no such cells.
     #[arg(long, default_value = "1000", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
@@ -132,7 +134,7 @@ struct ScanArgs {
 }
 
 #[derive(Debug, Args)]
-struct DeleteArgs {
+struct CellsDeleteArgs {
     #[command(flatten)]
     row: RowArgs,
     /// This family, or this column of it.
@@ -147,25 +149,25 @@ struct DeleteArgs {
 ///
 /// # Errors
 /// The client's; what cannot be a cell's.
-pub(crate) fn run(args: &CellsArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &CellsArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
-        CellsCommand::Put(args) => put(args, contact),
-        CellsCommand::Get(args) => get(args, contact),
-        CellsCommand::Scan(args) => scan(args, contact),
-        CellsCommand::Delete(args) => delete(args, contact),
+        CellsCommand::Put(args) => put(args, connector),
+        CellsCommand::Get(args) => get(args, connector),
+        CellsCommand::Scan(args) => scan(args, connector),
+        CellsCommand::Delete(args) => delete(args, connector),
     }
 }
 
 impl RowArgs {
-    fn of(&self, client: &Client) -> Result<Row, UsageError> {
+    fn to_row(&self, client: &Client) -> Result<Row, UsageError> {
         let row = client.row(self.table.as_bytes().clone(), self.key.clone().into());
         row.map_err(|error| UsageError(error.to_string()))
     }
 }
 
-impl WhichArgs {
-    fn selection(&self) -> Selection {
-        selection(self.columns.as_deref(), self.prefix)
+impl CellSelectionArgs {
+    fn selection(&self) -> CellSelection {
+        parse_selection(self.columns.as_deref(), self.prefix)
     }
 
     async fn read(&self, row: &Row, limit: usize, after: Option<&Cursor>) -> anyhow::Result<CellsPage> {
@@ -178,17 +180,17 @@ impl WhichArgs {
 }
 
 /// What `FAMILY` or `FAMILY:COLUMN` stands for.
-fn selection(columns: Option<&str>, is_prefix: bool) -> Selection {
+fn parse_selection(columns: Option<&str>, is_prefix: bool) -> CellSelection {
     let column = |(family, name): (&str, &str)| Column { family: family.to_owned(), name: name.to_owned().into() };
     match (columns, columns.and_then(|text| text.split_once(':')).map(column)) {
-        (None, _) => Selection::Row,
-        (Some(family), None) => Selection::Family(family.to_owned()),
-        (Some(_), Some(column)) if is_prefix => Selection::Columns(column),
-        (Some(_), Some(column)) => Selection::Column(column),
+        (None, _) => CellSelection::Row,
+        (Some(family), None) => CellSelection::Family(family.to_owned()),
+        (Some(_), Some(column)) if is_prefix => CellSelection::Columns(column),
+        (Some(_), Some(column)) => CellSelection::Column(column),
     }
 }
 
-fn put(args: &PutArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+fn put(args: &CellsPutArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let mut cells = Vec::with_capacity(args.cells.len());
     for text in &args.cells {
         let parts = text.split_once('=').and_then(|(name, value)| Some((name.split_once(':')?, value)));
@@ -196,18 +198,18 @@ fn put(args: &PutArgs, contact: &Contact) -> anyhow::Result<Outcome> {
             return Err(UsageError(format!("{text:?} is no cell; write FAMILY:COLUMN=VALUE")).into());
         };
         // What is wrong with it is said before anything is asked.
-        Family::new(family, args.versions.unwrap_or(1)).map_err(|error| UsageError(error.to_string()))?;
+        ColumnFamily::new(family, args.versions.unwrap_or(1)).map_err(|error| UsageError(error.to_string()))?;
         cells.push((family.to_owned(), column.to_owned(), value.to_owned()));
     }
-    let written = contact.with_client(args.request.timeout, async |client| {
-        let (row, mut written) = (args.row.of(client)?, Vec::new());
+    let written = connector.with_client(args.request.timeout, async |client| {
+        let (row, mut written) = (args.row.to_row(client)?, Vec::new());
         let versions = match args.versions {
             Some(versions) => versions,
-            None => row.versions_by_table().await?,
+            None => row.default_versions().await?,
         };
         for (family, column, value) in cells {
-            let family = Family::new(&family, versions).map_err(|error| UsageError(error.to_string()))?;
-            let family = if let Some(ttl) = args.ttl { family.ttl(ttl) } else { family };
+            let family = ColumnFamily::new(&family, versions).map_err(|error| UsageError(error.to_string()))?;
+            let family = if let Some(ttl) = args.ttl { family.with_ttl(ttl) } else { family };
             let put = row.put(&family, column, value);
             let put = if let Some(time) = args.time { put.time(time) } else { put };
             let put = if let Some(w) = args.w { put.w(w) } else { put };
@@ -218,41 +220,41 @@ fn put(args: &PutArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let (written, roster) = written?;
     for written in written {
         // Of siblings the latest is shown: to its reader a cell has one value.
-        let written = Written { versions: 1, ..written };
+        let written = WriteResult { versions: 1, ..written };
         match args.request.json {
-            true => output::print_json(&output::written_json(&written, &roster))?,
-            false => output::print(output::written_text("stored", &written, &roster).as_bytes())?,
+            true => output::print_json(&output::write_result_json(&written, &roster))?,
+            false => output::print(output::write_result_text("stored", &written, &roster).as_bytes())?,
         }
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
-fn get(args: &GetArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let page = contact.with_client(args.which.request.timeout, async |client| {
-        args.which.read(&args.row.of(client)?, args.limit, args.after.as_ref()).await
+fn get(args: &CellsGetArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let page = connector.with_client(args.select.request.timeout, async |client| {
+        args.select.read(&args.row.to_row(client)?, args.limit, args.after.as_ref()).await
     });
     let CellsPage { cells, next } = page?;
     let next = next.map(|next| next.to_string());
-    if args.which.request.json {
+    if args.select.request.json {
         output::print_json(&json!({ "cells": cells.iter().map(Cell::to_json).collect::<Vec<_>>(), "next": next }))?;
     } else {
-        print_cells(cells.iter().map(|cell| (None, cell)), args.which.ends)?;
+        print_cells(cells.iter().map(|cell| (None, cell)), args.select.ends)?;
         if let Some(next) = next {
-            output::note(&format!("there is more: --after {next}"));
+            output::print_stderr(&format!("there is more: --after {next}"));
         }
     }
-    Ok(if cells.is_empty() { Outcome::Absent } else { Outcome::Done })
+    Ok(if cells.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }
 
-fn scan(args: &ScanArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+fn scan(args: &CellsScanArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
-    let found = contact.with_client(args.which.request.timeout, async |client| {
-        let page = client.keys_beginning(&args.table, args.key.as_bytes(), args.after.as_ref(), limit).await?;
+    let result = connector.with_client(args.select.request.timeout, async |client| {
+        let page = client.keys_with_prefix(&args.table, args.key.as_bytes(), args.after.as_ref(), limit).await?;
         let read = |key: Bytes| async move {
             let row = client.row(args.table.as_bytes().clone(), key.clone())?;
             let (mut cells, mut after) = (Vec::new(), None);
             loop {
-                let page = args.which.read(&row, usize::MAX, after.as_ref()).await?;
+                let page = args.select.read(&row, usize::MAX, after.as_ref()).await?;
                 cells.extend(page.cells);
                 after = page.next;
                 if after.is_none() {
@@ -260,43 +262,46 @@ fn scan(args: &ScanArgs, contact: &Contact) -> anyhow::Result<Outcome> {
                 }
             }
         };
-        let rows: Vec<_> = stream::iter(page.keys).map(read).buffered(AT_ONCE).try_collect().await?;
+        let rows: Vec<_> = stream::iter(page.keys).map(read).buffered(SCAN_CONCURRENCY).try_collect().await?;
         Ok((rows, page.next))
     });
-    let (rows, next) = found?;
+    let (rows, next) = result?;
     let rows: Vec<_> = rows.into_iter().filter(|(_, cells)| !cells.is_empty()).collect();
-    if args.which.request.json {
+    if args.select.request.json {
         for (key, cells) in &rows {
             let cells: Vec<_> = cells.iter().map(Cell::to_json).collect();
             output::print_json(&json!({ "key": json::to_json(key), "cells": cells }))?;
         }
     } else {
         let cells = rows.iter().flat_map(|(key, cells)| cells.iter().map(move |cell| (Some(key), cell)));
-        print_cells(cells, args.which.ends)?;
+        print_cells(cells, args.select.ends)?;
     }
     if let Some(next) = next {
-        output::note(&format!("there is more: --after {next}"));
+        output::print_stderr(&format!("there is more: --after {next}"));
     }
-    Ok(if rows.is_empty() { Outcome::Absent } else { Outcome::Done })
+    Ok(if rows.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }
 
-fn delete(args: &DeleteArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let deleted = contact.with_client(None, async |client| {
-        Ok(args.row.of(client)?.delete(&selection(args.columns.as_deref(), false)).await?)
+fn delete(args: &CellsDeleteArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let deleted = connector.with_client(None, async |client| {
+        Ok(args.row.to_row(client)?.delete(&parse_selection(args.columns.as_deref(), false)).await?)
     });
     let deleted = deleted?;
     output::print(format!("deleted {deleted} cell{}\n", if deleted == 1 { "" } else { "s" }).as_bytes())?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
 /// A line for each: the row if several may be there, column, time, its end if that is asked for, value.
-fn print_cells<'a>(cells: impl Iterator<Item = (Option<&'a Bytes>, &'a Cell)>, with_ends: bool) -> anyhow::Result<()> {
+fn print_cells<'a>(
+    cells: impl Iterator<Item = (Option<&'a Bytes>, &'a Cell)>,
+    with_expiry: bool,
+) -> anyhow::Result<()> {
     let line = |(key, cell): (Option<&Bytes>, &Cell)| {
         let key = key.map_or(Vec::new(), |key| [key.as_ref(), b"\t"].concat());
         let (column, mut time) = (&cell.column, cell.time.to_string());
-        if with_ends {
+        if with_expiry {
             time.push('\t');
-            time.push_str(&cell.expires_at.map_or_else(|| "never".to_owned(), output::time));
+            time.push_str(&cell.expires_at.map_or_else(|| "never".to_owned(), output::format_time));
         }
         let column = [column.family.as_bytes(), b":", &column.name].concat();
         Bytes::from([&key, &column, b"\t".as_slice(), time.as_bytes(), b"\t", &cell.value].concat())

@@ -4,11 +4,11 @@ use clap::{Args, Subcommand};
 use quorate_client::Client;
 use quorate_model::objects::BucketName;
 use quorate_protocol::wire::{AccessKey, AccessKeys};
-use quorate_server::cluster::key_sync::draw_key;
+use quorate_server::cluster::key_sync::generate_key;
 use serde_json::json;
 
-use super::connection::Contact;
-use super::exit_code::{Outcome, UsageError};
+use super::connection::Connector;
+use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
 
 /// Manage access to the S3 doors.
@@ -24,27 +24,27 @@ pub(crate) struct S3Args {
 #[derive(Debug, Subcommand)]
 enum S3Command {
     /// Make, list and revoke access keys, with an administrator's profile.
-    Key(KeyArgs),
+    Key(S3KeyArgs),
 }
 
 #[derive(Debug, Args)]
-struct KeyArgs {
+struct S3KeyArgs {
     #[command(subcommand)]
-    command: KeyCommand,
+    command: S3KeyCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum KeyCommand {
+enum S3KeyCommand {
     /// Make a key. Its secret is shown now, and never again.
-    Add(AddArgs),
+    Add(S3KeyAddArgs),
     /// List the keys, without their secrets.
-    List(ListArgs),
+    List(S3KeyListArgs),
     /// Revoke a key, for ever.
-    Revoke(RevokeArgs),
+    Revoke(S3KeyRevokeArgs),
 }
 
 #[derive(Debug, Args)]
-struct AddArgs {
+struct S3KeyAddArgs {
     /// What you call it: whoever or whatever is to use it.
     #[arg(value_name = "NAME")]
     name: String,
@@ -60,14 +60,14 @@ struct AddArgs {
 }
 
 #[derive(Debug, Args)]
-struct ListArgs {
+struct S3KeyListArgs {
     /// Print each as JSON.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, Args)]
-struct RevokeArgs {
+struct S3KeyRevokeArgs {
     /// Its name, or its id.
     #[arg(value_name = "NAME")]
     name: String,
@@ -80,89 +80,92 @@ const NAME_BYTES_MAX: usize = 64;
 ///
 /// # Errors
 /// The client's; a name that is taken.
-pub(crate) fn run(args: &S3Args, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &S3Args, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let S3Command::Key(args) = &args.command;
-    contact.with_client(None, async |client| match &args.command {
-        KeyCommand::Add(args) => add(client, args).await,
-        KeyCommand::List(args) => list(client, args).await,
-        KeyCommand::Revoke(args) => revoke(client, args).await,
+    connector.with_client(None, async |client| match &args.command {
+        S3KeyCommand::Add(args) => add(client, args).await,
+        S3KeyCommand::List(args) => list(client, args).await,
+        S3KeyCommand::Revoke(args) => revoke(client, args).await,
     })
 }
 
-async fn add(client: &Client, args: &AddArgs) -> anyhow::Result<Outcome> {
+async fn add(client: &Client, args: &S3KeyAddArgs) -> anyhow::Result<CommandOutcome> {
     if args.name.is_empty() || args.name.len() > NAME_BYTES_MAX || args.name.chars().any(char::is_control) {
         return Err(UsageError(format!("{:?}: use 1 to {NAME_BYTES_MAX} letters", args.name)).into());
     }
     if let Some(bucket) = &args.bucket {
         BucketName::new(bucket).map_err(|error| UsageError(error.to_string()))?;
     }
-    let present = tell(client, &AccessKeys::default()).await?;
-    if present.iter().any(|(_, key)| key.name == args.name) {
+    let existing = sync_keys(client, &AccessKeys::default()).await?;
+    if existing.iter().any(|(_, key)| key.name == args.name) {
         return Err(
             UsageError(format!("there is a key {:?} already; revoke it, or take another name", args.name)).into()
         );
     }
-    let (id, key) = draw_key(&args.name, args.bucket.clone(), args.read_only);
+    let (id, key) = generate_key(&args.name, args.bucket.clone(), args.read_only);
     let secret = key.secret.expose().to_owned();
-    tell(client, &AccessKeys::of(id.clone(), key)).await?;
+    sync_keys(client, &AccessKeys::single(id.clone(), key)).await?;
     match args.json {
         true => output::print_json(&json!({ "name": args.name, "access_key": id, "secret_key": secret }))?,
         false => output::print(format!("access key  {id}\nsecret key  {secret}\n").as_bytes())?,
     }
-    output::note("the secret is not shown again");
-    Ok(Outcome::Done)
+    output::print_stderr("the secret is not shown again");
+    Ok(CommandOutcome::Success)
 }
 
-async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<Outcome> {
-    let keys = tell(client, &AccessKeys::default()).await?;
+async fn list(client: &Client, args: &S3KeyListArgs) -> anyhow::Result<CommandOutcome> {
+    let keys = sync_keys(client, &AccessKeys::default()).await?;
     let line = |(id, key): (&str, &AccessKey)| {
         let AccessKey { name, bucket, read_only, created, .. } = key;
-        let created = output::time(*created);
+        let created = output::format_time(*created);
         if args.json {
             let key =
                 json!({ "name": name, "access_key": id, "bucket": bucket, "read_only": read_only, "created": created });
             return format!("{key}\n");
         }
         let bucket = bucket.as_deref().unwrap_or("all buckets");
-        let may = if *read_only { "reads" } else { "reads and writes" };
-        format!("{id}  {name}  {may} {bucket}  since {created}\n")
+        let access = if *read_only { "reads" } else { "reads and writes" };
+        format!("{id}  {name}  {access} {bucket}  since {created}\n")
     };
     let lines: Vec<String> = keys.iter().map(line).collect();
     output::print(lines.concat().as_bytes())?;
-    Ok(if lines.is_empty() { Outcome::Absent } else { Outcome::Done })
+    Ok(if lines.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }
 
-async fn revoke(client: &Client, args: &RevokeArgs) -> anyhow::Result<Outcome> {
-    let revoked = tell(client, &AccessKeys::default()).await?.revoked(&args.name);
+async fn revoke(client: &Client, args: &S3KeyRevokeArgs) -> anyhow::Result<CommandOutcome> {
+    let revoked = sync_keys(client, &AccessKeys::default()).await?.revoked(&args.name);
     if revoked.is_empty() {
-        output::note(&format!("there is no key {:?}", args.name));
-        return Ok(Outcome::Absent);
+        output::print_stderr(&format!("there is no key {:?}", args.name));
+        return Ok(CommandOutcome::NotFound);
     }
-    tell(client, &revoked).await?;
+    sync_keys(client, &revoked).await?;
     output::print(format!("revoked {}\n", args.name).as_bytes())?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
 /// Tells all members; whoever does not answer hears of it from the others. All keys that they know together.
-async fn tell(client: &Client, news: &AccessKeys) -> anyhow::Result<AccessKeys> {
-    let (mut keys, mut last, mut answers) = (AccessKeys::default(), None, 0);
+async fn sync_keys(client: &Client, updates: &AccessKeys) -> anyhow::Result<AccessKeys> {
+    let (mut keys, mut last_error, mut responses) = (AccessKeys::default(), None, 0);
     for member in client.view().roster.members() {
-        let told = async { client.control(member.address).await?.access_keys(news.clone()).await };
-        match told.await {
+        let request = async { client.admin(member.address).await?.access_keys(updates.clone()).await };
+        match request.await {
             Ok(theirs) => {
                 keys = keys.join(theirs);
-                answers += 1;
+                responses += 1;
             }
             Err(error) => {
-                if !news.is_empty() {
-                    output::note(&format!("{} did not hear of it yet ({error}); the others will tell it", member.name));
+                if !updates.is_empty() {
+                    output::print_stderr(&format!(
+                        "{} did not hear of it yet ({error}); the others will tell it",
+                        member.name
+                    ));
                 }
-                last = Some(error);
+                last_error = Some(error);
             }
         }
     }
-    match last {
-        Some(error) if answers == 0 => Err(error.into()),
+    match last_error {
+        Some(error) if responses == 0 => Err(error.into()),
         _ => Ok(keys),
     }
 }

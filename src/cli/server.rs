@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Args;
 use quorate_config::ServerConfig;
-use quorate_config::server::Loaded;
-use quorate_server::node::reload::Reloads;
-use quorate_server::node::startup_phase::Phases;
+use quorate_config::server::LoadedConfig;
+use quorate_server::node::reload::ConfigReloader;
+use quorate_server::node::startup_phase::PhaseReporter;
 use quorate_server::node::{Node, NodeOptions};
 
-use super::log::{self, Log};
+use super::log::{self, LogHandle};
 
 /// Runs one node until SIGTERM or Ctrl-C.
 #[derive(Debug, Args)]
@@ -27,8 +27,8 @@ pub(crate) struct ServerArgs {
 
 /// Carries the command out.
 pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
-    let Loaded { config, overridden, ignored } = ServerConfig::load(&args.config, std::env::vars_os())?;
-    let log = log::start(Some(&config.name), config.log.level.as_str(), config.log.format);
+    let LoadedConfig { config, overridden, ignored } = ServerConfig::load(&args.config, std::env::vars_os())?;
+    let log = log::init(Some(&config.name), config.log.level.as_str(), config.log.format);
     if !overridden.is_empty() {
         tracing::info!(variables = overridden.join(", "), "the environment overrides the configuration");
     }
@@ -36,23 +36,24 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
         tracing::warn!(variables = ignored.join(", "), "these environment variables mean nothing here");
     }
     let (name, listen, http) = (config.name.clone(), config.listen, config.http.listen);
-    quorate_storage::keep_files_private();
-    let reloads = reloads(args.config.clone(), config.clone(), log);
-    let (accept_loss, phases) = (args.accept_loss, Phases::default());
-    let options = NodeOptions { config, open_http: false, accept_loss, phases, nodes: 1, commit: crate::COMMIT };
+    quorate_storage::set_private_umask();
+    let reloads = config_reloader(args.config.clone(), config.clone(), log);
+    let (accept_loss, phases) = (args.accept_loss, PhaseReporter::default());
+    let options =
+        NodeOptions { config, open_http: false, accept_loss, phase_reporter: phases, nodes: 1, commit: crate::COMMIT };
     let ready = |node: &Node| {
         let state =
             if node.is_member() { "member" } else { "waits for `quorate cluster create` with an admin certificate" };
-        say(&format!("{name} ({}) listens on {listen}/udp, http on {http}: {state}", node.id()));
+        print_line(&format!("{name} ({}) listens on {listen}/udp, http on {http}: {state}", node.id()));
     };
     quorate_server::node::run::run(options, reloads, ready)
         .with_context(|| format!("node of {}", args.config.display()))?;
-    say("stopped");
+    print_line("stopped");
     Ok(())
 }
 
 /// A line for whoever reads the terminal or the journal; nobody doing so is no error.
-fn say(line: &str) {
+fn print_line(line: &str) {
     let mut out = std::io::stdout().lock();
     if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
         tracing::debug!("nobody reads standard output");
@@ -60,18 +61,18 @@ fn say(line: &str) {
 }
 
 /// What SIGHUP takes: the level of the log.
-fn reloads(path: PathBuf, config: ServerConfig, log: Log) -> Reloads {
+fn config_reloader(path: PathBuf, config: ServerConfig, log: LogHandle) -> ConfigReloader {
     let mut level = config.log.level;
     let read = move || ServerConfig::load(&path, std::env::vars_os()).map(|loaded| loaded.config);
-    let mut reloads = Reloads::new(config, read);
+    let mut reloads = ConfigReloader::new(config, read);
     reloads.subscribe("log level", &["log.level"], move |config| {
-        let wanted = config.log.level;
-        if wanted == level {
+        let new_level = config.log.level;
+        if new_level == level {
             return Ok(None);
         }
-        log.set_level(wanted.as_str())?;
-        let old = std::mem::replace(&mut level, wanted);
-        Ok(Some(format!("{} instead of {}", wanted.as_str(), old.as_str())))
+        log.set_level(new_level.as_str())?;
+        let old = std::mem::replace(&mut level, new_level);
+        Ok(Some(format!("{} instead of {}", new_level.as_str(), old.as_str())))
     });
     reloads
 }

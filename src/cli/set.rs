@@ -1,12 +1,12 @@
 //! `quorate values`: a key with many values.
 
 use clap::{Args, Subcommand};
-use quorate_client::{Cursor, Put, Values};
+use quorate_client::{Cursor, Put, ValueSet};
 use quorate_protocol::types::TableName;
 
-use super::address::{TABLE, table_name};
-use super::connection::Contact;
-use super::exit_code::{Outcome, UsageError};
+use super::address::{DEFAULT_TABLE, parse_table_name};
+use super::connection::Connector;
+use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
 use super::put::WriteArgs;
 use super::request::RequestArgs;
@@ -23,27 +23,27 @@ pub(crate) struct ValuesArgs {
 #[derive(Debug, Subcommand)]
 enum ValuesCommand {
     /// Add a value; one that is there stays as it is.
-    Add(ChangeArgs),
+    Add(ValuesChangeArgs),
     /// Remove a value, if it is there.
-    Remove(ChangeArgs),
+    Remove(ValuesChangeArgs),
     /// List the values, each on a line; exit code 4 when there is none.
-    List(ListArgs),
+    List(ValuesListArgs),
 }
 
 #[derive(Debug, Args)]
-struct KeyOfValues {
+struct SetKeyArgs {
     /// Key that has the values, 1 to 1024 bytes.
     #[arg(value_name = "KEY", allow_hyphen_values = true)]
     key: String,
     /// Its table.
-    #[arg(long, default_value = TABLE, value_name = "TABLE", value_parser = table_name)]
+    #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
     table: TableName,
 }
 
 #[derive(Debug, Args)]
-struct ChangeArgs {
+struct ValuesChangeArgs {
     #[command(flatten)]
-    key: KeyOfValues,
+    key: SetKeyArgs,
     /// The value.
     #[arg(value_name = "VALUE", allow_hyphen_values = true)]
     value: String,
@@ -54,9 +54,9 @@ struct ChangeArgs {
 }
 
 #[derive(Debug, Args)]
-struct ListArgs {
+struct ValuesListArgs {
     #[command(flatten)]
-    key: KeyOfValues,
+    key: SetKeyArgs,
     /// At most so many.
     #[arg(long, default_value = "1000", value_name = "N")]
     limit: usize,
@@ -72,43 +72,43 @@ struct ListArgs {
 ///
 /// # Errors
 /// The client's; a key that cannot be one.
-pub(crate) fn run(args: &ValuesArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &ValuesArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
-        ValuesCommand::Add(args) => change(args, contact, "added", Values::add),
-        ValuesCommand::Remove(args) => change(args, contact, "removed", Values::remove),
-        ValuesCommand::List(args) => list(args, contact),
+        ValuesCommand::Add(args) => change(args, connector, "added", ValueSet::add),
+        ValuesCommand::Remove(args) => change(args, connector, "removed", ValueSet::remove),
+        ValuesCommand::List(args) => list(args, connector),
     }
 }
 
-impl KeyOfValues {
-    fn of(&self, client: &quorate_client::Client) -> Result<Values, UsageError> {
+impl SetKeyArgs {
+    fn to_set(&self, client: &quorate_client::Client) -> Result<ValueSet, UsageError> {
         let values = client.values(self.table.as_bytes().clone(), self.key.clone().into());
         values.map_err(|error| UsageError(error.to_string()))
     }
 }
 
 fn change(
-    args: &ChangeArgs,
-    contact: &Contact,
-    done: &str,
-    put: impl for<'a> Fn(&'a Values, String) -> Put<'a>,
-) -> anyhow::Result<Outcome> {
-    let written = contact.with_client(args.request.timeout, async |client| {
-        let values = args.key.of(client)?;
+    args: &ValuesChangeArgs,
+    connector: &Connector,
+    verb: &str,
+    put: impl for<'a> Fn(&'a ValueSet, String) -> Put<'a>,
+) -> anyhow::Result<CommandOutcome> {
+    let written = connector.with_client(args.request.timeout, async |client| {
+        let values = args.key.to_set(client)?;
         let put = args.write.apply(put(&values, args.value.clone()), args.request.strict);
         Ok((put.send().await?, client.view().roster))
     });
     let (written, roster) = written?;
     match args.request.json {
-        true => output::print_json(&output::written_json(&written, &roster))?,
-        false => output::print(output::written_text(done, &written, &roster).as_bytes())?,
+        true => output::print_json(&output::write_result_json(&written, &roster))?,
+        false => output::print(output::write_result_text(verb, &written, &roster).as_bytes())?,
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
-fn list(args: &ListArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let found = contact.with_client(None, async |client| {
-        let values = args.key.of(client)?;
+fn list(args: &ValuesListArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let found = connector.with_client(None, async |client| {
+        let values = args.key.to_set(client)?;
         let mut found = Vec::new();
         let mut next = match &args.after {
             Some(cursor) => values.match_after(cursor).await?,
@@ -123,7 +123,7 @@ fn list(args: &ListArgs, contact: &Contact) -> anyhow::Result<Outcome> {
     let (found, more) = found?;
     output::print_lines(found.iter().map(|(value, _)| value), args.json.then_some("value"))?;
     if let Some((_, last)) = found.last().filter(|_| more) {
-        output::note(&format!("there is more: --after {last}"));
+        output::print_stderr(&format!("there is more: --after {last}"));
     }
-    Ok(if found.is_empty() { Outcome::Absent } else { Outcome::Done })
+    Ok(if found.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }

@@ -4,19 +4,19 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{ClientError, ClientOptions, Control};
+use quorate_client::{AdminClient, ClientError, ClientOptions};
 use quorate_http::NodeCondition;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
-use super::connection::{Contact, block_on};
-use super::exit_code::Outcome;
-use super::member_status::{Member, Standing};
-use super::output::{Colours, Paint};
-use super::request::timeout;
-use super::text_table::{Cell, Column, Table};
+use super::connection::{Connector, block_on};
+use super::exit_code::CommandOutcome;
+use super::member_status::{MemberLiveness, MemberStatus};
+use super::output::{Colors, TextStyle};
+use super::request::parse_timeout;
+use super::text_table::{TableCell, TableColumn, TextTable};
 use super::{member_status, output, units};
 
 /// How long one node may take.
@@ -33,7 +33,7 @@ pub(crate) struct StatusArgs {
     #[arg(long)]
     json: bool,
     /// Time for each node, such as 500ms or 2s.
-    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
 }
 
@@ -41,31 +41,31 @@ pub(crate) struct StatusArgs {
 ///
 /// # Errors
 /// No usable profile.
-pub(crate) fn run(args: &StatusArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let options = contact.options(None)?;
+pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let options = connector.options(None)?;
     let timeout = args.timeout.unwrap_or(NODE_TIMEOUT);
-    let (view, rows) = block_on(async { Ok(ask(&options, timeout).await) })?;
+    let (view, rows) = block_on(async { Ok(query_cluster(&options, timeout).await) })?;
     if args.json {
         output::print_json(&to_json(view.as_ref(), &rows))?;
     } else {
-        output::print(to_text(view.as_ref(), &rows, output::width(), Colours::of_stdout()).as_bytes())?;
+        output::print(to_text(view.as_ref(), &rows, output::terminal_width(), Colors::for_stdout()).as_bytes())?;
     }
     let answered = rows.iter().any(|row| row.status.is_ok());
-    Ok(if answered { Outcome::Done } else { Outcome::Failed })
+    Ok(if answered { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
 /// Asks the profile's nodes, then the members of the roster that one of them told.
-async fn ask(options: &ClientOptions, timeout: Duration) -> (Option<ViewReply>, Vec<Member>) {
+async fn query_cluster(options: &ClientOptions, timeout: Duration) -> (Option<ViewReply>, Vec<MemberStatus>) {
     let mut rows = Vec::new();
     let mut view = None;
-    for (row, seen) in ask_all(options, options.nodes.clone(), timeout).await {
+    for (row, node_view) in query_nodes(options, options.nodes.clone(), timeout).await {
         rows.push(row);
-        view = view.or(seen);
+        view = view.or(node_view);
     }
     if let Some(view) = &view {
         let members = view.roster.members().iter().map(|member| member.address);
         let rest = members.filter(|address| !options.nodes.contains(address)).collect();
-        rows.extend(ask_all(options, rest, timeout).await.into_iter().map(|(row, _)| row));
+        rows.extend(query_nodes(options, rest, timeout).await.into_iter().map(|(row, _)| row));
         for row in &mut rows {
             let member = view.roster.members().iter().find(|member| member.address == row.address);
             row.node = row.node.or(member.map(|member| member.id));
@@ -77,78 +77,78 @@ async fn ask(options: &ClientOptions, timeout: Duration) -> (Option<ViewReply>, 
     (view, rows)
 }
 
-async fn ask_all(
+async fn query_nodes(
     options: &ClientOptions,
     addresses: Vec<SocketAddr>,
     timeout: Duration,
-) -> Vec<(Member, Option<ViewReply>)> {
-    let mut asking = JoinSet::new();
+) -> Vec<(MemberStatus, Option<ViewReply>)> {
+    let mut tasks = JoinSet::new();
     for address in addresses {
         let credentials = options.credentials.clone();
-        asking.spawn(async move {
-            let asked = async {
-                let control = Control::dial(&credentials, address, timeout).await?;
+        tasks.spawn(async move {
+            let request = async {
+                let control = AdminClient::connect(&credentials, address, timeout).await?;
                 let status = control.status().await?;
                 // A node that waits has no view.
                 let view = control.view().await.ok();
                 control.close().await;
                 Ok::<_, ClientError>((status, view))
             };
-            let (status, view) = match asked.await {
+            let (status, view) = match request.await {
                 Ok((status, view)) => (Ok(status), view),
                 Err(ClientError::Session { source, .. }) => (Err(source.to_string()), None),
                 Err(error) => (Err(error.to_string()), None),
             };
-            let known = status.as_ref().ok();
-            let (name, node) = (known.map(|status| status.name.clone()), known.map(|status| status.node));
-            (Member { name, node, address, zone: String::new(), status }, view)
+            let reported = status.as_ref().ok();
+            let (name, node) = (reported.map(|status| status.name.clone()), reported.map(|status| status.node));
+            (MemberStatus { name, node, address, zone: String::new(), status }, view)
         });
     }
-    asking.join_all().await
+    tasks.join_all().await
 }
 
 /// What is shown of each node. The numbers say what a narrow terminal does without first.
-const COLUMNS: [Column; 13] = [
-    Column::text("NODE", 0),
-    Column::text("ZONE", 4),
-    Column::text("STATE", 0),
-    Column::number("PARTITIONS", 3),
-    Column::number("STORED", 1),
-    Column::number("HINTS", 2),
-    Column::number("IN SYNC", 1),
-    Column::number("UPTIME", 6),
-    Column::number("PEERS", 5),
-    Column::text("VERSION", 7),
-    Column::text("DURABILITY", 8),
-    Column::number("SHARDS", 9),
-    Column::text("ADDRESS", 10),
+const COLUMNS: [TableColumn; 13] = [
+    TableColumn::text("NODE", 0),
+    TableColumn::text("ZONE", 4),
+    TableColumn::text("STATE", 0),
+    TableColumn::number("PARTITIONS", 3),
+    TableColumn::number("STORED", 1),
+    TableColumn::number("HINTS", 2),
+    TableColumn::number("IN SYNC", 1),
+    TableColumn::number("UPTIME", 6),
+    TableColumn::number("PEERS", 5),
+    TableColumn::text("VERSION", 7),
+    TableColumn::text("DURABILITY", 8),
+    TableColumn::number("SHARDS", 9),
+    TableColumn::text("ADDRESS", 10),
 ];
 
-fn to_text(view: Option<&ViewReply>, members: &[Member], width: Option<usize>, colours: Colours) -> String {
+fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usize>, colors: Colors) -> String {
     let mut lines = Vec::new();
     if let Some(view) = view {
-        lines.extend(head(view, members, width, colours));
+        lines.extend(header_lines(view, members, width, colors));
         lines.push(String::new());
     }
-    let shown = members.iter().filter(|member| is_member(member, view));
-    let table = Table::new(&COLUMNS, shown.map(|member| cells(member, members)).collect());
+    let visible = members.iter().filter(|member| is_member(member, view));
+    let table = TextTable::new(&COLUMNS, visible.map(|member| member_row(member, members)).collect());
     // Where there are no zones, nobody need be told.
     let zones = members.iter().any(|member| !member.zone.is_empty());
-    let table = if zones { table } else { table.without("ZONE") };
-    let (table, left_out) = table.lines(width, colours);
+    let table = if zones { table } else { table.without_column("ZONE") };
+    let (table, omitted) = table.render(width, colors);
     lines.extend(table);
-    if !left_out.is_empty() {
-        let text = format!("a wider terminal shows {}; --json has all", left_out.join(", ").to_lowercase());
-        lines.extend(wrapped(&text, width).iter().map(|line| colours.paint(Paint::Dim, line)));
+    if !omitted.is_empty() {
+        let text = format!("a wider terminal shows {}; --json has all", omitted.join(", ").to_lowercase());
+        lines.extend(wrap(&text, width).iter().map(|line| colors.paint(TextStyle::Dim, line)));
     }
-    for (paint, text) in troubles(view, members) {
-        lines.extend(wrapped(&text, width).iter().map(|line| colours.paint(paint, line)));
+    for (style, text) in problems(view, members) {
+        lines.extend(wrap(&text, width).iter().map(|line| colors.paint(style, line)));
     }
     lines.join("\n") + "\n"
 }
 
 /// The cluster in a line, or in several where one would be too long.
-fn head(view: &ViewReply, members: &[Member], width: Option<usize>, colours: Colours) -> Vec<String> {
+fn header_lines(view: &ViewReply, members: &[MemberStatus], width: Option<usize>, colors: Colors) -> Vec<String> {
     let (partitions, replicas) = (view.parameters.partitions, view.parameters.replicas);
     let (r, w) = (view.read_quorum, view.write_quorum);
     let parts = [
@@ -167,106 +167,107 @@ fn head(view: &ViewReply, members: &[Member], width: Option<usize>, colours: Col
     }
     let count = members.iter().filter(|member| is_member(member, Some(view))).count();
     let answered = members.iter().filter(|member| member.status.is_ok()).count();
-    let paint = match count - answered {
-        0 => Paint::Good,
-        _ if answered == 0 => Paint::Bad,
-        _ => Paint::Warn,
+    let style = match count - answered {
+        0 => TextStyle::Good,
+        _ if answered == 0 => TextStyle::Bad,
+        _ => TextStyle::Warn,
     };
-    lines.push(colours.paint(paint, &format!("{answered} of {count} nodes answer")));
+    lines.push(colors.paint(style, &format!("{answered} of {count} nodes answer")));
     lines
 }
 
 /// Whether somebody is to be expected at an address: the profile may name one of a member that has left.
-fn is_member(member: &Member, view: Option<&ViewReply>) -> bool {
+fn is_member(member: &MemberStatus, view: Option<&ViewReply>) -> bool {
     // The roster has told who should be there.
     member.status.is_ok() || member.node.is_some() || view.is_none()
 }
 
-fn cells(member: &Member, all: &[Member]) -> Vec<Cell> {
-    let zone = if member.zone.is_empty() { Cell::none() } else { Cell::new(member.zone.clone()) };
+fn member_row(member: &MemberStatus, all: &[MemberStatus]) -> Vec<TableCell> {
+    let zone = if member.zone.is_empty() { TableCell::none() } else { TableCell::new(member.zone.clone()) };
     vec![
-        Cell::new(member.label()),
+        TableCell::new(member.label()),
         zone,
         member.state(all),
-        member.told(|status| Cell::new(format!("{}/{}", status.partitions, status.partitions_total))),
-        member.told(|status| Cell::new(units::bytes(status.stored_bytes))),
-        member.told(member_status::hints),
-        member.told(member_status::in_sync),
-        member.told(|status| Cell::new(units::age(Duration::from_secs(status.uptime_s)))),
-        member.told(member_status::peers),
-        member.told(|status| Cell::new(status.version.clone())),
-        member.told(|status| Cell::new(status.durability.clone())),
-        member.told(|status| Cell::new(status.shards.to_string())),
-        Cell::new(member.address.to_string()),
+        member.status_cell(|status| TableCell::new(format!("{}/{}", status.partitions, status.partitions_total))),
+        member.status_cell(|status| TableCell::new(units::bytes(status.stored_bytes))),
+        member.status_cell(member_status::hints_cell),
+        member.status_cell(member_status::sync_age_cell),
+        member.status_cell(|status| TableCell::new(units::age(Duration::from_secs(status.uptime_s)))),
+        member.status_cell(member_status::peers_cell),
+        member.status_cell(|status| TableCell::new(status.version.clone())),
+        member.status_cell(|status| TableCell::new(status.durability.clone())),
+        member.status_cell(|status| TableCell::new(status.shards.to_string())),
+        TableCell::new(member.address.to_string()),
     ]
 }
 
 /// What a glance at the table does not tell: who does not reach whom, and what to do about it.
-fn troubles(view: Option<&ViewReply>, members: &[Member]) -> Vec<(Paint, String)> {
-    let mut found = Vec::new();
+fn problems(view: Option<&ViewReply>, members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
+    let mut messages = Vec::new();
     for member in members {
         match &member.status {
             Err(_) if !is_member(member, view) => {
                 let text = format!("the profile names {}, where no member is any more", member.address);
-                found.push((Paint::Dim, text));
+                messages.push((TextStyle::Dim, text));
             }
-            Ok(status) => troubles_of(status, member.address, &mut found),
+            Ok(status) => add_node_problems(status, member.address, &mut messages),
             Err(reason) => {
                 let (name, address) = (member.label(), member.address);
-                found.push((Paint::Bad, format!("{name} ({address}) does not answer: {reason}")));
+                messages.push((TextStyle::Bad, format!("{name} ({address}) does not answer: {reason}")));
             }
         }
     }
-    found
+    messages
 }
 
-fn troubles_of(status: &NodeStatus, address: SocketAddr, found: &mut Vec<(Paint, String)>) {
+fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Vec<(TextStyle, String)>) {
     let name = &status.name;
     for peer in status.peers.iter().filter(|peer| !peer.connected) {
         let reason = peer.error.as_deref().unwrap_or("no reason is known yet");
-        found.push((Paint::Bad, format!("{name} does not reach {} ({}): {reason}", peer.name, peer.address)));
+        messages.push((TextStyle::Bad, format!("{name} does not reach {} ({}): {reason}", peer.name, peer.address)));
     }
     // Connected, and yet the members agree that it does not answer, or doubt it.
-    for peer in status.peers.iter().filter(|peer| peer.connected && !matches!(&*peer.standing, "" | "alive")) {
-        let text = format!("{name} believes that {} ({}) is {}", peer.name, peer.address, peer.standing);
-        found.push((Paint::Bad, text));
+    for peer in status.peers.iter().filter(|peer| peer.connected && !matches!(&*peer.liveness, "" | "alive")) {
+        let text = format!("{name} believes that {} ({}) is {}", peer.name, peer.address, peer.liveness);
+        messages.push((TextStyle::Bad, text));
     }
-    if !matches!(&*status.room, "" | "plenty") {
+    if !matches!(&*status.disk_level, "" | "plenty") {
         let (free, reserve) = (units::bytes(status.disk_free), units::bytes(status.disk_reserve));
         let text = format!(
             "the disk of {name} is nearly full: {free} are free, {reserve} are its reserve; it takes no new values"
         );
-        found.push((Paint::Bad, text));
+        messages.push((TextStyle::Bad, text));
     }
     if status.unverified {
         let text = format!(
             "{name} may lack acknowledged writes: its answers do not count toward R until exchanges with all other \
              owners are done"
         );
-        found.push((Paint::Warn, text));
+        messages.push((TextStyle::Warn, text));
     }
     let error = Duration::from_millis(status.clock_error_ms.unsigned_abs());
     if error > HLC_AHEAD_MAX {
-        let way = if status.clock_error_ms > 0 { "ahead of" } else { "behind" };
+        let direction = if status.clock_error_ms > 0 { "ahead of" } else { "behind" };
         let text = format!(
-            "the clock of {name} is {} {way} those of most members: correct it; until then other owners coordinate the \
+            "the clock of {name} is {} {direction} those of most members: correct it; until then other owners coordinate the \
              writes of last-writer-wins tables",
             units::age(error)
         );
-        found.push((Paint::Bad, text));
+        messages.push((TextStyle::Bad, text));
     }
     for peer in status.peers.iter().filter(|peer| peer.connected) {
         let Some(difference) = &peer.error else { continue };
-        found.push((Paint::Bad, format!("{name} disagrees with {} ({}): {difference}", peer.name, peer.address)));
+        messages
+            .push((TextStyle::Bad, format!("{name} disagrees with {} ({}): {difference}", peer.name, peer.address)));
     }
     if status.cluster.is_none() {
         let text = format!("{name} waits for a cluster: quorate cluster create {name}={address} ..");
-        found.push((Paint::Good, text));
+        messages.push((TextStyle::Good, text));
     }
 }
 
 /// Prose in lines that fit, broken between words; what continues a line is indented.
-fn wrapped(text: &str, width: Option<usize>) -> Vec<String> {
+fn wrap(text: &str, width: Option<usize>) -> Vec<String> {
     let limit = width.unwrap_or(usize::MAX);
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
@@ -282,7 +283,7 @@ fn wrapped(text: &str, width: Option<usize>) -> Vec<String> {
 }
 
 /// Ids in hexadecimal, as everywhere.
-fn to_json(view: Option<&ViewReply>, rows: &[Member]) -> Json {
+fn to_json(view: Option<&ViewReply>, rows: &[MemberStatus]) -> Json {
     let nodes = rows.iter().map(|row| {
         let mut node = json!({
             "node": row.node.map(|node| node.to_string()),
@@ -291,7 +292,7 @@ fn to_json(view: Option<&ViewReply>, rows: &[Member]) -> Json {
             "zone": row.zone,
             "reachable": row.status.is_ok(),
             "state": row.state(rows).text,
-            "standing": row.standing(rows).map(Standing::as_str),
+            "standing": row.liveness(rows).map(MemberLiveness::as_str),
         });
         let details = match &row.status {
             Ok(status) => status_json(status),
@@ -321,7 +322,7 @@ fn status_json(status: &NodeStatus) -> Json {
             "address": peer.address.to_string(),
             "connected": peer.connected,
             "error": peer.error,
-            "standing": peer.standing,
+            "standing": peer.liveness,
         })
     };
     let mut json = json!(NodeCondition::from(status.clone()));
@@ -333,7 +334,7 @@ fn status_json(status: &NodeStatus) -> Json {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ring::{Layout, Member as Listed, Parameters, Roster};
+    use quorate_protocol::ring::{Layout, Member as Listed, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, NodeId};
 
     use super::super::member_status::tests::{member, peer, status};
@@ -348,13 +349,13 @@ mod tests {
             address: ([127, 0, 0, 1], 7400 + n).into(),
         };
         let roster = Roster::new((1..=3).map(listed).collect()).unwrap();
-        let parameters = Parameters { partitions: 64, replicas: 3, hash_seed: 1 };
-        let layout = Layout::first(&roster, parameters).unwrap().id();
+        let parameters = RingParameters { partitions: 64, replicas: 3, hash_seed: 1 };
+        let layout = Layout::initial(&roster, parameters).unwrap().id();
         ViewReply { cluster: ClusterId::new(7), roster, parameters, layout, read_quorum: 2, write_quorum: 2 }
     }
 
     /// n1 and n2 answer and believe that n3 does not; n2 keeps hints for it.
-    fn members() -> Vec<Member> {
+    fn members() -> Vec<MemberStatus> {
         let own = |name: &str, hints| NodeStatus {
             name: name.to_owned(),
             hints,
@@ -363,7 +364,7 @@ mod tests {
             ..status()
         };
         vec![
-            Member { zone: "a".to_owned(), ..member(1, Ok(own("n1", 0))) },
+            MemberStatus { zone: "a".to_owned(), ..member(1, Ok(own("n1", 0))) },
             member(2, Ok(NodeStatus { in_sync_ms: None, never_in_sync: 3, ..own("n2", 12) })),
             member(3, Err("timed out".to_owned())),
         ]
@@ -371,14 +372,14 @@ mod tests {
 
     #[test]
     fn table_has_state_stock_and_age_of_every_node() {
-        let text = to_text(Some(&view()), &members(), None, Colours::NONE);
+        let text = to_text(Some(&view()), &members(), None, Colors::NONE);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[1], "2 of 3 nodes answer");
         let columns = |line: &str| {
             line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).map(str::to_owned).collect::<Vec<_>>()
         };
-        let heads = COLUMNS.map(|column| column.head.to_owned()).to_vec();
-        assert_eq!(columns(lines[3]), heads, "{text}");
+        let headers = COLUMNS.map(|column| column.header.to_owned()).to_vec();
+        assert_eq!(columns(lines[3]), headers, "{text}");
         let row =
             ["n1", "a", "alive", "64/64", "1.2 GiB", "0", "6s ago", "2h", "0/1", "0.1.0", "sync", "1", "127.0.0.1:1"];
         assert_eq!(columns(lines[4]), row, "{text}");
@@ -391,15 +392,15 @@ mod tests {
     #[test]
     fn no_line_is_wider_than_the_terminal_and_the_important_columns_stay() {
         for width in [40, 60, 80, 100, 130] {
-            let text = to_text(Some(&view()), &members(), Some(width), Colours::NONE);
+            let text = to_text(Some(&view()), &members(), Some(width), Colors::NONE);
             for line in text.lines() {
                 // Words that are longer than the terminal cannot be broken: ids.
-                let words = line.trim().contains(' ');
-                assert!(!words || line.chars().count() <= width, "{width}: {line:?}\n{text}");
+                let has_spaces = line.trim().contains(' ');
+                assert!(!has_spaces || line.chars().count() <= width, "{width}: {line:?}\n{text}");
             }
             assert!(text.contains("NODE") && text.contains("STATE") && text.contains("unreachable"), "{width}\n{text}");
-            let told = text.contains("a wider terminal shows") && text.contains("address");
-            assert_eq!(told, width < 130, "{width}\n{text}");
+            let has_notice = text.contains("a wider terminal shows") && text.contains("address");
+            assert_eq!(has_notice, width < 130, "{width}\n{text}");
         }
     }
 
@@ -412,7 +413,7 @@ mod tests {
             ..status()
         };
         let members = [member(1, Ok(hours("n1", 0))), member(2, Ok(hours("n2", -48))), member(3, Ok(hours("n3", 3)))];
-        let text = to_text(None, &members, None, Colours::NONE);
+        let text = to_text(None, &members, None, Colors::NONE);
         assert!(text.contains("\nthe clock of n2 is 2d behind those of most members: correct it"), "{text}");
         assert!(text.contains("\nthe clock of n3 is 3h ahead of those of most members"), "{text}");
         assert!(!text.contains("the clock of n1"), "{text}");
@@ -421,7 +422,7 @@ mod tests {
     #[test]
     fn cluster_without_zones_has_no_column_for_them() {
         let one = [member(1, Ok(status()))];
-        let text = to_text(None, &one, None, Colours::NONE);
+        let text = to_text(None, &one, None, Colors::NONE);
         assert!(!text.contains("ZONE") && text.contains("NODE  STATE"), "{text}");
     }
 

@@ -13,19 +13,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use quorate_client::{Changed, Client, ClientOptions, Extent, TableKeeper};
+use quorate_client::{Client, ClientOptions, TableAdmin, TableChangeResult, TableSize};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::types::{ConflictPolicy, TableName};
 use serde_json::json;
 
-use super::address::table_name;
-use super::cluster::{MemberArgs, Policy};
-use super::confirm::agrees;
-use super::connection::{Contact, block_on};
-use super::exit_code::{Outcome, UsageError};
+use super::address::parse_table_name;
+use super::cluster::{ConflictPolicyArg, MemberArgs};
+use super::confirm::confirm;
+use super::connection::{Connector, block_on};
+use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
-use super::output::Colours;
-use super::text_table::{Cell, Column, Table};
+use super::output::Colors;
+use super::text_table::{TableCell, TableColumn, TextTable};
 
 /// Make, change and drop tables.
 ///
@@ -34,25 +34,25 @@ use super::text_table::{Cell, Column, Table};
 #[derive(Debug, Args)]
 pub(crate) struct TableArgs {
     #[command(subcommand)]
-    what: TableWhat,
+    command: TableCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum TableWhat {
-    Create(CreateTableArgs),
-    Set(SetArgs),
-    List(ListArgs),
-    Drop(DropArgs),
+enum TableCommand {
+    Create(TableCreateArgs),
+    Set(TableSetArgs),
+    List(TableListArgs),
+    Drop(TableDropArgs),
 }
 
 /// Give a table settings that has none.
 #[derive(Debug, Args)]
-struct CreateTableArgs {
+struct TableCreateArgs {
     /// Its name.
-    #[arg(value_name = "TABLE", value_parser = table_name)]
+    #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
     #[command(flatten)]
-    wanted: Wanted,
+    requested: TableSettingsArgs,
     #[command(flatten)]
     member: MemberArgs,
 }
@@ -63,12 +63,12 @@ struct CreateTableArgs {
 /// that would drop, and asks: of each item that has several the latest stays. It is written once more for that,
 /// and wins against a write or a delete of that very item in the same moment.
 #[derive(Debug, Args)]
-struct SetArgs {
+struct TableSetArgs {
     /// Its name.
-    #[arg(value_name = "TABLE", value_parser = table_name)]
+    #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
     #[command(flatten)]
-    wanted: Wanted,
+    requested: TableSettingsArgs,
     /// Do not ask.
     #[arg(long)]
     yes: bool,
@@ -78,7 +78,7 @@ struct SetArgs {
 
 /// List the tables that have settings.
 #[derive(Debug, Args)]
-struct ListArgs {
+struct TableListArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -91,9 +91,9 @@ struct ListArgs {
 /// It says how many items there are, and asks. Each is deleted like any other, so a node that is away brings none back.
 /// What is written meanwhile may stay: safe to repeat. The name can be used again.
 #[derive(Debug, Args)]
-struct DropArgs {
+struct TableDropArgs {
     /// Its name.
-    #[arg(value_name = "TABLE", value_parser = table_name)]
+    #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
     /// Do not ask.
     #[arg(long)]
@@ -104,14 +104,14 @@ struct DropArgs {
 
 /// Settings as they are typed.
 #[derive(Debug, Args)]
-struct Wanted {
+struct TableSettingsArgs {
     /// What it does with writes that did not know of each other: siblings keeps all of them, lww the last one.
     #[arg(long, value_name = "siblings|lww")]
-    conflicts: Option<Policy>,
+    conflicts: Option<ConflictPolicyArg>,
     /// How long a value lives whose write names no time, such as 12h or 30d; never for ever. For what is written
     /// from now on.
     #[arg(long, value_name = "TIME|never")]
-    ttl: Option<Ttl>,
+    ttl: Option<TtlArg>,
     /// How many versions of a cell are kept in a column family that names no number.
     #[arg(long, value_name = "N")]
     versions: Option<u16>,
@@ -119,9 +119,9 @@ struct Wanted {
 
 /// How long values live.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Ttl(Option<Duration>);
+struct TtlArg(Option<Duration>);
 
-impl FromStr for Ttl {
+impl FromStr for TtlArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -133,14 +133,14 @@ impl FromStr for Ttl {
     }
 }
 
-impl Wanted {
+impl TableSettingsArgs {
     /// The settings, where these are there already.
-    fn over(&self, present: TableSettings) -> TableSettings {
+    fn apply_to(&self, current: TableSettings) -> TableSettings {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         TableSettings {
-            conflicts: self.conflicts.map_or(present.conflicts, |Policy(conflicts)| conflicts),
-            ttl_ms: self.ttl.map_or(present.ttl_ms, |Ttl(ttl)| ttl.map(millis)),
-            versions: self.versions.or(present.versions),
+            conflicts: self.conflicts.map_or(current.conflicts, |ConflictPolicyArg(conflicts)| conflicts),
+            ttl_ms: self.ttl.map_or(current.ttl_ms, |TtlArg(ttl)| ttl.map(millis)),
+            versions: self.versions.or(current.versions),
         }
     }
 
@@ -151,20 +151,22 @@ impl Wanted {
 
 /// What is to be done, apart from who does it where.
 #[derive(Debug)]
-enum Wish {
-    Create(TableName, Wanted),
-    Set(TableName, Wanted, bool),
+enum TableAction {
+    Create(TableName, TableSettingsArgs),
+    Set(TableName, TableSettingsArgs, bool),
     List(bool),
     Drop(TableName, bool),
 }
 
-impl TableWhat {
-    fn split(self) -> (Wish, MemberArgs) {
+impl TableCommand {
+    fn split(self) -> (TableAction, MemberArgs) {
         match self {
-            Self::Create(CreateTableArgs { name, wanted, member }) => (Wish::Create(name, wanted), member),
-            Self::Set(SetArgs { name, wanted, yes, member }) => (Wish::Set(name, wanted, yes), member),
-            Self::List(ListArgs { json, member }) => (Wish::List(json), member),
-            Self::Drop(DropArgs { name, yes, member }) => (Wish::Drop(name, yes), member),
+            Self::Create(TableCreateArgs { name, requested, member }) => (TableAction::Create(name, requested), member),
+            Self::Set(TableSetArgs { name, requested, yes, member }) => {
+                (TableAction::Set(name, requested, yes), member)
+            }
+            Self::List(TableListArgs { json, member }) => (TableAction::List(json), member),
+            Self::Drop(TableDropArgs { name, yes, member }) => (TableAction::Drop(name, yes), member),
         }
     }
 }
@@ -173,181 +175,196 @@ impl TableWhat {
 ///
 /// # Errors
 /// The client's, a table that is there or is not, or nobody to ask.
-pub(crate) fn run(args: TableArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let (wish, member) = args.what.split();
-    if matches!(&wish, Wish::Set(_, wanted, _) if wanted.is_empty()) {
+pub(crate) fn run(args: TableArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let (action, member) = args.command.split();
+    if matches!(&action, TableAction::Set(_, requested, _) if requested.is_empty()) {
         return Err(UsageError("name what is to change: --conflicts, --ttl or --versions".to_owned()).into());
     }
-    let (nodes, credentials, timeout) = member.resolve(contact)?;
+    let (nodes, credentials, timeout) = member.resolve(connector)?;
     let mut options = ClientOptions::new(nodes, credentials);
     options.timeouts.request = timeout;
     block_on(async {
         let client = Client::connect(options).await?;
-        let outcome = match &wish {
-            Wish::Create(name, wanted) => create(&client, name, wanted).await,
-            Wish::Set(name, wanted, yes) => set(&client, name, wanted, *yes).await,
-            Wish::List(json) => list(&client, *json).await,
-            Wish::Drop(name, yes) => drop_table(&client, name, *yes).await,
+        let outcome = match &action {
+            TableAction::Create(name, requested) => create(&client, name, requested).await,
+            TableAction::Set(name, requested, yes) => set(&client, name, requested, *yes).await,
+            TableAction::List(json) => list(&client, *json).await,
+            TableAction::Drop(name, yes) => drop_table(&client, name, *yes).await,
         };
         client.close().await;
         outcome
     })
 }
 
-async fn create(client: &Client, name: &TableName, wanted: &Wanted) -> anyhow::Result<Outcome> {
+async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs) -> anyhow::Result<CommandOutcome> {
     let tables = client.tables();
     let all = tables.all().await?;
-    let present = all.entry(name.as_str());
-    let settings = wanted.over(TableSettings::default());
-    match present.and_then(|entry| entry.settings) {
+    let current = all.entry(name.as_str());
+    let settings = requested.apply_to(TableSettings::default());
+    match current.and_then(|entry| entry.settings) {
         // A command that is repeated after its answer was lost.
-        Some(there) if there == settings => {}
-        Some(there) => bail!(
+        Some(existing) if existing == settings => {}
+        Some(existing) => bail!(
             "the table {} is there, with {}; nothing was changed: `quorate table set` changes it",
             name.as_str(),
-            words(&there)
+            describe_settings(&existing)
         ),
         // It may have been written to without any.
         None if settings.conflicts == ConflictPolicy::LastWriterWins => {
-            let extent = tables.measure(name).await.context("its values could not be counted; nothing was changed")?;
-            if !extent.with_siblings.is_empty() {
+            let size = tables.measure(name).await.context("its values could not be counted; nothing was changed")?;
+            if !size.with_siblings.is_empty() {
                 bail!(
                     "{} items of the table {} have several values, of which lww keeps the latest; nothing was changed: \
                      `quorate table create` without --conflicts, then `quorate table set`, which asks",
-                    extent.with_siblings.len(),
+                    size.with_siblings.len(),
                     name.as_str()
                 );
             }
         }
         None => {}
     }
-    tell(name, &settings, &tables.change(name, present, Some(settings)).await?)
+    print_change(name, &settings, &tables.change(name, current, Some(settings)).await?)
 }
 
-async fn set(client: &Client, name: &TableName, wanted: &Wanted, yes: bool) -> anyhow::Result<Outcome> {
+async fn set(
+    client: &Client,
+    name: &TableName,
+    requested: &TableSettingsArgs,
+    yes: bool,
+) -> anyhow::Result<CommandOutcome> {
     let tables = client.tables();
     let all = tables.all().await?;
-    let present = all.entry(name.as_str());
-    let Some(before) = present.and_then(|entry| entry.settings) else {
+    let current = all.entry(name.as_str());
+    let Some(before) = current.and_then(|entry| entry.settings) else {
         bail!("the table {} has no settings; nothing was changed: `quorate table create` gives it some", name.as_str());
     };
-    let settings = wanted.over(before);
+    let settings = requested.apply_to(before);
     let mut siblings = Vec::new();
     if (before.conflicts, settings.conflicts) == (ConflictPolicy::Siblings, ConflictPolicy::LastWriterWins) {
-        let Extent { items, values, with_siblings } =
+        let TableSize { items, values, with_siblings } =
             tables.measure(name).await.context("its values could not be counted; nothing was changed")?;
-        let what = format!(
+        let prompt = format!(
             "{} has {items} items with {values} values; of each the latest stays, and {} values are dropped",
             name.as_str(),
             values.saturating_sub(items)
         );
-        if !with_siblings.is_empty() && !agrees(&what, yes)? {
-            output::note("nothing was changed");
-            return Ok(Outcome::Failed);
+        if !with_siblings.is_empty() && !confirm(&prompt, yes)? {
+            output::print_stderr("nothing was changed");
+            return Ok(CommandOutcome::Failed);
         }
         siblings = with_siblings;
     }
-    let changed = tables.change(name, present, Some(settings)).await?;
+    let changed = tables.change(name, current, Some(settings)).await?;
     if !siblings.is_empty() {
         let count = siblings.len();
         tables.keep_latest(siblings).await.context(
             "the table shows the latest value of each item now, but some of the others are still there until their \
              item is written again: should the table keep siblings again, it would show them",
         )?;
-        output::note(&format!("siblings of {count} items are dropped"));
+        output::print_stderr(&format!("siblings of {count} items are dropped"));
     }
-    tell(name, &settings, &changed)
+    print_change(name, &settings, &changed)
 }
 
-async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Result<Outcome> {
-    if name.is_of_model() {
+async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Result<CommandOutcome> {
+    if name.is_model_table() {
         bail!("{} belongs to the buckets of objects; nothing was changed: use `quorate object rm`", name.as_str());
     }
     let tables = client.tables();
-    let Extent { items, .. } = tables.measure(name).await.context("its items could not be counted")?;
+    let TableSize { items, .. } = tables.measure(name).await.context("its items could not be counted")?;
     let all = tables.all().await?;
-    let present = all.entry(name.as_str());
-    let has_settings = present.is_some_and(|entry| entry.settings.is_some());
+    let current = all.entry(name.as_str());
+    let has_settings = current.is_some_and(|entry| entry.settings.is_some());
     if items == 0 && !has_settings {
         output::print(format!("there is no table {}: no items, and no settings\n", name.as_str()).as_bytes())?;
-        return Ok(Outcome::Done);
+        return Ok(CommandOutcome::Success);
     }
-    let what = format!("{} has {items} items, and all of them are deleted", name.as_str());
-    if items > 0 && !agrees(&what, yes)? {
-        output::note("nothing was changed");
-        return Ok(Outcome::Failed);
+    let prompt = format!("{} has {items} items, and all of them are deleted", name.as_str());
+    if items > 0 && !confirm(&prompt, yes)? {
+        output::print_stderr("nothing was changed");
+        return Ok(CommandOutcome::Failed);
     }
     let deleted = delete_all(&tables, name).await?;
     let mut text = format!("{deleted} items are deleted; the name {} can be used again\n", name.as_str());
     if has_settings {
-        let changed = tables.change(name, present, None).await?;
-        text.push_str(&late(&changed));
+        let changed = tables.change(name, current, None).await?;
+        text.push_str(&unreached_note(&changed));
     }
     output::print(text.as_bytes())?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
-async fn delete_all(tables: &TableKeeper, name: &TableName) -> anyhow::Result<u64> {
+async fn delete_all(tables: &TableAdmin, name: &TableName) -> anyhow::Result<u64> {
     let mut deleted = 0;
-    let result = tables.empty(name, &mut deleted).await;
+    let result = tables.delete_all(name, &mut deleted).await;
     result.with_context(|| format!("{deleted} items are deleted, not all: run the same command again"))?;
     Ok(deleted)
 }
 
-async fn list(client: &Client, json: bool) -> anyhow::Result<Outcome> {
+async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
     let all = client.tables().all().await?;
     if json {
-        output::print_json(&shown(&all))?;
-        return Ok(Outcome::Done);
+        output::print_json(&tables_json(&all))?;
+        return Ok(CommandOutcome::Success);
     }
-    let columns =
-        [Column::text("TABLE", 0), Column::text("CONFLICTS", 0), Column::text("TTL", 0), Column::number("VERSIONS", 1)];
+    let columns = [
+        TableColumn::text("TABLE", 0),
+        TableColumn::text("CONFLICTS", 0),
+        TableColumn::text("TTL", 0),
+        TableColumn::number("VERSIONS", 1),
+    ];
     let rows = all.iter().map(|(name, _, settings)| {
-        let ttl = settings.ttl().map_or_else(Cell::none, |ttl| Cell::new(humantime::format_duration(ttl).to_string()));
-        let versions = settings.versions.map_or_else(Cell::none, |versions| Cell::new(versions.to_string()));
-        vec![Cell::new(name), Cell::new(settings.conflicts.as_str()), ttl, versions]
+        let ttl = settings
+            .ttl()
+            .map_or_else(TableCell::none, |ttl| TableCell::new(humantime::format_duration(ttl).to_string()));
+        let versions = settings.versions.map_or_else(TableCell::none, |versions| TableCell::new(versions.to_string()));
+        vec![TableCell::new(name), TableCell::new(settings.conflicts.as_str()), ttl, versions]
     });
     let rows: Vec<_> = rows.collect();
     if rows.is_empty() {
-        output::note("no table has settings: all keep siblings, and everything for ever");
-        return Ok(Outcome::Done);
+        output::print_stderr("no table has settings: all keep siblings, and everything for ever");
+        return Ok(CommandOutcome::Success);
     }
-    let (lines, _) = Table::new(&columns, rows).lines(output::width(), Colours::of_stdout());
+    let (lines, _) = TextTable::new(&columns, rows).render(output::terminal_width(), Colors::for_stdout());
     output::print((lines.join("\n") + "\n").as_bytes())?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
 /// The tables by name, as scripts read them.
-fn shown(all: &Tables) -> serde_json::Value {
+fn tables_json(all: &Tables) -> serde_json::Value {
     let table = |(name, entry, settings): (&str, &TableEntry, &TableSettings)| {
-        let shown = json!({
+        let fields = json!({
             "conflicts": settings.conflicts.as_str(),
             "ttl_ms": settings.ttl_ms,
             "versions": settings.versions,
-            "changed_at": (!entry.author.is_empty()).then(|| output::time(entry.stamp.wall())),
+            "changed_at": (!entry.author.is_empty()).then(|| output::format_time(entry.stamp.wall_time())),
             "changed_by": (!entry.author.is_empty()).then_some(&entry.author),
         });
-        (name.to_owned(), shown)
+        (name.to_owned(), fields)
     };
     json!({ "tables": all.iter().map(table).collect::<BTreeMap<_, _>>() })
 }
 
-fn tell(name: &TableName, settings: &TableSettings, changed: &Changed) -> anyhow::Result<Outcome> {
-    let text = format!("{}: {}\n{}", name.as_str(), words(settings), late(changed));
+fn print_change(
+    name: &TableName,
+    settings: &TableSettings,
+    changed: &TableChangeResult,
+) -> anyhow::Result<CommandOutcome> {
+    let text = format!("{}: {}\n{}", name.as_str(), describe_settings(settings), unreached_note(changed));
     output::print(text.as_bytes())?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
 /// Who goes on as before for a while.
-fn late(changed: &Changed) -> String {
-    match changed.unaware.as_slice() {
+fn unreached_note(changed: &TableChangeResult) -> String {
+    match changed.lagging.as_slice() {
         [] => String::new(),
         names => format!("{} does not answer, and hears of it when it does\n", names.join(" and ")),
     }
 }
 
 /// Settings in words.
-fn words(settings: &TableSettings) -> String {
+fn describe_settings(settings: &TableSettings) -> String {
     let mut text = match settings.conflicts {
         ConflictPolicy::Siblings => "it keeps siblings".to_owned(),
         ConflictPolicy::LastWriterWins => "the last write wins".to_owned(),
@@ -367,16 +384,16 @@ mod tests {
 
     #[test]
     fn what_is_not_named_stays_as_it_is() {
-        let there = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(5), versions: Some(3) };
-        let wanted = |ttl: Option<&str>, versions| Wanted {
+        let existing = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(5), versions: Some(3) };
+        let requested = |ttl: Option<&str>, versions| TableSettingsArgs {
             conflicts: None,
             ttl: ttl.map(|text| text.parse().unwrap()),
             versions,
         };
-        assert_eq!(wanted(None, Some(7)).over(there), TableSettings { versions: Some(7), ..there });
-        assert_eq!(wanted(Some("never"), None).over(there), TableSettings { ttl_ms: None, ..there });
-        assert_eq!(wanted(Some("2h"), None).over(there).ttl(), Some(Duration::from_secs(7_200)));
-        assert!("soon".parse::<Ttl>().unwrap_err().contains("30d or never"));
-        assert_eq!(words(&there), "the last write wins, values live for 5ms, 3 versions of a cell");
+        assert_eq!(requested(None, Some(7)).apply_to(existing), TableSettings { versions: Some(7), ..existing });
+        assert_eq!(requested(Some("never"), None).apply_to(existing), TableSettings { ttl_ms: None, ..existing });
+        assert_eq!(requested(Some("2h"), None).apply_to(existing).ttl(), Some(Duration::from_secs(7_200)));
+        assert!("soon".parse::<TtlArg>().unwrap_err().contains("30d or never"));
+        assert_eq!(describe_settings(&existing), "the last write wins, values live for 5ms, 3 versions of a cell");
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Parser as _;
-use quorate_client::test_util::{Fake, Mood};
+use quorate_client::test_util::{Behavior, FakeCluster};
 use quorate_pki::Role;
 use quorate_protocol::wire::FailureCode;
 use tokio::runtime::Runtime;
@@ -18,21 +18,21 @@ fn definitions_of_arguments_contradict_nothing() {
 }
 
 /// The subcommands that do something, as they are typed, each with its definition.
-fn leaves(command: &clap::Command, path: &str) -> Vec<(String, clap::Command)> {
-    let inner = |sub: &clap::Command| leaves(sub, &format!("{path} {}", sub.get_name()));
+fn leaf_commands(command: &clap::Command, path: &str) -> Vec<(String, clap::Command)> {
+    let inner = |sub: &clap::Command| leaf_commands(sub, &format!("{path} {}", sub.get_name()));
     match command.has_subcommands() {
         true => {
-            let shown = |sub: &&clap::Command| sub.get_name() != "help" && !sub.is_hide_set();
+            let is_visible = |sub: &&clap::Command| sub.get_name() != "help" && !sub.is_hide_set();
             // `quorate dev` does something by itself too.
             let itself = (!command.is_subcommand_required_set()).then(|| (path.trim().to_owned(), command.clone()));
-            itself.into_iter().chain(command.get_subcommands().filter(shown).flat_map(inner)).collect()
+            itself.into_iter().chain(command.get_subcommands().filter(is_visible).flat_map(inner)).collect()
         }
         false => vec![(path.trim().to_owned(), command.clone())],
     }
 }
 
 /// The words of a line, as a shell splits it, up to a pipe or a redirection.
-fn words(line: &str) -> Vec<String> {
+fn shell_words(line: &str) -> Vec<String> {
     let quoted = line.split('\'').enumerate();
     let pieces = quoted.flat_map(|(at, piece)| match at % 2 {
         0 => piece.split_whitespace().map(str::to_owned).collect::<Vec<_>>(),
@@ -43,25 +43,25 @@ fn words(line: &str) -> Vec<String> {
 
 #[test]
 fn every_subcommand_has_examples_in_its_help_and_every_example_parses() {
-    let leaves = leaves(&command(), "");
-    assert!(leaves.len() > 15, "{leaves:?}");
-    for (path, definition) in &leaves {
+    let commands = leaf_commands(&command(), "");
+    assert!(commands.len() > 15, "{commands:?}");
+    for (path, definition) in &commands {
         let help = definition.clone().render_long_help().to_string();
         let example = format!("Examples:\n  quorate {path}");
         assert!(help.contains(&example), "`quorate {path} --help` has no example; add one to cli/examples.rs:\n{help}");
     }
     for (path, examples) in examples::EXAMPLES {
-        assert!(leaves.iter().any(|(leaf, _)| leaf == path), "examples.rs has `{path}`, which is no subcommand");
-        for (line, what) in *examples {
-            assert!(line.starts_with(&format!("quorate {path}")) && !what.is_empty(), "{line}");
-            command().try_get_matches_from(words(line)).unwrap_or_else(|error| panic!("{line}: {error}"));
+        assert!(commands.iter().any(|(leaf, _)| leaf == path), "examples.rs has `{path}`, which is no subcommand");
+        for (line, description) in *examples {
+            assert!(line.starts_with(&format!("quorate {path}")) && !description.is_empty(), "{line}");
+            command().try_get_matches_from(shell_words(line)).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
     }
 }
 
 /// Parses a line; an error as its text.
-fn parse(line: &str) -> Result<Arguments, String> {
-    Arguments::try_parse_from(["quorate"].into_iter().chain(line.split_whitespace())).map_err(|error| error.to_string())
+fn parse(line: &str) -> Result<Cli, String> {
+    Cli::try_parse_from(["quorate"].into_iter().chain(line.split_whitespace())).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -139,36 +139,36 @@ fn mistakes_name_the_argument_and_the_way_out() {
 
 #[test]
 fn errors_have_their_exit_codes() {
-    let refused = |code| {
+    let rejected = |code| {
         let failure = quorate_protocol::wire::Failure::new(code, "no");
-        anyhow::Error::from(quorate_client::ClientError::Refused { node: "n1".to_owned(), failure }).context("outer")
+        anyhow::Error::from(quorate_client::ClientError::Rejected { node: "n1".to_owned(), failure }).context("outer")
     };
-    assert_eq!(exit_code::code_of(&refused(FailureCode::QuorumNotMet)), 5);
-    assert_eq!(exit_code::code_of(&refused(FailureCode::TimedOut)), 5);
-    assert_eq!(exit_code::code_of(&refused(FailureCode::BadInput)), 1);
-    assert_eq!(exit_code::code_of(&exit_code::UsageError("x".to_owned()).into()), 2);
-    assert_eq!(exit_code::code_of(&anyhow::anyhow!("x")), 1);
+    assert_eq!(exit_code::exit_code_for(&rejected(FailureCode::QuorumNotMet)), 5);
+    assert_eq!(exit_code::exit_code_for(&rejected(FailureCode::TimedOut)), 5);
+    assert_eq!(exit_code::exit_code_for(&rejected(FailureCode::BadInput)), 1);
+    assert_eq!(exit_code::exit_code_for(&exit_code::UsageError("x".to_owned()).into()), 2);
+    assert_eq!(exit_code::exit_code_for(&anyhow::anyhow!("x")), 1);
     let pipe = io::Error::from(io::ErrorKind::BrokenPipe);
     assert!(exit_code::is_broken_pipe(&anyhow::Error::from(pipe).context("writing")));
 }
 
 /// A cluster of fake nodes on threads of its own, and a directory with a profile for it.
-struct World {
-    fake: Arc<Fake>,
+struct TestCluster {
+    fake: Arc<FakeCluster>,
     dir: tempfile::TempDir,
     _runtime: Runtime,
 }
 
-impl World {
+impl TestCluster {
     fn new() -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let fake = runtime.block_on(Fake::start());
+        let fake = runtime.block_on(FakeCluster::start());
         let dir = tempfile::tempdir().unwrap();
         fake.authority.write(dir.path()).unwrap();
         for (name, role) in [("app", Role::client("app").unwrap()), ("admin", Role::admin("admin").unwrap())] {
             let hour = std::time::Duration::from_secs(3600);
             fake.authority
-                .issue(name, role, hour, quorate_pki::Moment::now())
+                .issue(name, role, hour, quorate_pki::CertTime::now())
                 .unwrap()
                 .write(dir.path(), name)
                 .unwrap();
@@ -189,71 +189,71 @@ impl World {
     }
 
     /// Carries out a command line; an error as its exit code and text.
-    fn try_quorate(&self, line: &str) -> Result<Outcome, (u8, String)> {
+    fn try_quorate(&self, line: &str) -> Result<CommandOutcome, (u8, String)> {
         let line = format!("--profile {} {line}", self.path("client.toml").display());
-        carry_out(parse(&line).unwrap()).map_err(|error| (exit_code::code_of(&error), format!("{error:#}")))
+        dispatch(parse(&line).unwrap()).map_err(|error| (exit_code::exit_code_for(&error), format!("{error:#}")))
     }
 
-    fn quorate(&self, line: &str) -> Outcome {
+    fn quorate(&self, line: &str) -> CommandOutcome {
         self.try_quorate(line).unwrap_or_else(|error| panic!("{line}: {error:?}"))
     }
 
     /// Everything that is stored, by an export.
     fn export(&self) -> Vec<String> {
         let path = self.path("export.jsonl");
-        assert_eq!(self.quorate(&format!("export --output {}", path.display())), Outcome::Done);
+        assert_eq!(self.quorate(&format!("export --output {}", path.display())), CommandOutcome::Success);
         fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
     }
 }
 
 #[test]
 fn put_get_and_delete_end_as_they_should() {
-    let world = World::new();
-    assert_eq!(world.quorate("get k"), Outcome::Absent);
-    assert_eq!(world.quorate("put k first -w 2 --strict"), Outcome::Done);
-    assert_eq!(world.quorate("get k -r 2"), Outcome::Done);
-    assert_eq!(world.quorate("put k second"), Outcome::Done);
-    assert_eq!(world.quorate("get k"), Outcome::Done, "in place of the first");
-    assert_eq!(world.quorate("put k third --beside --json"), Outcome::Done);
-    assert_eq!(world.quorate("get k"), Outcome::Siblings);
-    assert_eq!(world.quorate("get k --json"), Outcome::Siblings);
-    assert_eq!(world.quorate("delete k"), Outcome::Done);
-    assert_eq!(world.quorate("get k --json"), Outcome::Absent);
-    let file = world.write("value", "from a file");
-    assert_eq!(world.quorate(&format!("put /wA= @{file} --base64 --sort /w==")), Outcome::Done);
+    let cluster = TestCluster::new();
+    assert_eq!(cluster.quorate("get k"), CommandOutcome::NotFound);
+    assert_eq!(cluster.quorate("put k first -w 2 --strict"), CommandOutcome::Success);
+    assert_eq!(cluster.quorate("get k -r 2"), CommandOutcome::Success);
+    assert_eq!(cluster.quorate("put k second"), CommandOutcome::Success);
+    assert_eq!(cluster.quorate("get k"), CommandOutcome::Success, "in place of the first");
+    assert_eq!(cluster.quorate("put k third --beside --json"), CommandOutcome::Success);
+    assert_eq!(cluster.quorate("get k"), CommandOutcome::Siblings);
+    assert_eq!(cluster.quorate("get k --json"), CommandOutcome::Siblings);
+    assert_eq!(cluster.quorate("delete k"), CommandOutcome::Success);
+    assert_eq!(cluster.quorate("get k --json"), CommandOutcome::NotFound);
+    let file = cluster.write("value", "from a file");
+    assert_eq!(cluster.quorate(&format!("put /wA= @{file} --base64 --sort /w==")), CommandOutcome::Success);
     assert_eq!(
-        world.export(),
+        cluster.export(),
         [r#"{"table":"default","key_base64":"/wA=","sort_base64":"/w==","value":"from a file","expires_at":null}"#]
     );
-    world.fake.nodes.iter().for_each(|node| node.feel(Mood::Refuses(FailureCode::QuorumNotMet)));
-    assert_eq!(world.try_quorate("put k third").unwrap_err().0, 5);
-    assert_eq!(world.try_quorate("get k --sort ! --base64").unwrap_err().0, 2);
+    cluster.fake.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(FailureCode::QuorumNotMet)));
+    assert_eq!(cluster.try_quorate("put k third").unwrap_err().0, 5);
+    assert_eq!(cluster.try_quorate("get k --sort ! --base64").unwrap_err().0, 2);
 }
 
 #[test]
 fn import_of_an_export_restores_everything_siblings_included() {
-    let world = World::new();
+    let cluster = TestCluster::new();
     for line in ["put a 1", "put a 2 --beside", "put b 3 --sort x", "put c 4 --table other", "put d 5", "delete d"] {
-        world.quorate(line);
+        cluster.quorate(line);
     }
-    let exported = world.export();
+    let exported = cluster.export();
     assert_eq!(exported.len(), 4, "{exported:?}");
-    let file = world.write("in.jsonl", &(exported.join("\n") + "\n"));
+    let file = cluster.write("in.jsonl", &(exported.join("\n") + "\n"));
     // Another cluster, with the same authority for the test's sake: what is gone comes back.
-    for node in &world.fake.nodes {
+    for node in &cluster.fake.nodes {
         node.items.lock().unwrap().clear();
     }
-    assert_eq!(world.quorate(&format!("import {file}")), Outcome::Done);
-    assert_eq!(values(&world.export()), values(&exported));
-    assert!(!world.path("in.jsonl.quorate-progress").exists());
+    assert_eq!(cluster.quorate(&format!("import {file}")), CommandOutcome::Success);
+    assert_eq!(values(&cluster.export()), values(&exported));
+    assert!(!cluster.path("in.jsonl.quorate-progress").exists());
     // Again, by other runs: what is there is left alone, or replaced by the same.
     for existing in ["skip", "replace"] {
-        assert_eq!(world.quorate(&format!("import {file} --existing {existing}")), Outcome::Done);
-        assert_eq!(values(&world.export()), values(&exported), "{existing}");
+        assert_eq!(cluster.quorate(&format!("import {file} --existing {existing}")), CommandOutcome::Success);
+        assert_eq!(values(&cluster.export()), values(&exported), "{existing}");
     }
     // Whoever asks for siblings gets them, of each run.
-    assert_eq!(world.quorate(&format!("import {file} --existing add")), Outcome::Done);
-    assert_eq!(world.export().len(), 2 * exported.len());
+    assert_eq!(cluster.quorate(&format!("import {file} --existing add")), CommandOutcome::Success);
+    assert_eq!(cluster.export().len(), 2 * exported.len());
 }
 
 /// Key and value of each line, sorted: contexts and dots differ from import to import.
@@ -268,104 +268,105 @@ fn values(lines: &[String]) -> Vec<(String, String)> {
 
 #[test]
 fn existing_items_are_skipped_replaced_or_joined_as_asked() {
-    let world = World::new();
-    world.quorate("put k old");
-    let file = world.write("in.jsonl", "{\"key\":\"k\",\"value\":\"new\"}\n");
-    let now = |world: &World| values(&world.export()).into_iter().map(|(_, value)| value).collect::<Vec<_>>();
-    world.quorate(&format!("import {file}"));
-    assert_eq!(now(&world), ["old"]);
-    world.quorate(&format!("import {file} --existing add"));
-    assert_eq!(now(&world), ["new", "old"]);
-    let file = world.write("other.jsonl", "\n{\"key\":\"k\",\"value\":\"newer\"}");
-    world.quorate(&format!("import {file} --existing replace"));
-    assert_eq!(now(&world), ["newer"]);
+    let cluster = TestCluster::new();
+    cluster.quorate("put k old");
+    let file = cluster.write("in.jsonl", "{\"key\":\"k\",\"value\":\"new\"}\n");
+    let now = |cluster: &TestCluster| values(&cluster.export()).into_iter().map(|(_, value)| value).collect::<Vec<_>>();
+    cluster.quorate(&format!("import {file}"));
+    assert_eq!(now(&cluster), ["old"]);
+    cluster.quorate(&format!("import {file} --existing add"));
+    assert_eq!(now(&cluster), ["new", "old"]);
+    let file = cluster.write("other.jsonl", "\n{\"key\":\"k\",\"value\":\"newer\"}");
+    cluster.quorate(&format!("import {file} --existing replace"));
+    assert_eq!(now(&cluster), ["newer"]);
 }
 
 #[test]
 fn bad_and_failed_lines_are_reported_and_the_rest_is_stored() {
-    let world = World::new();
+    let cluster = TestCluster::new();
     let text =
         "{\"key\":\"a\",\"value\":\"1\"}\nnonsense\n{\"key\":\"b\",\"value\":\"2\"}\n{\"kye\":\"c\",\"value\":\"3\"}\n";
-    let file = world.write("in.jsonl", text);
-    assert_eq!(world.quorate(&format!("import {file}")), Outcome::Failed);
-    assert_eq!(world.export().len(), 2);
+    let file = cluster.write("in.jsonl", text);
+    assert_eq!(cluster.quorate(&format!("import {file}")), CommandOutcome::Failed);
+    assert_eq!(cluster.export().len(), 2);
     // Only the file is wrong: there is nothing to come back to.
-    assert!(!world.path("in.jsonl.quorate-progress").exists());
-    assert_eq!(world.quorate(&format!("import {file} --max-errors 1")), Outcome::Failed);
-    assert!(world.path("in.jsonl.quorate-progress").exists());
+    assert!(!cluster.path("in.jsonl.quorate-progress").exists());
+    assert_eq!(cluster.quorate(&format!("import {file} --max-errors 1")), CommandOutcome::Failed);
+    assert!(cluster.path("in.jsonl.quorate-progress").exists());
 
-    let file = world.write("more.jsonl", "{\"key\":\"z\",\"value\":\"1\"}\n");
-    world.fake.nodes.iter().for_each(|node| node.feel(Mood::Refuses(FailureCode::QuorumNotMet)));
-    assert_eq!(world.quorate(&format!("import {file}")), Outcome::Failed);
-    assert!(world.path("more.jsonl.quorate-progress").exists());
-    world.fake.nodes.iter().for_each(|node| node.feel(Mood::Well));
-    assert_eq!(world.quorate(&format!("import {file}")), Outcome::Done);
-    assert!(!world.path("more.jsonl.quorate-progress").exists());
+    let file = cluster.write("more.jsonl", "{\"key\":\"z\",\"value\":\"1\"}\n");
+    cluster.fake.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(FailureCode::QuorumNotMet)));
+    assert_eq!(cluster.quorate(&format!("import {file}")), CommandOutcome::Failed);
+    assert!(cluster.path("more.jsonl.quorate-progress").exists());
+    cluster.fake.nodes.iter().for_each(|node| node.set_behavior(Behavior::Healthy));
+    assert_eq!(cluster.quorate(&format!("import {file}")), CommandOutcome::Success);
+    assert!(!cluster.path("more.jsonl.quorate-progress").exists());
 }
 
 #[test]
 fn many_lines_are_imported_and_exported_in_one_order() {
-    let world = World::new();
+    let cluster = TestCluster::new();
     let lines: Vec<String> = (0..500).map(|n| format!("{{\"key\":\"key {n}\",\"value\":\"{n}\"}}")).collect();
-    let file = world.write("in.jsonl", &lines.join("\n"));
-    assert_eq!(world.quorate(&format!("import {file} --in-flight 32")), Outcome::Done);
-    let first = world.export();
+    let file = cluster.write("in.jsonl", &lines.join("\n"));
+    assert_eq!(cluster.quorate(&format!("import {file} --in-flight 32")), CommandOutcome::Success);
+    let first = cluster.export();
     assert_eq!(first.len(), 500);
-    assert_eq!(world.export(), first);
+    assert_eq!(cluster.export(), first);
 }
 
 #[test]
 fn status_is_one_only_when_no_node_answers() {
-    let world = World::new();
-    assert_eq!(world.quorate("status"), Outcome::Done);
-    world.fake.nodes[0].stop();
-    assert_eq!(world.quorate("status --json --timeout 300ms"), Outcome::Done);
-    world.fake.nodes[1].stop();
-    world.fake.nodes[2].stop();
-    assert_eq!(world.quorate("status --timeout 300ms"), Outcome::Failed);
+    let cluster = TestCluster::new();
+    assert_eq!(cluster.quorate("status"), CommandOutcome::Success);
+    cluster.fake.nodes[0].stop();
+    assert_eq!(cluster.quorate("status --json --timeout 300ms"), CommandOutcome::Success);
+    cluster.fake.nodes[1].stop();
+    cluster.fake.nodes[2].stop();
+    assert_eq!(cluster.quorate("status --timeout 300ms"), CommandOutcome::Failed);
 }
 
 #[test]
 fn key_is_inspected_and_top_gives_a_frame_as_long_as_a_node_answers() {
-    let world = World::new();
-    assert_eq!(world.quorate("put k first"), Outcome::Done);
+    let cluster = TestCluster::new();
+    assert_eq!(cluster.quorate("put k first"), CommandOutcome::Success);
     for line in
         ["key inspect k", "key inspect k --json", "key inspect nothing --node n2", "top --once --interval 250ms"]
     {
-        assert_eq!(world.quorate(line), Outcome::Done, "{line}");
+        assert_eq!(cluster.quorate(line), CommandOutcome::Success, "{line}");
     }
-    let (code, text) = world.try_quorate("key inspect k --node n9").unwrap_err();
+    let (code, text) = cluster.try_quorate("key inspect k --node n9").unwrap_err();
     assert_eq!(code, 2);
     assert!(text.contains("no member has this name or id; the members are n1, n2, n3"), "{text}");
-    world.fake.nodes[0].stop();
-    world.fake.nodes[1].stop();
-    assert_eq!(world.quorate("key inspect k --timeout 300ms"), Outcome::Done);
-    assert_eq!(world.quorate("key inspect k --timeout 300ms --node n1"), Outcome::Failed);
-    assert_eq!(world.quorate("top --once --json --interval 250ms"), Outcome::Done);
+    cluster.fake.nodes[0].stop();
+    cluster.fake.nodes[1].stop();
+    assert_eq!(cluster.quorate("key inspect k --timeout 300ms"), CommandOutcome::Success);
+    assert_eq!(cluster.quorate("key inspect k --timeout 300ms --node n1"), CommandOutcome::Failed);
+    assert_eq!(cluster.quorate("top --once --json --interval 250ms"), CommandOutcome::Success);
 }
 
 #[test]
 fn create_reaches_all_nodes_completes_what_was_begun_and_refuses_another() {
-    let world = World::new();
-    let dir = Path::display(world.dir.path()).to_string();
-    let nodes: Vec<String> = (1..).zip(world.fake.addresses()).map(|(n, address)| format!("n{n}={address}")).collect();
+    let cluster = TestCluster::new();
+    let dir = Path::display(cluster.dir.path()).to_string();
+    let nodes: Vec<String> =
+        (1..).zip(cluster.fake.addresses()).map(|(n, address)| format!("n{n}={address}")).collect();
     let create = format!("cluster create {} --admin-dir {dir} --partitions 8", nodes.join(" "));
-    assert_eq!(world.quorate(&create), Outcome::Done);
-    let record = |node: usize| world.fake.nodes[node].creation.lock().unwrap().clone();
-    let made = record(0).unwrap();
-    assert_eq!((record(1), record(2)), (Some(made.clone()), Some(made.clone())));
+    assert_eq!(cluster.quorate(&create), CommandOutcome::Success);
+    let record = |node: usize| cluster.fake.nodes[node].spec.lock().unwrap().clone();
+    let created = record(0).unwrap();
+    assert_eq!((record(1), record(2)), (Some(created.clone()), Some(created.clone())));
     // One node has lost the race with the power cut: the same command gives it the same record.
-    *world.fake.nodes[2].creation.lock().unwrap() = None;
-    assert_eq!(world.quorate(&create), Outcome::Done);
-    assert_eq!(record(2), Some(made.clone()));
-    let (code, text) = world.try_quorate(&format!("{create} --table t=lww")).unwrap_err();
+    *cluster.fake.nodes[2].spec.lock().unwrap() = None;
+    assert_eq!(cluster.quorate(&create), CommandOutcome::Success);
+    assert_eq!(record(2), Some(created.clone()));
+    let (code, text) = cluster.try_quorate(&format!("{create} --table t=lww")).unwrap_err();
     assert_eq!(code, 1);
-    assert!(text.contains("differs in tables") && text.contains(&made.layout.to_string()), "{text}");
-    world.fake.nodes[1].stop();
-    let (_, text) = world.try_quorate(&format!("{create} --timeout 300ms")).unwrap_err();
+    assert!(text.contains("differs in tables") && text.contains(&created.layout.to_string()), "{text}");
+    cluster.fake.nodes[1].stop();
+    let (_, text) = cluster.try_quorate(&format!("{create} --timeout 300ms")).unwrap_err();
     assert!(text.contains("nothing was changed") && text.contains("n2: cannot reach"), "{text}");
-    let (code, text) = world.try_quorate("cluster create n1=127.0.0.1:1 --zone n2=a --admin-dir .").unwrap_err();
+    let (code, text) = cluster.try_quorate("cluster create n1=127.0.0.1:1 --zone n2=a --admin-dir .").unwrap_err();
     assert_eq!(code, 2, "{text}");
-    let (_, text) = world.try_quorate("cluster create n1=127.0.0.1:1 --admin-dir /nonexistent").unwrap_err();
+    let (_, text) = cluster.try_quorate("cluster create n1=127.0.0.1:1 --admin-dir /nonexistent").unwrap_err();
     assert!(text.contains("quorate cert admin"), "{text}");
 }

@@ -8,129 +8,134 @@
 //!
 //! A line never wraps: a table that does is read by nobody.
 
-use super::output::{Colours, Paint};
+use super::output::{Colors, TextStyle};
 
 /// Between two columns.
-const GAP: usize = 2;
+const COLUMN_GAP: usize = 2;
 /// No column is shortened below this.
-const COLUMN_MIN: usize = 4;
+const COLUMN_WIDTH_MIN: usize = 4;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Column {
-    pub(super) head: &'static str,
+pub(super) struct TableColumn {
+    pub(super) header: &'static str,
     /// How soon it may go when there is no room: 0 never, the greatest first.
-    pub(super) spare: u8,
+    pub(super) drop_priority: u8,
     /// Numbers stand at the right of their column.
-    pub(super) right: bool,
+    pub(super) right_aligned: bool,
 }
 
-impl Column {
+impl TableColumn {
     /// A column of words.
-    pub(super) const fn text(head: &'static str, spare: u8) -> Self {
-        Self { head, spare, right: false }
+    pub(super) const fn text(header: &'static str, drop_priority: u8) -> Self {
+        Self { header, drop_priority, right_aligned: false }
     }
 
     /// A column of numbers.
-    pub(super) const fn number(head: &'static str, spare: u8) -> Self {
-        Self { head, spare, right: true }
+    pub(super) const fn number(header: &'static str, drop_priority: u8) -> Self {
+        Self { header, drop_priority, right_aligned: true }
     }
 }
 
 /// What stands in a place.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Cell {
+pub(super) struct TableCell {
     pub(super) text: String,
-    pub(super) paint: Option<Paint>,
+    pub(super) style: Option<TextStyle>,
 }
 
-impl Cell {
+impl TableCell {
     pub(super) fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), paint: None }
+        Self { text: text.into(), style: None }
     }
 
-    pub(super) fn painted(text: impl Into<String>, paint: Paint) -> Self {
-        Self { text: text.into(), paint: Some(paint) }
+    pub(super) fn styled(text: impl Into<String>, style: TextStyle) -> Self {
+        Self { text: text.into(), style: Some(style) }
     }
 
     /// Nothing is known, or there is nothing to know.
     pub(super) fn none() -> Self {
-        Self::painted("-", Paint::Dim)
+        Self::styled("-", TextStyle::Dim)
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Table {
-    columns: Vec<Column>,
-    rows: Vec<Vec<Cell>>,
+pub(super) struct TextTable {
+    columns: Vec<TableColumn>,
+    rows: Vec<Vec<TableCell>>,
 }
 
-impl Table {
+impl TextTable {
     /// A row has a cell for each column.
-    pub(super) fn new(columns: &[Column], rows: Vec<Vec<Cell>>) -> Self {
+    pub(super) fn new(columns: &[TableColumn], rows: Vec<Vec<TableCell>>) -> Self {
         Self { columns: columns.to_vec(), rows }
     }
 
     /// The same without a column.
-    pub(super) fn without(mut self, head: &str) -> Self {
-        let Some(at) = self.columns.iter().position(|column| column.head == head) else { return self };
+    pub(super) fn without_column(mut self, header: &str) -> Self {
+        let Some(at) = self.columns.iter().position(|column| column.header == header) else { return self };
         self.columns.remove(at);
         self.rows.iter_mut().filter(|row| row.len() > at).for_each(|row| drop(row.remove(at)));
         self
     }
 
     /// Its lines, the head first, and the heads of what was left out. Without a width nothing is.
-    pub(super) fn lines(&self, width: Option<usize>, colours: Colours) -> (Vec<String>, Vec<&'static str>) {
-        let mut shown: Vec<usize> = (0..self.columns.len()).collect();
-        let mut widths: Vec<usize> = shown.iter().map(|at| self.width_of(*at)).collect();
-        let mut left_out = Vec::new();
-        let total = |shown: &[usize], widths: &[usize]| {
-            shown.iter().filter_map(|at| widths.get(*at)).sum::<usize>() + GAP * shown.len().saturating_sub(1)
+    pub(super) fn render(&self, width: Option<usize>, colors: Colors) -> (Vec<String>, Vec<&'static str>) {
+        let mut visible: Vec<usize> = (0..self.columns.len()).collect();
+        let mut widths: Vec<usize> = visible.iter().map(|at| self.column_width(*at)).collect();
+        let mut omitted = Vec::new();
+        let total = |visible: &[usize], widths: &[usize]| {
+            visible.iter().filter_map(|at| widths.get(*at)).sum::<usize>()
+                + COLUMN_GAP * visible.len().saturating_sub(1)
         };
         let limit = width.unwrap_or(usize::MAX);
-        while total(&shown, &widths) > limit {
-            let spare = |at: &usize| self.columns.get(*at).map_or(0, |column| column.spare);
-            let Some(least) = shown.iter().copied().max_by_key(spare).filter(|at| spare(at) > 0) else { break };
-            shown.retain(|at| *at != least);
-            left_out.extend(self.columns.get(least).map(|column| column.head));
+        while total(&visible, &widths) > limit {
+            let drop_priority = |at: &usize| self.columns.get(*at).map_or(0, |column| column.drop_priority);
+            let Some(least_important) =
+                visible.iter().copied().max_by_key(drop_priority).filter(|at| drop_priority(at) > 0)
+            else {
+                break;
+            };
+            visible.retain(|at| *at != least_important);
+            omitted.extend(self.columns.get(least_important).map(|column| column.header));
         }
-        while total(&shown, &widths) > limit {
-            let widest = shown.iter().copied().max_by_key(|at| widths.get(*at).copied());
-            match widest.and_then(|at| widths.get_mut(at)).filter(|width| **width > COLUMN_MIN) {
+        while total(&visible, &widths) > limit {
+            let widest = visible.iter().copied().max_by_key(|at| widths.get(*at).copied());
+            match widest.and_then(|at| widths.get_mut(at)).filter(|width| **width > COLUMN_WIDTH_MIN) {
                 Some(width) => *width -= 1,
                 None => break,
             }
         }
-        let head = self.columns.iter().map(|column| Cell::painted(column.head, Paint::Bold)).collect();
-        let all = std::iter::once(&head).chain(&self.rows);
-        let lines = all.map(|cells: &Vec<Cell>| self.line(cells, &shown, &widths, colours)).collect();
-        left_out.reverse();
-        (lines, left_out)
+        let header = self.columns.iter().map(|column| TableCell::styled(column.header, TextStyle::Bold)).collect();
+        let all = std::iter::once(&header).chain(&self.rows);
+        let lines = all.map(|cells: &Vec<TableCell>| self.render_row(cells, &visible, &widths, colors)).collect();
+        omitted.reverse();
+        (lines, omitted)
     }
 
-    fn width_of(&self, column: usize) -> usize {
-        let head = self.columns.get(column).map_or(0, |column| column.head.len());
+    fn column_width(&self, column: usize) -> usize {
+        let header = self.columns.get(column).map_or(0, |column| column.header.len());
         let cells = self.rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.text.chars().count());
-        cells.chain([head]).max().unwrap_or(0)
+        cells.chain([header]).max().unwrap_or(0)
     }
 
-    fn line(&self, cells: &[Cell], shown: &[usize], widths: &[usize], colours: Colours) -> String {
+    fn render_row(&self, cells: &[TableCell], visible: &[usize], widths: &[usize], colors: Colors) -> String {
         let mut line = String::new();
-        for (place, at) in shown.iter().enumerate() {
+        for (position, at) in visible.iter().enumerate() {
             let (Some(cell), Some(width), Some(column)) = (cells.get(*at), widths.get(*at), self.columns.get(*at))
             else {
                 continue;
             };
-            let text = shortened(&cell.text, *width);
+            let text = truncate(&cell.text, *width);
             let pad = " ".repeat(width.saturating_sub(text.chars().count()));
-            let text = cell.paint.map_or_else(|| text.clone(), |paint| colours.paint(paint, &text));
-            let is_last = place + 1 == shown.len();
-            match (column.right, is_last) {
+            let text = cell.style.map_or_else(|| text.clone(), |style| colors.paint(style, &text));
+            let is_last = position + 1 == visible.len();
+            match (column.right_aligned, is_last) {
                 (true, _) => line.push_str(&(pad + &text)),
                 (false, true) => line.push_str(&text),
                 (false, false) => line.push_str(&(text + &pad)),
             }
             if !is_last {
-                line.push_str(&" ".repeat(GAP));
+                line.push_str(&" ".repeat(COLUMN_GAP));
             }
         }
         line
@@ -138,7 +143,7 @@ impl Table {
 }
 
 /// The text, or its beginning and two points.
-pub(super) fn shortened(text: &str, width: usize) -> String {
+pub(super) fn truncate(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
     }
@@ -150,28 +155,28 @@ pub(super) fn shortened(text: &str, width: usize) -> String {
 mod tests {
     use super::*;
 
-    fn table() -> Table {
+    fn table() -> TextTable {
         let columns = [
-            Column::text("NODE", 0),
-            Column::text("ZONE", 2),
-            Column::text("STATE", 0),
-            Column::number("STORED", 1),
-            Column::text("VERSION", 3),
+            TableColumn::text("NODE", 0),
+            TableColumn::text("ZONE", 2),
+            TableColumn::text("STATE", 0),
+            TableColumn::number("STORED", 1),
+            TableColumn::text("VERSION", 3),
         ];
-        let row = |cells: [&str; 5]| cells.map(Cell::new).to_vec();
-        Table::new(
+        let row = |cells: [&str; 5]| cells.map(TableCell::new).to_vec();
+        TextTable::new(
             &columns,
             vec![row(["n1", "a", "alive", "1.2 GiB", "0.1.0"]), row(["a-long-name", "b", "unreachable", "-", "-"])],
         )
     }
 
-    fn shown(width: Option<usize>) -> (Vec<String>, Vec<&'static str>) {
-        table().lines(width, Colours::NONE)
+    fn render(width: Option<usize>) -> (Vec<String>, Vec<&'static str>) {
+        table().render(width, Colors::NONE)
     }
 
     #[test]
     fn columns_are_as_wide_as_what_is_in_them() {
-        let (lines, left_out) = shown(None);
+        let (lines, omitted) = render(None);
         assert_eq!(
             lines,
             [
@@ -180,7 +185,7 @@ mod tests {
                 "a-long-name  b     unreachable        -  -",
             ]
         );
-        assert!(left_out.is_empty());
+        assert!(omitted.is_empty());
     }
 
     #[test]
@@ -188,8 +193,8 @@ mod tests {
         for (width, gone) in
             [(47, vec!["VERSION"]), (35, vec!["ZONE", "VERSION"]), (24, vec!["STORED", "ZONE", "VERSION"])]
         {
-            let (lines, left_out) = shown(Some(width));
-            assert_eq!(left_out, gone, "{lines:?}");
+            let (lines, omitted) = render(Some(width));
+            assert_eq!(omitted, gone, "{lines:?}");
             assert!(lines.iter().all(|line| line.chars().count() <= width), "{lines:?}");
         }
     }
@@ -197,18 +202,18 @@ mod tests {
     #[test]
     fn what_may_not_go_is_shortened_and_no_line_is_wider_than_the_terminal() {
         for width in [10, 12, 17, 20] {
-            let (lines, _) = shown(Some(width));
+            let (lines, _) = render(Some(width));
             assert!(lines.iter().all(|line| line.chars().count() <= width), "{width}: {lines:?}");
         }
         // Both columns give, the longer one first.
-        assert_eq!(shown(Some(17)).0, ["NODE      STATE", "n1        alive", "a-long..  unrea.."]);
+        assert_eq!(render(Some(17)).0, ["NODE      STATE", "n1        alive", "a-long..  unrea.."]);
     }
 
     #[test]
     fn colours_take_no_room() {
-        let cells = vec![vec![Cell::painted("alive", Paint::Good), Cell::new("x")]];
-        let columns = [Column::text("STATE", 0), Column::text("B", 0)];
-        let (lines, _) = Table::new(&columns, cells).lines(None, Colours::ALL);
+        let cells = vec![vec![TableCell::styled("alive", TextStyle::Good), TableCell::new("x")]];
+        let columns = [TableColumn::text("STATE", 0), TableColumn::text("B", 0)];
+        let (lines, _) = TextTable::new(&columns, cells).render(None, Colors::ALL);
         assert_eq!(lines[1], "\x1b[32malive\x1b[0m  x");
     }
 }

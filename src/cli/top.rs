@@ -8,17 +8,17 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::Args;
-use frame::{Frame, Glyphs};
+use frame::{Glyphs, TopFrame};
 use quorate_client::Client;
-use terminal::{Event, Terminal};
+use terminal::{Terminal, TerminalEvent};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
-use watch::Watch;
+use watch::ClusterMonitor;
 
-use super::connection::Contact;
-use super::exit_code::Outcome;
+use super::connection::Connector;
+use super::exit_code::CommandOutcome;
 use super::output;
-use super::output::Colours;
+use super::output::Colors;
 
 mod frame;
 mod rates;
@@ -45,12 +45,12 @@ pub(crate) struct TopArgs {
     #[arg(long, requires = "once")]
     json: bool,
     /// Between two frames, 250ms to 60s.
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = interval)]
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
     interval: Duration,
 }
 
 /// For clap: a time between two frames.
-fn interval(text: &str) -> Result<Duration, String> {
+fn parse_interval(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(time) if (INTERVAL_MIN..=INTERVAL_MAX).contains(&time) => Ok(time),
         Ok(_) => Err("use 250ms to 60s".to_owned()),
@@ -59,74 +59,76 @@ fn interval(text: &str) -> Result<Duration, String> {
 }
 
 /// Runs the subcommand.
-pub(crate) fn run(args: &TopArgs, contact: &Contact) -> anyhow::Result<Outcome> {
+pub(crate) fn run(args: &TopArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let live = !args.once && io::stdout().is_terminal();
-    contact.with_client(None, async |client| match live {
+    connector.with_client(None, async |client| match live {
         true => watch_live(client, args.interval).await,
         false => watch_once(client, args).await,
     })
 }
 
 /// One frame after one interval.
-async fn watch_once(client: &Client, args: &TopArgs) -> anyhow::Result<Outcome> {
-    let mut watch = Watch::new(client);
-    watch.look(NODE_TIMEOUT_MAX).await;
+async fn watch_once(client: &Client, args: &TopArgs) -> anyhow::Result<CommandOutcome> {
+    let mut monitor = ClusterMonitor::new(client);
+    monitor.poll(NODE_TIMEOUT_MAX).await;
     tokio::time::sleep(args.interval).await;
-    watch.look(NODE_TIMEOUT_MAX).await;
+    monitor.poll(NODE_TIMEOUT_MAX).await;
     if args.json {
-        output::print_json(&frame::to_json(&watch.roll, args.interval))?;
+        output::print_json(&frame::to_json(&monitor.cluster, args.interval))?;
     } else {
-        let (width, colours, interval) = (output::width(), Colours::of_stdout(), args.interval);
-        let frame = Frame { width, colours, glyphs: Glyphs::None, interval };
-        output::print((frame.lines(&watch.roll).join("\n") + "\n").as_bytes())?;
+        let (width, colors, interval) = (output::terminal_width(), Colors::for_stdout(), args.interval);
+        let frame = TopFrame { width, colors, glyphs: Glyphs::None, interval };
+        output::print((frame.render(&monitor.cluster).join("\n") + "\n").as_bytes())?;
     }
-    Ok(if watch.roll.answered() > 0 { Outcome::Done } else { Outcome::Failed })
+    Ok(if monitor.cluster.responding() > 0 { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
 /// A frame each interval until somebody leaves.
-async fn watch_live(client: &Client, interval: Duration) -> anyhow::Result<Outcome> {
-    let mut watch = Watch::new(client);
-    let mut ends = Ends::listen()?;
+async fn watch_live(client: &Client, interval: Duration) -> anyhow::Result<CommandOutcome> {
+    let mut monitor = ClusterMonitor::new(client);
+    let mut signals = ShutdownSignals::listen()?;
     // From here on the terminal is ours; it is given back however this function ends.
     let mut terminal = Terminal::enter()?;
-    let (within, glyphs) = ((interval * 4 / 5).min(NODE_TIMEOUT_MAX), Glyphs::of_locale());
-    let outcome = |watch: &Watch| if watch.roll.answered() > 0 { Outcome::Done } else { Outcome::Failed };
+    let (timeout, glyphs) = ((interval * 4 / 5).min(NODE_TIMEOUT_MAX), Glyphs::from_locale());
+    let outcome = |monitor: &ClusterMonitor| {
+        if monitor.cluster.responding() > 0 { CommandOutcome::Success } else { CommandOutcome::Failed }
+    };
     loop {
         let next = Instant::now() + interval;
         {
-            let mut looking = std::pin::pin!(watch.look(within));
+            let mut polling = std::pin::pin!(monitor.poll(timeout));
             loop {
                 tokio::select! {
-                    () = &mut looking => break,
-                    event = terminal.event() => if event == Event::Quit { return Ok(Outcome::Done) },
-                    () = ends.wait() => return Ok(Outcome::Done),
+                    () = &mut polling => break,
+                    event = terminal.next_event() => if event == TerminalEvent::Quit { return Ok(CommandOutcome::Success) },
+                    () = signals.wait() => return Ok(CommandOutcome::Success),
                 }
             }
         }
         loop {
             let (columns, rows) = Terminal::size();
-            let frame = Frame { width: Some(columns), colours: Colours::of_stdout(), glyphs, interval };
-            terminal.draw(&frame.lines(&watch.roll), rows)?;
+            let frame = TopFrame { width: Some(columns), colors: Colors::for_stdout(), glyphs, interval };
+            terminal.draw(&frame.render(&monitor.cluster), rows)?;
             tokio::select! {
                 () = tokio::time::sleep_until(next) => break,
-                event = terminal.event() => match event {
-                    Event::Quit => return Ok(outcome(&watch)),
-                    Event::Redraw => {}
+                event = terminal.next_event() => match event {
+                    TerminalEvent::Quit => return Ok(outcome(&monitor)),
+                    TerminalEvent::Redraw => {}
                 },
-                () = ends.wait() => return Ok(outcome(&watch)),
+                () = signals.wait() => return Ok(outcome(&monitor)),
             }
         }
     }
 }
 
 /// The signals that end the program; Ctrl-C is a key while the terminal is ours.
-struct Ends {
+struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
 }
 
-impl Ends {
+impl ShutdownSignals {
     fn listen() -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,

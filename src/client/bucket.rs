@@ -7,15 +7,15 @@ use std::path::Path;
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _};
 use quorate_model::objects::{
-    BucketName, Chosen, Info, Labels, ListedPart, Listing, OBJECT_BYTES_MAX, Object, ObjectError, ObjectName,
-    ObjectSelection, Objects, PARTS_MAX, Source,
+    BucketName, ByteSource, ListOptions, ListedPart, OBJECT_BYTES_MAX, Object, ObjectError, ObjectInfo, ObjectLabels,
+    ObjectListing, ObjectName, ObjectStore, PARTS_MAX, PartSelection,
 };
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 
 use crate::error::ClientError;
-use crate::item_store::ClientItems;
-use crate::object_body::{Fingerprint, read_all};
+use crate::item_store::ClientItemStore;
+use crate::object_body::{EtagHasher, read_all};
 
 /// A bucket of objects: opaque, of any size up to 5 TiB.
 ///
@@ -42,7 +42,7 @@ use crate::object_body::{Fingerprint, read_all};
 /// it to its end.
 #[derive(Clone)]
 pub struct Bucket {
-    objects: Objects<ClientItems>,
+    objects: ObjectStore<ClientItemStore>,
     name: String,
 }
 
@@ -52,33 +52,38 @@ const PART_BYTES: u64 = 64 << 20;
 /// Sizes of parts are multiples of this.
 const MIB: u64 = 1 << 20;
 
-type Outcome<T> = Result<T, ObjectError<ClientError>>;
+type ObjectResult<T> = Result<T, ObjectError<ClientError>>;
 
 impl Bucket {
-    pub(crate) fn new(objects: Objects<ClientItems>, name: String) -> Self {
+    pub(crate) fn new(objects: ObjectStore<ClientItemStore>, name: String) -> Self {
         Self { objects, name }
     }
 
     /// Makes the bucket.
-    pub async fn create(&self) -> Outcome<()> {
+    pub async fn create(&self) -> ObjectResult<()> {
         self.objects.create_bucket(&self.name()?).await
     }
 
     /// Deletes the bucket, which must be empty.
-    pub async fn delete(&self) -> Outcome<()> {
+    pub async fn delete(&self) -> ObjectResult<()> {
         self.objects.delete_bucket(&self.name()?).await
     }
 
     /// Stores an object, in the place of one that has the name. The content may have any length; 8 MiB of it are in
     /// memory at once.
-    pub async fn put(&self, name: &str, content: impl Source) -> Outcome<Info> {
-        self.put_as(name, Labels::default(), content).await
+    pub async fn put(&self, name: &str, content: impl ByteSource) -> ObjectResult<ObjectInfo> {
+        self.put_with_labels(name, ObjectLabels::default(), content).await
     }
 
     /// The same, with a content type and whatever else is to be known of it.
-    pub async fn put_as(&self, name: &str, labels: Labels, content: impl Source) -> Outcome<Info> {
-        let (bucket, name, seen) = (self.name()?, ObjectName::new(name)?, Fingerprint::default());
-        self.objects.put((&bucket, &name), labels, seen.note(content), || Ok(seen.etag(1))).await
+    pub async fn put_with_labels(
+        &self,
+        name: &str,
+        labels: ObjectLabels,
+        content: impl ByteSource,
+    ) -> ObjectResult<ObjectInfo> {
+        let (bucket, name, hasher) = (self.name()?, ObjectName::new(name)?, EtagHasher::default());
+        self.objects.put((&bucket, &name), labels, hasher.wrap(content), || Ok(hasher.etag(1))).await
     }
 
     /// Stores a file. A large one is sent in parts, and goes on where it was interrupted; `progress` is told how many
@@ -86,120 +91,121 @@ impl Bucket {
     pub async fn put_file(
         &self,
         name: &str,
-        labels: Labels,
+        labels: ObjectLabels,
         file: &Path,
         progress: impl Fn(u64) + Send + Sync + Clone + 'static,
-    ) -> Outcome<Info> {
+    ) -> ObjectResult<ObjectInfo> {
         let size = tokio::fs::metadata(file).await.map_err(ObjectError::Source)?.len();
         if size > OBJECT_BYTES_MAX {
             return Err(ObjectError::TooLarge);
         }
         if size <= PART_BYTES {
-            let (content, done) = (part_of(file, 0..size).await?, Counter::from(0, progress));
-            return self.put_as(name, labels, content.inspect_ok(move |bytes| done.add(bytes))).await;
+            let (content, counter) = (read_file_range(file, 0..size).await?, ProgressCounter::new(0, progress));
+            return self.put_with_labels(name, labels, content.inspect_ok(move |bytes| counter.add(bytes))).await;
         }
         let (bucket, name) = (self.name()?, ObjectName::new(name)?);
         let part_bytes = size.div_ceil(u64::from(PARTS_MAX)).next_multiple_of(MIB).max(PART_BYTES);
-        let mark = format!("{size} bytes in parts of {part_bytes}");
-        let (upload, there) = self.resume(&bucket, &name, labels, &mark).await?;
-        let (mut chosen, mut begin) = (Vec::new(), 0);
-        while begin < size {
-            let number = u16::try_from(begin / part_bytes + 1).unwrap_or(u16::MAX);
-            let range = begin..(begin + part_bytes).min(size);
-            let etag = match there.iter().find(|part| part.number == number) {
+        let resume_tag = format!("{size} bytes in parts of {part_bytes}");
+        let (upload, uploaded) = self.resume_or_start_upload(&bucket, &name, labels, &resume_tag).await?;
+        let (mut completed, mut offset) = (Vec::new(), 0);
+        while offset < size {
+            let number = u16::try_from(offset / part_bytes + 1).unwrap_or(u16::MAX);
+            let range = offset..(offset + part_bytes).min(size);
+            let etag = match uploaded.iter().find(|part| part.number == number) {
                 // The file may have changed since.
-                Some(part) if fingerprint(file, range.clone()).await? == part.etag => part.etag.clone(),
+                Some(part) if file_range_etag(file, range.clone()).await? == part.etag => part.etag.clone(),
                 _ => {
-                    let (seen, done) = (Fingerprint::default(), Counter::from(begin, progress.clone()));
-                    let content = part_of(file, range.clone()).await?.inspect_ok(move |bytes| done.add(bytes));
-                    let etag = || Ok(seen.etag(1));
-                    self.objects.put_part((&bucket, &name, upload), number, seen.note(content), etag).await?.etag
+                    let (hasher, counter) = (EtagHasher::default(), ProgressCounter::new(offset, progress.clone()));
+                    let content =
+                        read_file_range(file, range.clone()).await?.inspect_ok(move |bytes| counter.add(bytes));
+                    let etag = || Ok(hasher.etag(1));
+                    self.objects.put_part((&bucket, &name, upload), number, hasher.wrap(content), etag).await?.etag
                 }
             };
-            chosen.push(Chosen { number, etag: Some(etag) });
-            begin = range.end;
-            progress(begin);
+            completed.push(PartSelection { number, etag: Some(etag) });
+            offset = range.end;
+            progress(offset);
         }
-        self.objects.complete((&bucket, &name, upload), &chosen, |parts| Ok(etag_of(parts))).await
+        self.objects.complete((&bucket, &name, upload), &completed, |parts| Ok(multipart_etag(parts))).await
     }
 
     /// An upload of this file that was interrupted, with the parts that have arrived, or a new one.
-    async fn resume(
+    async fn resume_or_start_upload(
         &self,
         bucket: &BucketName,
         name: &ObjectName,
-        labels: Labels,
-        mark: &str,
-    ) -> Outcome<(u128, Vec<ListedPart>)> {
+        labels: ObjectLabels,
+        resume_tag: &str,
+    ) -> ObjectResult<(u128, Vec<ListedPart>)> {
         let uploads = self.objects.uploads(bucket).await?;
-        let ours = uploads.iter().filter(|upload| upload.name == name.as_str() && upload.mark == mark);
-        let same = ours.filter(|upload| upload.in_parts.as_ref() == Some(&labels));
+        let ours = uploads.iter().filter(|upload| upload.name == name.as_str() && upload.resume_key == resume_tag);
+        let same = ours.filter(|upload| upload.multipart.as_ref() == Some(&labels));
         match same.max_by_key(|upload| upload.touched) {
             Some(upload) => Ok((upload.id, self.objects.parts(bucket, name, upload.id).await?)),
-            None => Ok((self.objects.begin((bucket, name), labels, mark).await?, Vec::new())),
+            None => Ok((self.objects.create_upload((bucket, name), labels, resume_tag).await?, Vec::new())),
         }
     }
 
     /// Finds an object. What is read of it belongs to this one, whatever takes its place.
-    pub async fn open(&self, name: &str) -> Outcome<Object<ClientItems>> {
+    pub async fn open(&self, name: &str) -> ObjectResult<Object<ClientItemStore>> {
         self.objects.open(&self.name()?, &ObjectName::new(name)?).await
     }
 
     /// Deletes an object. False when there was none.
-    pub async fn remove(&self, name: &str) -> Outcome<bool> {
+    pub async fn remove(&self, name: &str) -> ObjectResult<bool> {
         self.objects.delete(&self.name()?, &ObjectName::new(name)?).await
     }
 
     /// A page of the objects, by name.
-    pub async fn list(&self, selection: &ObjectSelection) -> Outcome<Listing> {
+    pub async fn list(&self, selection: &ListOptions) -> ObjectResult<ObjectListing> {
         self.objects.list(&self.name()?, selection).await
     }
 
-    fn name(&self) -> Outcome<BucketName> {
+    fn name(&self) -> ObjectResult<BucketName> {
         Ok(BucketName::new(&self.name)?)
     }
 }
 
 /// Bytes that have passed.
-struct Counter<F> {
+struct ProgressCounter<F> {
     count: std::sync::atomic::AtomicU64,
-    tell: F,
+    callback: F,
 }
 
-impl<F: Fn(u64)> Counter<F> {
-    const fn from(begin: u64, tell: F) -> Self {
-        Self { count: std::sync::atomic::AtomicU64::new(begin), tell }
+impl<F: Fn(u64)> ProgressCounter<F> {
+    const fn new(offset: u64, callback: F) -> Self {
+        Self { count: std::sync::atomic::AtomicU64::new(offset), callback }
     }
 
     fn add(&self, bytes: &Bytes) {
-        let more = bytes.len() as u64;
-        (self.tell)(self.count.fetch_add(more, std::sync::atomic::Ordering::Relaxed) + more);
+        let len = bytes.len() as u64;
+        (self.callback)(self.count.fetch_add(len, std::sync::atomic::Ordering::Relaxed) + len);
     }
 }
 
-async fn part_of(
+async fn read_file_range(
     file: &Path,
     range: Range<u64>,
-) -> Outcome<impl Stream<Item = io::Result<Bytes>> + Send + Unpin + use<>> {
+) -> ObjectResult<impl Stream<Item = io::Result<Bytes>> + Send + Unpin + use<>> {
     let mut file = File::open(file).await.map_err(ObjectError::Source)?;
     file.seek(SeekFrom::Start(range.start)).await.map_err(ObjectError::Source)?;
     Ok(read_all(file.take(range.end - range.start)))
 }
 
 /// What a part's ETag would be.
-async fn fingerprint(file: &Path, range: Range<u64>) -> Outcome<String> {
-    let (seen, mut content) = (Fingerprint::default(), part_of(file, range).await?);
+async fn file_range_etag(file: &Path, range: Range<u64>) -> ObjectResult<String> {
+    let (hasher, mut content) = (EtagHasher::default(), read_file_range(file, range).await?);
     while let Some(bytes) = content.try_next().await.map_err(ObjectError::Source)? {
-        seen.add(&bytes);
+        hasher.update(&bytes);
     }
-    Ok(seen.etag(1))
+    Ok(hasher.etag(1))
 }
 
 /// The ETag of an object by those of its parts.
-fn etag_of(parts: &[ListedPart]) -> String {
-    let whole = Fingerprint::default();
+fn multipart_etag(parts: &[ListedPart]) -> String {
+    let hasher = EtagHasher::default();
     for part in parts {
-        whole.add(part.etag.as_bytes());
+        hasher.update(part.etag.as_bytes());
     }
-    whole.etag(parts.len())
+    hasher.etag(parts.len())
 }

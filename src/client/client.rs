@@ -4,26 +4,26 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_model::objects::Objects;
+use quorate_model::objects::ObjectStore;
 use quorate_protocol::types::{Address, AddressError, TableName, WriteId};
-use quorate_protocol::wire::{NodeStatus, ViewReply, Want};
+use quorate_protocol::wire::{NodeStatus, ViewReply, WriteMode};
 
-use crate::admin::Control;
+use crate::admin::AdminClient;
 use crate::batch::Batch;
 use crate::bucket::Bucket;
 use crate::error::ClientError;
-use crate::item_store::ClientItems;
+use crate::item_store::ClientItemStore;
 use crate::options::{ClientOptions, Quorums};
 use crate::range::Range;
 use crate::record::Record;
 use crate::request::{Get, Put};
 use crate::scan::Scan;
-use crate::set::Values;
-use crate::shared::Shared;
+use crate::set::ValueSet;
+use crate::shared::ClientInner;
 
 /// A client of one cluster. Cheap to clone; clones share connections, which end when the last clone is dropped.
 #[derive(Clone)]
-pub struct Client(pub(crate) Arc<Shared>);
+pub struct Client(pub(crate) Arc<ClientInner>);
 
 impl Client {
     /// Learns the view from the first of the given nodes that answers.
@@ -31,7 +31,7 @@ impl Client {
     /// Must be called on a tokio runtime of any flavour, with time and IO; it drives the client's connections, so it
     /// has to run as long as the client is used. Requests may be made on other runtimes.
     pub async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
-        Ok(Self(Arc::new(Shared::connect(options).await?)))
+        Ok(Self(Arc::new(ClientInner::connect(options).await?)))
     }
 
     /// Reads an item.
@@ -40,14 +40,14 @@ impl Client {
     }
 
     /// Writes an item. Without a context the value replaces what a quorum shows; with the context of a read it replaces
-    /// what that read saw; [`Put::beside`] replaces nothing. Two writes that race are both kept, as siblings.
+    /// what that read saw; [`Put::sibling`] replaces nothing. Two writes that race are both kept, as siblings.
     pub fn put(&self, address: Address, value: impl Into<Bytes>) -> Put<'_> {
-        Put::new(&self.0, address, Want::Replace, value.into())
+        Put::new(&self.0, address, WriteMode::Replace, value.into())
     }
 
     /// Deletes what the context has seen; without a context, what a quorum holds when the delete arrives.
     pub fn delete(&self, address: Address) -> Put<'_> {
-        Put::new(&self.0, address, Want::DeleteSeen, Bytes::new())
+        Put::new(&self.0, address, WriteMode::DeleteCurrent, Bytes::new())
     }
 
     /// Reads and writes many items side by side.
@@ -67,8 +67,8 @@ impl Client {
     ///
     /// # Errors
     /// No table has this name, or no item this key.
-    pub fn values(&self, table: Bytes, key: Bytes) -> Result<Values, AddressError> {
-        Values::new(&self.0, table, key)
+    pub fn values(&self, table: Bytes, key: Bytes) -> Result<ValueSet, AddressError> {
+        ValueSet::new(&self.0, table, key)
     }
 
     /// An item with named attributes, each of which is changed by itself.
@@ -84,8 +84,8 @@ impl Client {
 
     /// Buckets and objects as a whole: listing and making buckets, and objects that come in parts.
     #[must_use]
-    pub fn objects(&self) -> Objects<ClientItems> {
-        Objects::new(ClientItems::of_objects(&self.0))
+    pub fn objects(&self) -> ObjectStore<ClientItemStore> {
+        ObjectStore::new(ClientItemStore::for_objects(&self.0))
     }
 
     /// Lists the addresses of a table, or of all.
@@ -118,12 +118,12 @@ impl Client {
         let view = self.view();
         let member = view.roster.members().iter().find(|member| member.name == node || member.id.to_string() == node);
         let member = member.ok_or_else(|| ClientError::NoSuchNode(node.to_owned()))?;
-        self.control(member.address).await?.status().await
+        self.admin(member.address).await?.status().await
     }
 
     /// A session with the control endpoint at an address, from this client's port.
-    pub async fn control(&self, address: SocketAddr) -> Result<Control, ClientError> {
-        Control::dial_with(self.0.dialer.clone(), address, self.0.timeouts.connect).await
+    pub async fn admin(&self, address: SocketAddr) -> Result<AdminClient, ClientError> {
+        AdminClient::connect_with(self.0.dialer.clone(), address, self.0.timeouts.connect).await
     }
 
     /// Learns the view anew. Done by itself when a node answers that the client is behind.

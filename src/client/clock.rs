@@ -6,7 +6,7 @@ use quorate_protocol::types::WallTime;
 
 /// Now. A clock before 1970 says 1970.
 #[must_use]
-pub fn wall_now() -> WallTime {
+pub fn wall_clock_now() -> WallTime {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     WallTime::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

@@ -14,54 +14,54 @@ use quorate_protocol::types::{Address, NodeId, PartitionId};
 use quorate_protocol::wire::{Header, ViewReply};
 use tokio::sync::Notify;
 
-use crate::connection::Line;
+use crate::connection::NodeConnection;
 use crate::dialer::Dialer;
-use crate::node::{Node, Reach};
+use crate::node::{Reachability, RemoteNode};
 
 /// A client's map of its cluster.
-pub(crate) struct Map {
+pub(crate) struct ClusterMap {
     pub(crate) view: ViewReply,
     layout: Layout,
     /// As the roster has them: all members, by rising id.
-    nodes: Vec<Arc<Node>>,
+    nodes: Vec<Arc<RemoteNode>>,
     /// As [`Layout::nodes`] has them: those that may own partitions.
-    owning: Vec<Arc<Node>>,
-    /// Of each partition, which owners pass requests on, as [`Slots`], below when that was learned, in seconds.
-    relays: Vec<AtomicU64>,
-    drawn_at: Instant,
+    layout_nodes: Vec<Arc<RemoteNode>>,
+    /// Of each partition, which owners pass requests on, as [`OwnerSet`], below when that was learned, in seconds.
+    forwarding: Vec<AtomicU64>,
+    created_at: Instant,
 }
 
 /// An owner that has passed a request on is asked after the others for so long: by then it may have taken over.
-const RELAYS_FOR: Duration = Duration::from_secs(10);
+const FORWARDING_PENALTY: Duration = Duration::from_secs(10);
 
 /// Some of a partition's owners, by their place in the layout's order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Slots(u8);
+pub(crate) struct OwnerSet(u8);
 
 const _: () = assert!(REPLICAS_MAX <= 8, "a slot is a bit of a byte");
 
-impl Slots {
-    pub(crate) const fn add(&mut self, slot: usize) {
+impl OwnerSet {
+    pub(crate) const fn insert(&mut self, slot: usize) {
         self.0 |= 1 << slot;
     }
 
-    pub(crate) const fn has(self, slot: usize) -> bool {
+    pub(crate) const fn contains(self, slot: usize) -> bool {
         self.0 & (1 << slot) != 0
     }
 }
 
 /// Who was tried.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Tried {
-    owners: Slots,
+pub(crate) struct TriedNodes {
+    owners: OwnerSet,
     /// Nodes that are no owners. Mostly none, so it allocates nothing.
     others: Vec<NodeId>,
 }
 
-impl Tried {
+impl TriedNodes {
     pub(crate) fn add(&mut self, candidate: &Candidate) {
         match candidate.slot {
-            Some(slot) => self.owners.add(slot),
+            Some(slot) => self.owners.insert(slot),
             None => self.others.push(candidate.node.id),
         }
     }
@@ -77,37 +77,37 @@ impl Tried {
 
 /// Who may be asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Whom {
+pub(crate) enum NodeScope {
     /// Owners, and when none of them can be reached, any other node: it passes the request on, or stands in.
-    Anybody,
+    AnyNode,
     /// Owners only: one of them has answered already, and others could only ask it again.
     Owners,
 }
 
 /// Whom to ask.
-pub(crate) enum Pick {
+pub(crate) enum NodeChoice {
     /// Somebody who can be asked now.
-    Ask(Candidate),
+    Ready(Candidate),
     /// Nobody yet, but one that is being connected.
-    Soon,
+    Connecting,
     /// All others are down, or were tried.
-    Nobody,
+    Exhausted,
 }
 
 /// A node that can be asked.
 pub(crate) struct Candidate {
     /// Its place among the owners, if it is one.
     pub(crate) slot: Option<usize>,
-    pub(crate) node: Arc<Node>,
-    pub(crate) line: Arc<Line>,
+    pub(crate) node: Arc<RemoteNode>,
+    pub(crate) connection: Arc<NodeConnection>,
 }
 
 /// Nodes beside the owners that are being connected at once on behalf of one request.
-const OPENED_AT_ONCE: usize = 2;
+const CONNECTING_MAX: usize = 2;
 
-impl Map {
+impl ClusterMap {
     /// The map that a view and the layout it names draw. `old` lends its nodes.
-    pub(crate) fn draw(
+    pub(crate) fn new(
         view: ViewReply,
         layout: Layout,
         old: Option<&Self>,
@@ -116,50 +116,50 @@ impl Map {
     ) -> Self {
         let node = |member: &Member| match old.and_then(|old| old.node(member.id)) {
             Some(node) if node.address == member.address && node.name == member.name => node.clone(),
-            _ => Node::new(member, dialer.clone(), changed.clone()),
+            _ => RemoteNode::new(member, dialer.clone(), changed.clone()),
         };
         let nodes: Vec<_> = view.roster.members().iter().map(node).collect();
-        let is_owning = |node: &&Arc<Node>| layout.nodes().binary_search(&node.id).is_ok();
-        let owning: Vec<_> = nodes.iter().filter(is_owning).cloned().collect();
-        assert!(owning.len() == layout.nodes().len(), "a layout is refused that names a node which is no member");
-        let relays = layout.partitions().map(|_| AtomicU64::new(0)).collect();
-        Self { view, layout, nodes, owning, relays, drawn_at: Instant::now() }
+        let in_layout = |node: &&Arc<RemoteNode>| layout.nodes().binary_search(&node.id).is_ok();
+        let layout_nodes: Vec<_> = nodes.iter().filter(in_layout).cloned().collect();
+        assert!(layout_nodes.len() == layout.nodes().len(), "a layout is refused that names a node which is no member");
+        let forwarding = layout.partitions().map(|_| AtomicU64::new(0)).collect();
+        Self { view, layout, nodes, layout_nodes, forwarding, created_at: Instant::now() }
     }
 
     /// An owner's answer came from somebody else.
-    pub(crate) fn note_relayed(&self, partition: PartitionId, slot: usize) {
-        let Some(kept) = self.relays.get(partition.as_index()) else { return };
-        let mut slots = self.relaying(partition);
-        slots.add(slot);
-        kept.store(self.drawn_at.elapsed().as_secs() << u8::BITS | u64::from(slots.0), Ordering::Relaxed);
+    pub(crate) fn record_forwarded(&self, partition: PartitionId, slot: usize) {
+        let Some(entry) = self.forwarding.get(partition.as_index()) else { return };
+        let mut slots = self.forwarding_owners(partition);
+        slots.insert(slot);
+        entry.store(self.created_at.elapsed().as_secs() << u8::BITS | u64::from(slots.0), Ordering::Relaxed);
     }
 
     /// The owners of a partition that passed requests on a short time ago.
-    fn relaying(&self, partition: PartitionId) -> Slots {
-        let kept = self.relays.get(partition.as_index()).map_or(0, |kept| kept.load(Ordering::Relaxed));
+    fn forwarding_owners(&self, partition: PartitionId) -> OwnerSet {
+        let entry = self.forwarding.get(partition.as_index()).map_or(0, |entry| entry.load(Ordering::Relaxed));
         // Nearly always: nothing moves, and no clock is read.
-        if kept == 0 {
-            return Slots::default();
+        if entry == 0 {
+            return OwnerSet::default();
         }
-        let [slots, ..] = kept.to_le_bytes();
-        let age = self.drawn_at.elapsed().saturating_sub(Duration::from_secs(kept >> u8::BITS));
-        if age < RELAYS_FOR { Slots(slots) } else { Slots::default() }
+        let [slots, ..] = entry.to_le_bytes();
+        let age = self.created_at.elapsed().saturating_sub(Duration::from_secs(entry >> u8::BITS));
+        if age < FORWARDING_PENALTY { OwnerSet(slots) } else { OwnerSet::default() }
     }
 
     pub(crate) const fn ring(&self) -> &Layout {
         &self.layout
     }
 
-    pub(crate) const fn layout(&self) -> LayoutId {
+    pub(crate) const fn layout_id(&self) -> LayoutId {
         self.layout.id()
     }
 
-    pub(crate) fn node(&self, id: NodeId) -> Option<&Arc<Node>> {
+    pub(crate) fn node(&self, id: NodeId) -> Option<&Arc<RemoteNode>> {
         let at = self.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
         self.nodes.get(at)
     }
 
-    pub(crate) fn nodes(&self) -> &[Arc<Node>] {
+    pub(crate) fn nodes(&self) -> &[Arc<RemoteNode>] {
         &self.nodes
     }
 
@@ -168,14 +168,14 @@ impl Map {
     }
 
     /// A partition's owners in the layout's order, with their slots.
-    pub(crate) fn owners(&self, partition: PartitionId) -> impl Iterator<Item = (usize, &Arc<Node>)> {
+    pub(crate) fn owners(&self, partition: PartitionId) -> impl Iterator<Item = (usize, &Arc<RemoteNode>)> {
         let indices = self.layout.owner_indices(partition).iter().enumerate();
-        indices.filter_map(|(slot, index)| Some((slot, self.owning.get(usize::from(*index))?)))
+        indices.filter_map(|(slot, index)| Some((slot, self.layout_nodes.get(usize::from(*index))?)))
     }
 
     /// Owners of each partition.
     pub(crate) fn replicas(&self) -> usize {
-        self.layout.crew_size()
+        self.layout.replica_set_size()
     }
 
     /// Whom to ask next for a partition, of those that were not tried.
@@ -184,69 +184,69 @@ impl Map {
     /// spreading is needed; and as long as everyone asks the same owner for a key, that owner coordinates its writes,
     /// which keeps the key's version vector short and its item in one cache. When no owner can be reached, the others
     /// are asked in the order in which they would stand in. A suspect comes last, whatever it is.
-    pub(crate) fn pick(&self, partition: PartitionId, tried: &Tried, whom: Whom) -> Pick {
+    pub(crate) fn pick(&self, partition: PartitionId, tried: &TriedNodes, scope: NodeScope) -> NodeChoice {
         let mut suspect = None;
-        let relaying = self.relaying(partition);
-        for (slot, node) in self.owners(partition).filter(|(slot, _)| !tried.owners.has(*slot)) {
-            match node.reach(partition) {
-                Reach::Up(line) => {
-                    let suspicious = line.is_suspect() || relaying.has(slot);
-                    let candidate = Candidate { slot: Some(slot), node: node.clone(), line };
+        let forwarding = self.forwarding_owners(partition);
+        for (slot, node) in self.owners(partition).filter(|(slot, _)| !tried.owners.contains(*slot)) {
+            match node.reachability(partition) {
+                Reachability::Up(connection) => {
+                    let suspicious = connection.is_suspect() || forwarding.contains(slot);
+                    let candidate = Candidate { slot: Some(slot), node: node.clone(), connection };
                     if !suspicious {
-                        return Pick::Ask(candidate);
+                        return NodeChoice::Ready(candidate);
                     }
                     suspect.get_or_insert(candidate);
                 }
                 // Others are not even connected to while this one may still come.
-                Reach::Soon if suspect.is_none() => return Pick::Soon,
-                Reach::Soon | Reach::Down => {}
+                Reachability::Connecting if suspect.is_none() => return NodeChoice::Connecting,
+                Reachability::Connecting | Reachability::Down => {}
             }
         }
-        if whom == Whom::Owners {
-            return suspect.map_or(Pick::Nobody, Pick::Ask);
+        if scope == NodeScope::Owners {
+            return suspect.map_or(NodeChoice::Exhausted, NodeChoice::Ready);
         }
-        let mut coming = 0;
-        for node in self.others(partition).filter(|node| !tried.others.contains(&node.id)) {
-            match node.reach(partition) {
-                Reach::Up(line) => {
-                    let suspicious = line.is_suspect();
-                    let candidate = Candidate { slot: None, node: node.clone(), line };
+        let mut connecting = 0;
+        for node in self.fallbacks(partition).filter(|node| !tried.others.contains(&node.id)) {
+            match node.reachability(partition) {
+                Reachability::Up(connection) => {
+                    let suspicious = connection.is_suspect();
+                    let candidate = Candidate { slot: None, node: node.clone(), connection };
                     if !suspicious {
-                        return Pick::Ask(candidate);
+                        return NodeChoice::Ready(candidate);
                     }
                     suspect.get_or_insert(candidate);
                 }
-                Reach::Soon => coming += 1,
-                Reach::Down => {}
+                Reachability::Connecting => connecting += 1,
+                Reachability::Down => {}
             }
-            if coming == OPENED_AT_ONCE {
+            if connecting == CONNECTING_MAX {
                 break;
             }
         }
         match suspect {
-            _ if coming > 0 => Pick::Soon,
-            Some(candidate) => Pick::Ask(candidate),
-            None => Pick::Nobody,
+            _ if connecting > 0 => NodeChoice::Connecting,
+            Some(candidate) => NodeChoice::Ready(candidate),
+            None => NodeChoice::Exhausted,
         }
     }
 
     /// The nodes that are no owners of a partition, in the order in which they stand in for owners.
-    fn others(&self, partition: PartitionId) -> impl Iterator<Item = &Arc<Node>> {
+    fn fallbacks(&self, partition: PartitionId) -> impl Iterator<Item = &Arc<RemoteNode>> {
         PreferenceList::of(&self.layout, partition).fallbacks.into_iter().filter_map(|id| self.node(id))
     }
 
     /// How many nodes may still be asked.
-    pub(crate) fn untried(&self, tried: &Tried, whom: Whom) -> usize {
-        let all = match whom {
-            Whom::Anybody => self.nodes.len(),
-            Whom::Owners => self.replicas() + tried.others.len(),
+    pub(crate) fn untried(&self, tried: &TriedNodes, scope: NodeScope) -> usize {
+        let all = match scope {
+            NodeScope::AnyNode => self.nodes.len(),
+            NodeScope::Owners => self.replicas() + tried.others.len(),
         };
         all.saturating_sub(tried.len())
     }
 
     /// Whether an answer shows that there is a layout this map does not know.
-    pub(crate) const fn is_behind(&self, header: &Header) -> bool {
+    pub(crate) const fn is_stale(&self, header: &Header) -> bool {
         let known = self.layout.id();
-        header.layout_number != 0 && header.layout_number >= known.number() && !header.names(known)
+        header.layout_number != 0 && header.layout_number >= known.number() && !header.has_layout(known)
     }
 }

@@ -5,17 +5,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_pki::tls::quic_client_config;
-use quorate_pki::{Credentials, Expected, TlsError};
+use quorate_pki::{Credentials, ExpectedNode, TlsError};
 use quorate_protocol::types::{BootGeneration, DiskId};
 use quorate_protocol::wire::{Hello, PROTOCOL_VERSION};
-use quorate_transport::{BindError, CloseCode, Offload, Purpose, Session, Tally, Terms};
+use quorate_transport::{
+    BindError, CloseCode, ConnectionPurpose, SegmentationOffload, Session, SessionOptions, TransportStats,
+};
 use tokio::runtime::Handle;
 
 use crate::error::ClientError;
 
 /// How long the ends of connections may take to leave when the client is closed. They are not waited for beyond it:
 /// nodes find out by themselves.
-const CLOSING: Duration = Duration::from_millis(20);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Makes connections. Shared by all lines of one client.
 pub(crate) struct Dialer {
@@ -23,7 +25,7 @@ pub(crate) struct Dialer {
     /// The runtime that drives the ports and the lines, whatever thread asks.
     runtime: Handle,
     endpoints: Mutex<Endpoints>,
-    pub(crate) tally: Arc<Tally>,
+    pub(crate) stats: Arc<TransportStats>,
 }
 
 /// One UDP port for each kind of address, opened when it is first needed.
@@ -36,8 +38,8 @@ struct Endpoints {
 impl Dialer {
     /// Must be called on a tokio runtime.
     pub(crate) fn new(credentials: Credentials) -> Self {
-        let (endpoints, tally) = (Mutex::default(), Arc::default());
-        Self { credentials, runtime: Handle::current(), endpoints, tally }
+        let (endpoints, stats) = (Mutex::default(), Arc::default());
+        Self { credentials, runtime: Handle::current(), endpoints, stats }
     }
 
     pub(crate) const fn runtime(&self) -> &Handle {
@@ -58,9 +60,13 @@ impl Dialer {
         Ok(slot.insert(quorate_transport::bind((any, 0).into(), None, None)?).clone())
     }
 
-    pub(crate) fn config(&self, expected: Expected, purpose: Purpose) -> Result<quinn::ClientConfig, TlsError> {
+    pub(crate) fn config(
+        &self,
+        expected: ExpectedNode,
+        purpose: ConnectionPurpose,
+    ) -> Result<quinn::ClientConfig, TlsError> {
         let crypto = quic_client_config(&self.credentials, expected)?;
-        Ok(quorate_transport::client_config(crypto, purpose, Offload::On))
+        Ok(quorate_transport::client_config(crypto, purpose, SegmentationOffload::On))
     }
 
     /// What a client says first.
@@ -82,9 +88,9 @@ impl Dialer {
     /// A session with the control endpoint at an address, whichever node of the cluster it is.
     pub(crate) async fn dial(&self, address: SocketAddr, deadline: Duration) -> Result<Session, ClientError> {
         let endpoint = self.endpoint(address)?;
-        let config = self.config(Expected::AnyNode, Purpose::Control)?;
-        let terms = Terms { purpose: Purpose::Control, deadline };
-        let connected = quorate_transport::connect(&endpoint, config, address, None, &self.hello(), terms).await;
+        let config = self.config(ExpectedNode::AnyNode, ConnectionPurpose::Control)?;
+        let options = SessionOptions { purpose: ConnectionPurpose::Control, handshake_timeout: deadline };
+        let connected = quorate_transport::connect(&endpoint, config, address, None, &self.hello(), options).await;
         connected.map_err(|source| ClientError::Session { address, source })
     }
 
@@ -95,7 +101,7 @@ impl Dialer {
         for endpoint in open {
             endpoint.close(CloseCode::Done.as_var_int(), b"");
             // Not idle within that time: a node does not acknowledge, and that is its own affair.
-            tokio::time::timeout(CLOSING, endpoint.wait_idle()).await.unwrap_or_default();
+            tokio::time::timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.unwrap_or_default();
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_model::records::RecordError;
 use quorate_model::row::CellError;
 use quorate_pki::TlsError;
-use quorate_protocol::ring::{CharterError, LayoutError};
+use quorate_protocol::ring::{LayoutError, MetadataError};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
 use quorate_protocol::types::{ExpiryError, WriteId};
 use quorate_protocol::version::Dot;
@@ -27,8 +27,8 @@ pub enum ClientError {
     #[error("there is no node to connect to; name the control address of at least one")]
     NoNodes,
     /// None of the given nodes told the view of its cluster. Nothing changed; retry when one of them runs.
-    #[error("no node answers: {}", listed(.tried))]
-    NoAnswer { tried: Vec<(SocketAddr, String)> },
+    #[error("no node answers: {}", format_attempts(.tried))]
+    Unreachable { tried: Vec<(SocketAddr, String)> },
     /// One node could not be reached, or not be believed. Nothing was sent.
     #[error("cannot reach {address}: {source}")]
     Session { address: SocketAddr, source: SessionError },
@@ -37,16 +37,16 @@ pub enum ClientError {
     Layout { address: SocketAddr, source: LayoutError },
     /// What the node says of the cluster cannot be followed. Whose fault: the node's; its program may be newer.
     #[error("the node at {address} has a charter that this program cannot follow: {source}")]
-    Charter { address: SocketAddr, source: CharterError },
+    Metadata { address: SocketAddr, source: MetadataError },
     /// A node refused the request, or did not get as far as was asked. For a write, `failure.stored` says which copies
     /// exist all the same; a retry with the same write id drives the same write on.
     #[error("{node}: {failure}")]
-    Refused { node: String, failure: Failure },
+    Rejected { node: String, failure: Failure },
     /// No answer in time, whoever was asked. A write may have happened: retry with the same write id.
     #[error(
-        "no answer to {what} within {} ms, in {attempts} attempts: {last}{}", timeout.as_millis(), surfacing(*write_id)
+        "no answer to {what} within {} ms, in {attempts} attempts: {last}{}", timeout.as_millis(), retry_advice(*write_id)
     )]
-    Unanswered {
+    NoResponse {
         what: &'static str,
         timeout: Duration,
         /// How often it was sent.
@@ -88,7 +88,7 @@ impl ClientError {
     #[must_use]
     pub const fn code(&self) -> Option<FailureCode> {
         match self {
-            Self::Refused { failure, .. } => Some(failure.code),
+            Self::Rejected { failure, .. } => Some(failure.code),
             _ => None,
         }
     }
@@ -100,11 +100,11 @@ impl ClientError {
     }
 }
 
-fn listed(tried: &[(SocketAddr, String)]) -> String {
+fn format_attempts(tried: &[(SocketAddr, String)]) -> String {
     let lines: Vec<String> = tried.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
     lines.join("; ")
 }
 
-fn surfacing(write_id: Option<WriteId>) -> String {
+fn retry_advice(write_id: Option<WriteId>) -> String {
     write_id.map_or_else(String::new, |id| format!("; the write may still surface; retry it with write id {id}"))
 }

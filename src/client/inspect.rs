@@ -8,20 +8,20 @@ use std::sync::Arc;
 
 use quorate_protocol::ring::{KeyHash, PreferenceList};
 use quorate_protocol::types::{Address, NodeId, PartitionId};
-use quorate_protocol::version::{ConflictPolicy, Dot, Head, Siblings};
-use quorate_protocol::wire::{InspectReply, InspectRequest, Inspected, Kind};
+use quorate_protocol::version::{ConflictPolicy, Dot, ItemHeader, Siblings};
+use quorate_protocol::wire::{InspectReply, InspectRequest, InspectResult, Kind};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::cluster_map::Map;
-use crate::connection::Line;
+use crate::cluster_map::ClusterMap;
+use crate::connection::NodeConnection;
 use crate::error::ClientError;
-use crate::node::Node;
+use crate::node::RemoteNode;
 
 /// Fallbacks that are asked, the first of the list: they are who stands in for owners.
-pub const FALLBACKS_ASKED: usize = 8;
+pub const FALLBACKS_QUERIED: usize = 8;
 
 /// An item, as the nodes of its preference list hold it.
 #[derive(Debug)]
@@ -31,14 +31,14 @@ pub struct Inspection {
     /// The partition of that.
     pub partition: PartitionId,
     /// The nodes that were asked, in the order of the preference list.
-    pub replicas: Vec<Replica>,
+    pub replicas: Vec<InspectedReplica>,
     /// Further fallbacks, which were not.
-    pub not_asked: Vec<String>,
+    pub not_queried: Vec<String>,
 }
 
 /// A node of the preference list.
 #[derive(Debug)]
-pub struct Replica {
+pub struct InspectedReplica {
     /// Its id.
     pub node: NodeId,
     /// Its label on the roster.
@@ -46,14 +46,14 @@ pub struct Replica {
     /// It owns the partition; else it may keep hints for owners.
     pub primary: bool,
     /// What it says, or why it says nothing.
-    pub answer: Result<Account, String>,
+    pub report: Result<ReplicaReport, String>,
 }
 
 /// What a node says of its copy.
 #[derive(Debug)]
-pub struct Account {
+pub struct ReplicaReport {
     /// What it holds.
-    pub holding: Holding,
+    pub contents: ReplicaContents,
     /// It may have lost acknowledged writes: its copy does not count toward R.
     pub unverified: bool,
     /// These are hints that it keeps for owners, joined.
@@ -62,7 +62,7 @@ pub struct Account {
 
 /// What a node holds of an item.
 #[derive(Debug)]
-pub enum Holding {
+pub enum ReplicaContents {
     /// Versions, their values left out, and the bytes of each value in the versions' order.
     Item(Siblings, Vec<usize>),
     /// It has no copy.
@@ -73,16 +73,16 @@ pub enum Holding {
 
 /// How a copy differs from all that is known of the item.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Behind {
+pub struct ReplicaLag {
     /// Versions that it has not heard of.
-    pub lacks: Vec<Dot>,
+    pub missing: Vec<Dot>,
     /// Versions that it has, and that another node knows to be replaced.
     pub replaced: Vec<Dot>,
     /// It knows of fewer replaced versions; what it shows is the same.
-    pub past: bool,
+    pub stale_vector: bool,
 }
 
-impl Behind {
+impl ReplicaLag {
     /// Whether there is any difference.
     #[must_use]
     pub fn is_behind(&self) -> bool {
@@ -95,7 +95,7 @@ impl Inspection {
     #[must_use]
     pub fn join(&self) -> Siblings {
         let mut join = Siblings::default();
-        for item in self.replicas.iter().filter_map(Replica::item) {
+        for item in self.replicas.iter().filter_map(InspectedReplica::item) {
             // Whatever the table does with concurrent versions: a copy that is the join as the table makes it is this
             // join too, for its vector covers what it dropped.
             join.join(item, ConflictPolicy::Siblings);
@@ -104,61 +104,61 @@ impl Inspection {
     }
 }
 
-impl Replica {
+impl InspectedReplica {
     fn item(&self) -> Option<&Siblings> {
-        match self.answer.as_ref().ok()?.holding {
-            Holding::Item(ref item, _) => Some(item),
-            Holding::Absent | Holding::Unreadable(_) => None,
+        match self.report.as_ref().ok()?.contents {
+            ReplicaContents::Item(ref item, _) => Some(item),
+            ReplicaContents::Absent | ReplicaContents::Unreadable(_) => None,
         }
     }
 
     /// How an owner's copy differs from the join; none when that cannot be said, or is not its business.
     #[must_use]
-    pub fn behind(&self, join: &Siblings) -> Option<Behind> {
+    pub fn lag(&self, join: &Siblings) -> Option<ReplicaLag> {
         let absent = Siblings::default();
-        let item = match &self.answer.as_ref().ok().filter(|_| self.primary)?.holding {
-            Holding::Item(item, _) => item,
-            Holding::Absent => &absent,
-            Holding::Unreadable(_) => return None,
+        let item = match &self.report.as_ref().ok().filter(|_| self.primary)?.contents {
+            ReplicaContents::Item(item, _) => item,
+            ReplicaContents::Absent => &absent,
+            ReplicaContents::Unreadable(_) => return None,
         };
         let dots = |item: &Siblings| item.versions().iter().map(|version| version.dot).collect::<BTreeSet<_>>();
         let (ours, all) = (dots(item), dots(join));
-        let lacks: Vec<Dot> = all.difference(&ours).copied().collect();
+        let missing: Vec<Dot> = all.difference(&ours).copied().collect();
         let replaced: Vec<Dot> = ours.difference(&all).copied().collect();
-        let past = lacks.is_empty() && replaced.is_empty() && item.context() != join.context();
-        Some(Behind { lacks, replaced, past })
+        let stale_vector = missing.is_empty() && replaced.is_empty() && item.context() != join.context();
+        Some(ReplicaLag { missing, replaced, stale_vector })
     }
 }
 
 impl Client {
-    /// Asks the owners of an item, and the first [`FALLBACKS_ASKED`] fallbacks, what they hold of it; or one node only,
+    /// Asks the owners of an item, and the first [`FALLBACKS_QUERIED`] fallbacks, what they hold of it; or one node only,
     /// by name or id. A node that does not answer within the request's timeout is told of, and no error.
     pub async fn inspect(&self, address: &Address, only: Option<&str>) -> Result<Inspection, ClientError> {
         let map = self.0.map();
         let partition = map.partition_of(address);
         let hash = KeyHash::of(address, map.view.parameters.hash_seed);
-        let (asked, not_asked) = candidates(&map, partition, only)?;
+        let (queried, not_queried) = candidates(&map, partition, only)?;
         let deadline = Instant::now() + self.0.timeouts.request;
-        let mut asking = JoinSet::new();
-        for (place, (node, primary)) in asked.into_iter().enumerate() {
+        let mut tasks = JoinSet::new();
+        for (index, (node, primary)) in queried.into_iter().enumerate() {
             let (map, changed) = (map.clone(), self.0.changed.clone());
             let request = InspectRequest { address: address.clone() };
-            asking.spawn(async move {
-                let answer = ask(&map, &node, &changed, partition, &request, deadline).await;
-                (place, Replica { node: node.id, name: node.name.clone(), primary, answer })
+            tasks.spawn(async move {
+                let report = query_replica(&map, &node, &changed, partition, &request, deadline).await;
+                (index, InspectedReplica { node: node.id, name: node.name.clone(), primary, report })
             });
         }
-        let mut replicas = asking.join_all().await;
-        replicas.sort_by_key(|(place, _)| *place);
+        let mut replicas = tasks.join_all().await;
+        replicas.sort_by_key(|(index, _)| *index);
         let replicas = replicas.into_iter().map(|(_, replica)| replica).collect();
-        Ok(Inspection { hash, partition, replicas, not_asked })
+        Ok(Inspection { hash, partition, replicas, not_queried })
     }
 }
 
-type Candidates = (Vec<(Arc<Node>, bool)>, Vec<String>);
+type Candidates = (Vec<(Arc<RemoteNode>, bool)>, Vec<String>);
 
 /// Whom to ask, each with whether it is an owner, and the names of the fallbacks beyond.
-fn candidates(map: &Map, partition: PartitionId, only: Option<&str>) -> Result<Candidates, ClientError> {
+fn candidates(map: &ClusterMap, partition: PartitionId, only: Option<&str>) -> Result<Candidates, ClientError> {
     let PreferenceList { primaries, fallbacks } = PreferenceList::of(map.ring(), partition);
     let all = primaries.iter().map(|id| (*id, true)).chain(fallbacks.iter().map(|id| (*id, false)));
     let mut nodes: Vec<_> = all.filter_map(|(id, primary)| Some((map.node(id)?.clone(), primary))).collect();
@@ -169,56 +169,56 @@ fn candidates(map: &Map, partition: PartitionId, only: Option<&str>) -> Result<C
         }
         return Ok((nodes, Vec::new()));
     }
-    let beyond = nodes.split_off(nodes.len().min(primaries.len() + FALLBACKS_ASKED));
-    Ok((nodes, beyond.iter().map(|(node, _)| node.name.clone()).collect()))
+    let rest = nodes.split_off(nodes.len().min(primaries.len() + FALLBACKS_QUERIED));
+    Ok((nodes, rest.iter().map(|(node, _)| node.name.clone()).collect()))
 }
 
 /// One node's account, or why there is none.
-async fn ask(
-    map: &Map,
-    node: &Arc<Node>,
+async fn query_replica(
+    map: &ClusterMap,
+    node: &Arc<RemoteNode>,
     changed: &Notify,
     partition: PartitionId,
     request: &InspectRequest,
     deadline: Instant,
-) -> Result<Account, String> {
-    let line = up(node, changed, partition, deadline).await?;
-    let frame = line.call(Kind::Inspect, map.layout(), request, deadline).await;
+) -> Result<ReplicaReport, String> {
+    let connection = wait_for_connection(node, changed, partition, deadline).await?;
+    let frame = connection.call(Kind::Inspect, map.layout_id(), request, deadline).await;
     let frame = frame.map_err(|error| error.to_string())?;
     let malformed = |error: &dyn std::fmt::Display| format!("its answer cannot be understood: {error}");
     if frame.kind() != Some(Kind::InspectReply) {
         return Err(malformed(&format_args!("a frame of kind {}", frame.header.kind)));
     }
-    let InspectReply { found, unverified, hinted } =
+    let InspectReply { result: found, unverified, hinted } =
         InspectReply::decode(frame.body).map_err(|error| malformed(&error))?;
-    let holding = match found {
-        Inspected::Absent => Holding::Absent,
-        Inspected::Unreadable(reason) => Holding::Unreadable(reason),
-        Inspected::Head(bytes) => {
-            let head = Head::decode(&bytes).map_err(|error| malformed(&error))?;
-            let lengths = Head::value_lengths(&bytes).map_err(|error| malformed(&error))?;
-            Holding::Item(head.into_parts().0, lengths)
+    let contents = match found {
+        InspectResult::Absent => ReplicaContents::Absent,
+        InspectResult::Unreadable(reason) => ReplicaContents::Unreadable(reason),
+        InspectResult::Header(bytes) => {
+            let header = ItemHeader::decode(&bytes).map_err(|error| malformed(&error))?;
+            let lengths = ItemHeader::value_lengths(&bytes).map_err(|error| malformed(&error))?;
+            ReplicaContents::Item(header.into_parts().0, lengths)
         }
     };
-    Ok(Account { holding, unverified, hinted })
+    Ok(ReplicaReport { contents, unverified, hinted })
 }
 
 /// The line to the shard that has the partition, once it is up.
-async fn up(
-    node: &Arc<Node>,
+async fn wait_for_connection(
+    node: &Arc<RemoteNode>,
     changed: &Notify,
     partition: PartitionId,
     deadline: Instant,
-) -> Result<Arc<Line>, String> {
+) -> Result<Arc<NodeConnection>, String> {
     loop {
         let mut change = std::pin::pin!(changed.notified());
         // From here on no change is missed, the one between the look and the wait included.
         change.as_mut().enable();
-        if let Some(line) = node.line(partition).filter(|line| line.is_up()) {
-            return Ok(line);
+        if let Some(connection) = node.connection(partition).filter(|connection| connection.is_up()) {
+            return Ok(connection);
         }
         if tokio::time::timeout_at(deadline, change).await.is_err() {
-            let reason = node.reason(partition);
+            let reason = node.down_reason(partition);
             let prefix = format!("{}: ", node.name);
             return Err(reason.strip_prefix(&prefix).unwrap_or(&reason).to_owned());
         }
@@ -229,7 +229,7 @@ async fn up(
 mod tests {
     use bytes::Bytes;
     use quorate_protocol::types::{ActorId, Expiry, Hlc, WriteId};
-    use quorate_protocol::version::{Context, Version};
+    use quorate_protocol::version::{CausalContext, Version};
 
     use super::*;
 
@@ -237,7 +237,7 @@ mod tests {
         Dot::new(ActorId::new(7), counter)
     }
 
-    fn put(item: &mut Siblings, counter: u64, seen: &Context) {
+    fn put(item: &mut Siblings, counter: u64, seen: &CausalContext) {
         let (dot, write_id) = (dot(counter), WriteId::new(counter.into()));
         let version = Version {
             dot,
@@ -245,48 +245,48 @@ mod tests {
             write_id,
             tombstone: false,
             expires_at: Expiry::NEVER,
-            seen: 0,
-            turned: false,
+            context_hash: 0,
+            policy_flipped: false,
             checksum: 0,
             value: Bytes::new(),
         };
         item.put(seen, version, ConflictPolicy::Siblings);
     }
 
-    fn replica(primary: bool, holding: Holding) -> Replica {
-        let answer = Ok(Account { holding, unverified: false, hinted: !primary });
-        Replica { node: NodeId::new(1), name: "n1".to_owned(), primary, answer }
+    fn replica(primary: bool, contents: ReplicaContents) -> InspectedReplica {
+        let report = Ok(ReplicaReport { contents, unverified: false, hinted: !primary });
+        InspectedReplica { node: NodeId::new(1), name: "n1".to_owned(), primary, report }
     }
 
-    fn held(item: &Siblings) -> Holding {
-        Holding::Item(item.clone(), vec![0; item.versions().len()])
+    fn contents_of(item: &Siblings) -> ReplicaContents {
+        ReplicaContents::Item(item.clone(), vec![0; item.versions().len()])
     }
 
     #[test]
     fn copies_are_compared_with_the_join_of_all() {
         let mut old = Siblings::default();
-        put(&mut old, 1, &Context::default());
+        put(&mut old, 1, &CausalContext::default());
         let mut both = old.clone();
-        put(&mut both, 2, &Context::default());
+        put(&mut both, 2, &CausalContext::default());
         let mut newest = both.clone();
-        put(&mut newest, 3, &Context::of(&both));
+        put(&mut newest, 3, &CausalContext::of(&both));
         let replicas = vec![
-            replica(true, held(&newest)),
-            replica(true, held(&both)),
-            replica(true, Holding::Absent),
-            replica(true, Holding::Unreadable("rot".to_owned())),
-            replica(false, held(&old)),
+            replica(true, contents_of(&newest)),
+            replica(true, contents_of(&both)),
+            replica(true, ReplicaContents::Absent),
+            replica(true, ReplicaContents::Unreadable("rot".to_owned())),
+            replica(false, contents_of(&old)),
         ];
         let hash = KeyHash::from_bits(1);
-        let seen = Inspection { hash, partition: PartitionId::new(0), replicas, not_asked: Vec::new() };
+        let seen = Inspection { hash, partition: PartitionId::new(0), replicas, not_queried: Vec::new() };
         let join = seen.join();
         assert_eq!(join, newest);
-        let found: Vec<_> = seen.replicas.iter().map(|replica| replica.behind(&join)).collect();
-        let behind = |lacks: &[u64], replaced: &[u64]| {
+        let found: Vec<_> = seen.replicas.iter().map(|replica| replica.lag(&join)).collect();
+        let behind = |missing: &[u64], replaced: &[u64]| {
             let dots = |counters: &[u64]| counters.iter().map(|counter| dot(*counter)).collect();
-            Some(Behind { lacks: dots(lacks), replaced: dots(replaced), past: false })
+            Some(ReplicaLag { missing: dots(missing), replaced: dots(replaced), stale_vector: false })
         };
         assert_eq!(found, [behind(&[], &[]), behind(&[3], &[1, 2]), behind(&[3], &[]), None, None]);
-        assert!(!found[0].as_ref().is_some_and(Behind::is_behind));
+        assert!(!found[0].as_ref().is_some_and(ReplicaLag::is_behind));
     }
 }

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::item_store::{Items, TimedItems, leave_out_damaged};
+use quorate_model::item_store::{ItemStore, TimedItemStore, drop_corrupt_items};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest};
 use tokio::time::{Instant, sleep};
 
-use crate::clock::wall_now;
+use crate::clock::wall_clock_now;
 use crate::error::ClientError;
-use crate::request::{checked, write};
-use crate::retry::{Errand, Message, back_off};
-use crate::shared::Shared;
+use crate::request::{verify_checksums, write};
+use crate::retry::{RequestSpec, RetryingRequest, retry_delay};
+use crate::shared::ClientInner;
 
 /// Time for each request for objects with its retries. An object has many, and one that fails costs all that came
 /// before it; so there is time for a node to restart.
@@ -21,68 +21,68 @@ const OBJECTS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The items of the cluster as a client reaches them.
 #[derive(Clone)]
-pub struct ClientItems {
-    shared: Arc<Shared>,
+pub struct ClientItemStore {
+    shared: Arc<ClientInner>,
     /// As in [`Put::as_model`](crate::Put::as_model).
     by_model: bool,
     /// Time for each request with its retries ..
-    each: Duration,
+    request_timeout: Duration,
     /// .. and for all of them.
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
-impl ClientItems {
+impl ClientItemStore {
     /// With so much time for each request.
-    pub(crate) fn new(shared: &Arc<Shared>, each: Duration) -> Self {
-        Self { shared: shared.clone(), by_model: false, each, until: None }
+    pub(crate) fn new(shared: &Arc<ClientInner>, request_timeout: Duration) -> Self {
+        Self { shared: shared.clone(), by_model: false, request_timeout, deadline: None }
     }
 
     /// With so much time for all requests together.
-    pub(crate) fn for_all(shared: &Arc<Shared>, time: Duration) -> Self {
-        Self { until: Some(Instant::now() + time), ..Self::new(shared, time) }
+    pub(crate) fn with_total_timeout(shared: &Arc<ClientInner>, timeout: Duration) -> Self {
+        Self { deadline: Some(Instant::now() + timeout), ..Self::new(shared, timeout) }
     }
 
     /// With the tables that belong to objects.
-    pub(crate) fn of_objects(shared: &Arc<Shared>) -> Self {
+    pub(crate) fn for_objects(shared: &Arc<ClientInner>) -> Self {
         Self { by_model: true, ..Self::new(shared, OBJECTS_TIMEOUT) }
     }
 
-    fn left(&self) -> Duration {
-        let until = self.until.map(|until| until.saturating_duration_since(Instant::now()));
-        until.map_or(self.each, |left| left.min(self.each))
+    fn next_timeout(&self) -> Duration {
+        let until = self.deadline.map(|until| until.saturating_duration_since(Instant::now()));
+        until.map_or(self.request_timeout, |remaining| remaining.min(self.request_timeout))
     }
 }
 
-impl Items for ClientItems {
+impl ItemStore for ClientItemStore {
     type Error = ClientError;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, ClientError> {
-        let errand = Errand::new(&self.shared, &request.address, Kind::Get, None, self.left());
-        let message = Message {
+        let retrying = RetryingRequest::new(&self.shared, &request.address, Kind::Get, None, self.next_timeout());
+        let spec = RequestSpec {
             body: &request,
-            reply: Kind::GetReply,
-            read: |body: Bytes| checked(GetReply::decode(body)?, &request.address),
+            reply_kind: Kind::GetReply,
+            decode: |body: Bytes| verify_checksums(GetReply::decode(body)?, &request.address),
         };
-        errand.run(message).await
+        retrying.run(spec).await
     }
 
     /// Writes an item, and writes it again until the time is over, as long as that may help: what a model has read and
     /// put together for it would be lost.
     async fn put(&self, request: PutRequest) -> Result<PutReply, ClientError> {
-        let deadline = Instant::now() + self.left();
+        let deadline = Instant::now() + self.next_timeout();
         let mut rounds = 0;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let error = match write(&self.shared, &request, self.by_model, left).await {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let error = match write(&self.shared, &request, self.by_model, remaining).await {
                 Ok(written) => return Ok(written),
                 Err(error) => error,
             };
             rounds += 1;
-            let hint = match &error {
-                ClientError::Refused { failure, .. } if failure.code.is_retryable() => failure.retry_after_ms,
+            let retry_after_ms = match &error {
+                ClientError::Rejected { failure, .. } if failure.code.is_retryable() => failure.retry_after_ms,
                 _ => return Err(error),
             };
-            let wait = back_off(rounds, Duration::from_millis(hint.into()));
+            let wait = retry_delay(rounds, Duration::from_millis(retry_after_ms.into()));
             if Instant::now() + wait >= deadline {
                 return Err(error);
             }
@@ -91,15 +91,18 @@ impl Items for ClientItems {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, ClientError> {
-        let errand = Errand::new(&self.shared, &request.first, Kind::Range, None, self.left());
-        let message =
-            Message { body: &request, reply: Kind::RangeReply, read: |body: Bytes| Ok(RangeReply::decode(body)?) };
-        let mut reply = errand.run(message).await?;
-        leave_out_damaged(&request, &mut reply);
+        let retrying = RetryingRequest::new(&self.shared, &request.first, Kind::Range, None, self.next_timeout());
+        let spec = RequestSpec {
+            body: &request,
+            reply_kind: Kind::RangeReply,
+            decode: |body: Bytes| Ok(RangeReply::decode(body)?),
+        };
+        let mut reply = retrying.run(spec).await?;
+        drop_corrupt_items(&request, &mut reply);
         Ok(reply)
     }
 
-    fn is_crowded(error: &ClientError) -> bool {
+    fn is_too_many_siblings(error: &ClientError) -> bool {
         error.code() == Some(FailureCode::TooLarge)
     }
 
@@ -108,25 +111,25 @@ impl Items for ClientItems {
     }
 
     fn now(&self) -> WallTime {
-        wall_now()
+        wall_clock_now()
     }
 
-    fn draw(&self) -> u128 {
+    fn random_id(&self) -> u128 {
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes).expect("a kernel that has booted has entropy");
         u128::from_be_bytes(bytes)
     }
 }
 
-impl TimedItems for ClientItems {
-    fn within(&self, time: Duration) -> Self {
-        Self { each: time.min(self.each), ..self.clone() }
+impl TimedItemStore for ClientItemStore {
+    fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { request_timeout: timeout.min(self.request_timeout), ..self.clone() }
     }
 
-    fn is_out_of_reach(error: &ClientError) -> bool {
+    fn is_unavailable(error: &ClientError) -> bool {
         match error {
-            ClientError::Refused { failure, .. } => failure.code.is_retryable(),
-            ClientError::Unanswered { .. } => true,
+            ClientError::Rejected { failure, .. } => failure.code.is_retryable(),
+            ClientError::NoResponse { .. } => true,
             _ => false,
         }
     }

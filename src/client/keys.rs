@@ -15,7 +15,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 
 /// Keys that are looked at at once.
-const AT_ONCE: usize = 32;
+const CONCURRENCY_MAX: usize = 32;
 
 /// Some keys of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Client {
         after: Option<&KeysCursor>,
         limit: usize,
     ) -> Result<KeysPage, ClientError> {
-        self.keys_beginning(table, &[], after, limit).await
+        self.keys_with_prefix(table, &[], after, limit).await
     }
 
     /// The same of keys that begin so. They lie in the order of their hashes, so that all keys of the table are listed
@@ -46,7 +46,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::keys`].
-    pub async fn keys_beginning(
+    pub async fn keys_with_prefix(
         &self,
         table: &TableName,
         prefix: &[u8],
@@ -60,13 +60,13 @@ impl Client {
             }
             scan.skip_key(last);
         }
-        let (mut keys, mut looking) = (Vec::new(), VecDeque::<(Address, JoinHandle<_>)>::new());
-        let mut is_listed = false;
+        let (mut keys, mut pending) = (Vec::new(), VecDeque::<(Address, JoinHandle<_>)>::new());
+        let mut scan_done = false;
         let mut last = None;
         loop {
-            while !is_listed && looking.len() < AT_ONCE && keys.len() + looking.len() < limit {
+            while !scan_done && pending.len() < CONCURRENCY_MAX && keys.len() + pending.len() < limit {
                 let Some(found) = scan.next().await? else {
-                    is_listed = true;
+                    scan_done = true;
                     break;
                 };
                 scan.skip_key(&found);
@@ -75,15 +75,15 @@ impl Client {
                 }
                 let (client, table, key) = (self.clone(), found.table().as_bytes().clone(), found.key().clone());
                 let Ok(first) = Address::new(table, key, Bytes::new()) else { continue };
-                looking.push_back((first.clone(), tokio::spawn(async move { client.has_items(first).await })));
+                pending.push_back((first.clone(), tokio::spawn(async move { client.has_items(first).await })));
             }
-            let Some((address, look)) = looking.pop_front() else { break };
-            if look.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))? {
+            let Some((address, task)) = pending.pop_front() else { break };
+            if task.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))? {
                 keys.push(address.key().clone());
             }
             last = Some(address);
         }
-        let next = last.filter(|_| !is_listed).map(KeysCursor::behind);
+        let next = last.filter(|_| !scan_done).map(KeysCursor::after);
         Ok(KeysPage { keys, next })
     }
 

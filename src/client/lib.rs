@@ -45,7 +45,7 @@
 //!   Whoever changes a value should hand in the context of the read that it comes from.
 //! - A read may have several values: siblings, written concurrently. Merge them as your data wants it, and write the
 //!   result with the read's context. A table can be made last-writer-wins instead.
-//! - [`ClientError::Unanswered`] and a refusal with `QuorumNotMet` do not mean that a write has not happened. Send it
+//! - [`ClientError::NoResponse`] and a refusal with `QuorumNotMet` do not mean that a write has not happened. Send it
 //!   again with the same write id ([`Put::write_id`]); it is the same write then, and never doubles.
 //! - [`Context`] is a token for one item. Keep it next to the value that it came with.
 //!
@@ -100,18 +100,18 @@ mod tables;
 pub mod test_util;
 mod versions;
 
-pub use admin::Control;
-pub use batch::{Answer, Batch, Request};
+pub use admin::AdminClient;
+pub use batch::{Batch, BatchRequest, BatchResponse};
 pub use bucket::Bucket;
 pub use client::Client;
-pub use clock::wall_now;
+pub use clock::wall_clock_now;
 pub use error::ClientError;
-pub use item_store::ClientItems;
+pub use item_store::ClientItemStore;
 pub use keys::KeysPage;
 pub use object_body::read_all;
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
 pub use quorate_model::records::{Attributes, RecordError};
-pub use quorate_model::row::{Cell, CellError, Column, Family, Selection, Timestamp};
+pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};
 pub use quorate_protocol::replica::KeysCursor;
 pub use quorate_protocol::wire::{Cursor, CursorError};
 pub use range::{Page, Range, RangeItem};
@@ -119,9 +119,9 @@ pub use record::Record;
 pub use request::{Get, Put};
 pub use row::{CellPut, Cells, CellsPage, Row};
 pub use scan::Scan;
-pub use set::{Match, Values};
-pub use tables::{Changed, Extent, TableKeeper};
-pub use versions::{Context, Value, Versions, Written};
+pub use set::{SetEntry, ValueSet};
+pub use tables::{TableAdmin, TableChangeResult, TableSize};
+pub use versions::{Context, Value, Versions, WriteResult};
 
 #[cfg(test)]
 mod tests;

@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::item_store::{ItemsPage, Terms, read_page};
+use quorate_model::item_store::{ItemsPage, QuorumOptions, read_page};
 use quorate_protocol::types::{Address, Strictness};
 use quorate_protocol::wire::{Cursor, RangeRequest};
 
 use crate::error::ClientError;
-use crate::item_store::ClientItems;
-use crate::request::take_unchecked;
-use crate::shared::Shared;
+use crate::item_store::ClientItemStore;
+use crate::request::to_versions_unchecked;
+use crate::shared::ClientInner;
 use crate::versions::Versions;
 
 /// A range that is not read yet: by default the first 100 items, from the sort key that was named on.
 #[must_use = "a request does nothing until it is sent"]
 pub struct Range<'a> {
-    shared: &'a Arc<Shared>,
+    shared: &'a Arc<ClientInner>,
     request: RangeRequest,
     after: Option<Cursor>,
     timeout: Duration,
@@ -42,8 +42,8 @@ pub struct Page {
 }
 
 impl<'a> Range<'a> {
-    pub(crate) fn new(shared: &'a Arc<Shared>, first: Address) -> Self {
-        let Terms { r, strictness, .. } = shared.terms();
+    pub(crate) fn new(shared: &'a Arc<ClientInner>, first: Address) -> Self {
+        let QuorumOptions { r, strictness, .. } = shared.quorum_options();
         let request = RangeRequest { r, strictness, ..RangeRequest::from(first) };
         Self { shared, request, after: None, timeout: shared.timeouts.request }
     }
@@ -109,8 +109,8 @@ impl<'a> Range<'a> {
             Some(cursor) => request.after(cursor).map_err(ClientError::Cursor)?,
             None => request,
         };
-        let ItemsPage { items, reach } = read_page(&ClientItems::new(shared, timeout), request).await?;
-        let item = |(sort, got)| RangeItem { sort, versions: take_unchecked(got) };
-        Ok(Page { items: items.into_iter().map(item).collect(), next: reach.map(Cursor::behind) })
+        let ItemsPage { items, last_key: reach } = read_page(&ClientItemStore::new(shared, timeout), request).await?;
+        let item = |(sort, reply)| RangeItem { sort, versions: to_versions_unchecked(reply) };
+        Ok(Page { items: items.into_iter().map(item).collect(), next: reach.map(Cursor::after) })
     }
 }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::item_store::{Items as _, Terms};
-use quorate_model::records::{Attributes, Changes};
+use quorate_model::item_store::{ItemStore as _, QuorumOptions};
+use quorate_model::records::{Attributes, RecordUpdate};
 use quorate_protocol::types::{Address, Strictness};
 
 use crate::error::ClientError;
-use crate::item_store::ClientItems;
-use crate::shared::Shared;
-use crate::versions::Written;
+use crate::item_store::ClientItemStore;
+use crate::shared::ClientInner;
+use crate::versions::WriteResult;
 
 /// A record, and what is to be done with it.
 ///
@@ -31,18 +31,18 @@ use crate::versions::Written;
 /// In a table where the last write wins only one of two such changes stays.
 #[must_use = "a record does nothing until it is read or sent"]
 pub struct Record<'a> {
-    shared: &'a Arc<Shared>,
+    shared: &'a Arc<ClientInner>,
     address: Address,
-    changes: Changes,
-    terms: Terms,
+    changes: RecordUpdate,
+    options: QuorumOptions,
     ttl: Option<Duration>,
     timeout: Duration,
 }
 
 impl<'a> Record<'a> {
-    pub(crate) fn new(shared: &'a Arc<Shared>, address: Address) -> Self {
-        let (terms, timeout) = (shared.terms(), shared.timeouts.request);
-        Self { shared, address, changes: Changes::default(), terms, ttl: None, timeout }
+    pub(crate) fn new(shared: &'a Arc<ClientInner>, address: Address) -> Self {
+        let (options, timeout) = (shared.quorum_options(), shared.timeouts.request);
+        Self { shared, address, changes: RecordUpdate::default(), options, ttl: None, timeout }
     }
 
     /// Gives an attribute a value.
@@ -58,20 +58,20 @@ impl<'a> Record<'a> {
     }
 
     /// What is set is all that the record has from then on. Only a write like this is one that reads nothing.
-    pub const fn whole(mut self) -> Self {
-        self.changes.whole = true;
+    pub const fn replace_all(mut self) -> Self {
+        self.changes.replace = true;
         self
     }
 
     /// How many replicas must answer when the record is read, 1 to N.
     pub const fn r(mut self, replicas: u8) -> Self {
-        self.terms.r = replicas;
+        self.options.r = replicas;
         self
     }
 
     /// How many copies must be stored, 1 to N.
     pub const fn w(mut self, copies: u8) -> Self {
-        self.terms.w = copies;
+        self.options.w = copies;
         self
     }
 
@@ -84,7 +84,7 @@ impl<'a> Record<'a> {
 
     /// Only owners count. An update whose record cannot be read fails, where it would otherwise stand beside it.
     pub const fn strict(mut self) -> Self {
-        self.terms.strictness = Strictness::Strict;
+        self.options.strictness = Strictness::Strict;
         self
     }
 
@@ -97,16 +97,16 @@ impl<'a> Record<'a> {
     /// Reads the record. None when there is none; one without attributes is one. [`Attributes::expires_at`] says until
     /// when there is one.
     pub async fn get(self) -> Result<Option<Attributes>, ClientError> {
-        let read = ClientItems::new(self.shared, self.timeout).get(self.terms.get(self.address)).await?;
+        let read = ClientItemStore::new(self.shared, self.timeout).get(self.options.get(self.address)).await?;
         Ok(if read.versions.is_empty() { None } else { Some(Attributes::read(&read.versions)?) })
     }
 
     /// Reads the record, changes it and writes it over what was read; and writes it again, until its time is over, as
     /// long as that may help. A change that was not acknowledged may still surface; to send it anew does no harm.
-    pub async fn send(self) -> Result<Written, ClientError> {
-        let Self { shared, address, changes, terms, ttl, timeout } = self;
-        let items = ClientItems::for_all(shared, timeout);
+    pub async fn send(self) -> Result<WriteResult, ClientError> {
+        let Self { shared, address, changes, options, ttl, timeout } = self;
+        let items = ClientItemStore::with_total_timeout(shared, timeout);
         let at = (address, shared.next_write_id());
-        changes.write(&items, at, terms, ttl, timeout).await.map(Written::of)
+        changes.write(&items, at, options, ttl, timeout).await.map(WriteResult::from_reply)
     }
 }

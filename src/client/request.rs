@@ -7,25 +7,25 @@ use bytes::Bytes;
 use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WallTime, WriteId};
 use quorate_protocol::version::{Version, checksum};
-use quorate_protocol::wire::{Body, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, Want};
+use quorate_protocol::wire::{Body, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, WriteMode};
 
-use crate::clock::wall_now;
-use crate::connection::Asked;
+use crate::clock::wall_clock_now;
+use crate::connection::RequestKind;
 use crate::error::ClientError;
-use crate::retry::{Errand, Message, Useless};
-use crate::shared::Shared;
-use crate::versions::{Context, Value, Versions, Written};
+use crate::retry::{RequestSpec, RetryableFailure, RetryingRequest};
+use crate::shared::ClientInner;
+use crate::versions::{Context, Value, Versions, WriteResult};
 
 /// A read that is not sent yet.
 #[must_use = "a request does nothing until it is sent"]
 pub struct Get<'a> {
-    shared: &'a Arc<Shared>,
+    shared: &'a Arc<ClientInner>,
     request: GetRequest,
     timeout: Duration,
 }
 
 impl<'a> Get<'a> {
-    pub(crate) fn new(shared: &'a Arc<Shared>, address: Address) -> Self {
+    pub(crate) fn new(shared: &'a Arc<ClientInner>, address: Address) -> Self {
         let quorums = shared.quorums;
         let request = GetRequest { address, r: quorums.read.unwrap_or(0), strictness: quorums.strictness };
         Self { shared, request, timeout: shared.timeouts.request }
@@ -59,38 +59,38 @@ impl<'a> Get<'a> {
     /// Reads the item.
     pub async fn send(self) -> Result<Versions, ClientError> {
         let Self { shared, request, timeout } = self;
-        let errand = Errand::new(shared, &request.address, Kind::Get, None, timeout);
-        let message = Message {
+        let retrying = RetryingRequest::new(shared, &request.address, Kind::Get, None, timeout);
+        let spec = RequestSpec {
             body: &request,
-            reply: Kind::GetReply,
-            read: |body: Bytes| take(GetReply::decode(body)?, &request.address),
+            reply_kind: Kind::GetReply,
+            decode: |body: Bytes| to_versions(GetReply::decode(body)?, &request.address),
         };
-        errand.run(message).await
+        retrying.run(spec).await
     }
 }
 
 /// Takes versions that are checked, or have no values to be checked.
-pub(crate) fn take_unchecked(reply: GetReply) -> Versions {
+pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
     let value = |Version { dot, hlc, write_id, value, expires_at, .. }| Value {
         bytes: value,
         dot,
         write_id,
-        written_at: hlc.wall(),
+        written_at: hlc.wall_time(),
         hlc,
-        expires_at: expires_at.moment(),
+        expires_at: expires_at.time(),
     };
     Versions { context: Context::from_token(reply.token), values: reply.versions.into_iter().map(value).collect() }
 }
 
 /// Checks every version end to end.
-pub(crate) fn take(reply: GetReply, address: &Address) -> Result<Versions, Useless> {
-    checked(reply, address).map(take_unchecked)
+pub(crate) fn to_versions(reply: GetReply, address: &Address) -> Result<Versions, RetryableFailure> {
+    verify_checksums(reply, address).map(to_versions_unchecked)
 }
 
 /// The reply, when every version is what was once written.
-pub(crate) fn checked(reply: GetReply, address: &Address) -> Result<GetReply, Useless> {
-    match reply.versions.iter().find(|version| !version.is_intact(address)) {
-        Some(damaged) => Err(Useless::Corrupt(damaged.dot)),
+pub(crate) fn verify_checksums(reply: GetReply, address: &Address) -> Result<GetReply, RetryableFailure> {
+    match reply.versions.iter().find(|version| !version.has_valid_checksum(address)) {
+        Some(corrupt) => Err(RetryableFailure::Corrupt(corrupt.dot)),
         None => Ok(reply),
     }
 }
@@ -98,45 +98,45 @@ pub(crate) fn checked(reply: GetReply, address: &Address) -> Result<GetReply, Us
 /// A write or a delete that is not sent yet.
 #[must_use = "a request does nothing until it is sent"]
 pub struct Put<'a> {
-    shared: &'a Arc<Shared>,
+    shared: &'a Arc<ClientInner>,
     address: Address,
-    want: Want,
+    want: WriteMode,
     value: Bytes,
     token: Bytes,
     w: u8,
     strictness: Strictness,
     write_id: Option<WriteId>,
     by_model: bool,
-    lives: Lives,
+    ttl: Ttl,
     timeout: Duration,
 }
 
 /// How long a value is to live.
 #[derive(Debug, Clone, Copy)]
-enum Lives {
+enum Ttl {
     /// As its table says: for ever, unless that has a time of its own.
-    AsItsTable,
+    TableDefault,
     /// For so long from the moment on that it is sent.
     For(Duration),
     /// The value ends at this moment.
     Until(WallTime),
     /// For ever, also where its table has a time of its own.
-    ForEver,
+    Forever,
 }
 
-impl Lives {
+impl Ttl {
     fn expiry(self) -> Result<Expiry, ExpiryError> {
         match self {
-            Self::AsItsTable => Ok(Expiry::NEVER),
-            Self::For(ttl) => Expiry::after(ttl, wall_now()),
-            Self::Until(end) => Expiry::until(end, wall_now()),
-            Self::ForEver => Ok(Expiry::NEVER_AT_ALL),
+            Self::TableDefault => Ok(Expiry::NEVER),
+            Self::For(ttl) => Expiry::after(ttl, wall_clock_now()),
+            Self::Until(end) => Expiry::until(end, wall_clock_now()),
+            Self::Forever => Ok(Expiry::EXPLICIT_NEVER),
         }
     }
 }
 
 impl<'a> Put<'a> {
-    pub(crate) fn new(shared: &'a Arc<Shared>, address: Address, want: Want, value: Bytes) -> Self {
+    pub(crate) fn new(shared: &'a Arc<ClientInner>, address: Address, want: WriteMode, value: Bytes) -> Self {
         let quorums = shared.quorums;
         Self {
             shared,
@@ -148,7 +148,7 @@ impl<'a> Put<'a> {
             strictness: quorums.strictness,
             write_id: None,
             by_model: false,
-            lives: Lives::AsItsTable,
+            ttl: Ttl::TableDefault,
             timeout: shared.timeouts.request,
         }
     }
@@ -157,17 +157,17 @@ impl<'a> Put<'a> {
     pub fn context(mut self, context: &Context) -> Self {
         self.token = context.as_token().clone();
         if !context.is_none() {
-            self.want = if self.want.is_delete() { Want::Delete } else { Want::Value };
+            self.want = if self.want.is_delete() { WriteMode::Delete } else { WriteMode::Put };
         }
         self
     }
 
     /// Replaces nothing: the value stands beside what is there, as a sibling, for somebody who merges them. A delete
     /// stays one.
-    pub fn beside(mut self) -> Self {
+    pub fn sibling(mut self) -> Self {
         self.token = Bytes::new();
         if !self.want.is_delete() {
-            self.want = Want::Value;
+            self.want = WriteMode::Put;
         }
         self
     }
@@ -206,19 +206,19 @@ impl<'a> Put<'a> {
     /// The value is over after this time, 1 ms to ten years, counted from the sending by this machine's clock: no
     /// read shows it from then on. Whoever replaces it says anew how long that lives.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.lives = Lives::For(ttl);
+        self.ttl = Ttl::For(ttl);
         self
     }
 
     /// The value is over at this moment: what a read has said of one that is written again ([`Value::expires_at`]).
     pub const fn expires_at(mut self, end: WallTime) -> Self {
-        self.lives = Lives::Until(end);
+        self.ttl = Ttl::Until(end);
         self
     }
 
     /// The value lives until it is replaced or deleted, also where its table gives values a time.
-    pub const fn for_ever(mut self) -> Self {
-        self.lives = Lives::ForEver;
+    pub const fn no_expiry(mut self) -> Self {
+        self.ttl = Ttl::Forever;
         self
     }
 
@@ -229,19 +229,19 @@ impl<'a> Put<'a> {
     }
 
     /// Writes the item.
-    pub async fn send(self) -> Result<Written, ClientError> {
+    pub async fn send(self) -> Result<WriteResult, ClientError> {
         let (shared, timeout, by_model) = (self.shared, self.timeout, self.by_model);
-        write(shared, &self.into_request()?, by_model, timeout).await.map(Written::of)
+        write(shared, &self.into_request()?, by_model, timeout).await.map(WriteResult::from_reply)
     }
 
     fn into_request(self) -> Result<PutRequest, ExpiryError> {
-        let expires_at = self.lives.expiry()?;
+        let expires_at = self.ttl.expiry()?;
         let write_id = self.write_id.unwrap_or_else(|| self.shared.next_write_id());
         Ok(PutRequest {
             checksum: checksum(&self.address, write_id, self.want.is_delete(), &self.value),
             address: self.address,
             write_id,
-            want: self.want,
+            mode: self.want,
             w: self.w,
             strictness: self.strictness,
             token: self.token,
@@ -253,7 +253,7 @@ impl<'a> Put<'a> {
 
 /// Carries a write out. `by_model` as in [`Put::as_model`].
 pub(crate) async fn write(
-    shared: &Arc<Shared>,
+    shared: &Arc<ClientInner>,
     request: &PutRequest,
     by_model: bool,
     timeout: Duration,
@@ -262,8 +262,9 @@ pub(crate) async fn write(
     if found > limit {
         return Err(ClientError::TooLarge { found, limit });
     }
-    let asked = Asked { kind: Kind::Put, by_model };
-    let errand = Errand::new(shared, &request.address, asked, Some(request.write_id), timeout);
-    let message = Message { body: request, reply: Kind::PutReply, read: |body: Bytes| Ok(PutReply::decode(body)?) };
-    errand.run(message).await
+    let request_kind = RequestKind { kind: Kind::Put, by_model };
+    let retrying = RetryingRequest::new(shared, &request.address, request_kind, Some(request.write_id), timeout);
+    let spec =
+        RequestSpec { body: request, reply_kind: Kind::PutReply, decode: |body: Bytes| Ok(PutReply::decode(body)?) };
+    retrying.run(spec).await
 }

@@ -27,242 +27,250 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::admin::name_of;
-use crate::attempts::{Attempts, Over};
-use crate::cluster_map::{Candidate, Map, Pick, Tried, Whom};
-use crate::connection::{Asked, fresh_seed};
+use crate::admin::request_name;
+use crate::attempts::{Attempts, FinishedAttempt};
+use crate::cluster_map::{Candidate, ClusterMap, NodeChoice, NodeScope, TriedNodes};
+use crate::connection::{RequestKind, random_seed};
 use crate::error::ClientError;
-use crate::node::PATIENCE;
-use crate::shared::Shared;
+use crate::node::CONNECT_GRACE;
+use crate::shared::ClientInner;
 
 /// The wait after the first round in vain, before jitter.
-const WAIT_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// The longest wait between rounds.
-const WAIT_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// A node's wish to be left alone for longer is a mistake.
-const HINT_MAX: Duration = Duration::from_secs(10);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 
 /// An answer that is of no use; another owner may have a better one.
-pub(crate) enum Useless {
+pub(crate) enum RetryableFailure {
     Malformed(WireError),
     Corrupt(Dot),
 }
 
-impl From<WireError> for Useless {
+impl From<WireError> for RetryableFailure {
     fn from(error: WireError) -> Self {
         Self::Malformed(error)
     }
 }
 
 /// A request's body and how to read its answer.
-pub(crate) struct Message<'a, B, R> {
+pub(crate) struct RequestSpec<'a, B, R> {
     pub(crate) body: &'a B,
-    pub(crate) reply: Kind,
+    pub(crate) reply_kind: Kind,
     /// Reads the answer's body.
-    pub(crate) read: R,
+    pub(crate) decode: R,
 }
 
 /// One request on its way.
-pub(crate) struct Errand<'a> {
-    shared: &'a Arc<Shared>,
+pub(crate) struct RetryingRequest<'a> {
+    shared: &'a Arc<ClientInner>,
     partition: PartitionId,
-    asked: Asked,
+    request_kind: RequestKind,
     write_id: Option<WriteId>,
     timeout: Duration,
     deadline: Instant,
     /// Nodes that were tried in this round.
-    tried: Tried,
+    tried: TriedNodes,
     in_flight: Attempts,
     attempts: u32,
     rounds: u32,
     /// What came of the last attempt.
-    last: Option<String>,
+    last_failure: Option<String>,
     /// A node's account that is worth more than "no answer".
-    account: Option<ClientError>,
+    best_error: Option<ClientError>,
     /// The account is an owner's, and ends the errand once every owner was asked.
-    is_final: bool,
+    owner_replied: bool,
     /// The shortest time after which an owner that was overloaded wants to be asked again, in this round.
     retry_after: Option<Duration>,
 }
 
-impl<'a> Errand<'a> {
+impl<'a> RetryingRequest<'a> {
     pub(crate) fn new(
-        shared: &'a Arc<Shared>,
+        shared: &'a Arc<ClientInner>,
         address: &Address,
-        asked: impl Into<Asked>,
+        request_kind: impl Into<RequestKind>,
         write_id: Option<WriteId>,
         timeout: Duration,
     ) -> Self {
-        Self { write_id, ..Self::at(shared, shared.map().partition_of(address), asked.into(), timeout) }
+        Self {
+            write_id,
+            ..Self::for_partition(shared, shared.map().partition_of(address), request_kind.into(), timeout)
+        }
     }
 
     /// One that is about a whole partition.
-    pub(crate) fn at(shared: &'a Arc<Shared>, partition: PartitionId, asked: Asked, timeout: Duration) -> Self {
+    pub(crate) fn for_partition(
+        shared: &'a Arc<ClientInner>,
+        partition: PartitionId,
+        request_kind: RequestKind,
+        timeout: Duration,
+    ) -> Self {
         Self {
             shared,
             partition,
-            asked,
+            request_kind,
             write_id: None,
             timeout,
             deadline: Instant::now() + timeout,
-            tried: Tried::default(),
+            tried: TriedNodes::default(),
             in_flight: Attempts::default(),
             attempts: 0,
             rounds: 0,
-            last: None,
-            account: None,
-            is_final: false,
+            last_failure: None,
+            best_error: None,
+            owner_replied: false,
             retry_after: None,
         }
     }
 
     /// Runs the errand.
-    pub(crate) async fn run<T, B, R>(mut self, message: Message<'_, B, R>) -> Result<T, ClientError>
+    pub(crate) async fn run<T, B, R>(mut self, spec: RequestSpec<'_, B, R>) -> Result<T, ClientError>
     where
         B: Body,
-        R: Fn(Bytes) -> Result<T, Useless>,
+        R: Fn(Bytes) -> Result<T, RetryableFailure>,
     {
         loop {
             if Instant::now() >= self.deadline {
-                return Err(self.give_up());
+                return Err(self.take_error());
             }
-            if !self.in_flight.are_heard() {
+            if !self.in_flight.any_responsive() {
                 let (map, partition) = (self.shared.map(), self.partition);
-                if let Pick::Ask(candidate) = map.pick(partition, &self.tried, self.whom()) {
-                    self.begin(&map, candidate, &message).await?;
+                if let NodeChoice::Ready(candidate) = map.pick(partition, &self.tried, self.scope()) {
+                    self.start_attempt(&map, candidate, &spec).await?;
                     continue;
                 }
                 if self.in_flight.is_empty() {
-                    self.wait(&map, partition).await?;
+                    self.wait_for_candidate(&map, partition).await?;
                     continue;
                 }
             }
-            let Some(Over { candidate, result }) = self.listen().await else { continue };
+            let Some(FinishedAttempt { candidate, result }) = self.next_finished().await else { continue };
             let frame = match result {
                 Ok(frame) => frame,
                 Err(error) => {
-                    self.note(&candidate, error).await?;
+                    self.handle_call_error(&candidate, error).await?;
                     continue;
                 }
             };
-            if self.shared.map().is_behind(&frame.header) {
-                self.shared.refresh_later();
+            if self.shared.map().is_stale(&frame.header) {
+                self.shared.spawn_refresh();
             }
             if frame.header.forwarded()
                 && let Some(slot) = candidate.slot
             {
-                self.shared.map().note_relayed(self.partition, slot);
+                self.shared.map().record_forwarded(self.partition, slot);
             }
-            let read = if frame.kind() == Some(message.reply) {
-                (message.read)(frame.body)
+            let decoded = if frame.kind() == Some(spec.reply_kind) {
+                (spec.decode)(frame.body)
             } else {
                 let found = u64::from(frame.header.kind);
-                Err(Useless::Malformed(WireError::Field { what: "kind of an answer", found }))
+                Err(RetryableFailure::Malformed(WireError::Field { what: "kind of an answer", found }))
             };
-            match read {
-                Ok(answer) => return Ok(answer),
-                Err(useless) => self.note_useless(&candidate, useless),
+            match decoded {
+                Ok(reply) => return Ok(reply),
+                Err(failure) => self.record_bad_reply(&candidate, failure),
             }
         }
     }
 
     /// Sends the request to somebody.
-    async fn begin<T, B, R>(
+    async fn start_attempt<T, B, R>(
         &mut self,
-        map: &Map,
+        map: &ClusterMap,
         candidate: Candidate,
-        message: &Message<'_, B, R>,
+        spec: &RequestSpec<'_, B, R>,
     ) -> Result<(), ClientError>
     where
         B: Body,
-        R: Fn(Bytes) -> Result<T, Useless>,
+        R: Fn(Bytes) -> Result<T, RetryableFailure>,
     {
         self.attempts += 1;
         let now = Instant::now();
-        let left = self.deadline.saturating_duration_since(now);
-        let until = if map.untried(&self.tried, self.whom()) <= 1 { self.deadline } else { now + left / 2 };
+        let remaining = self.deadline.saturating_duration_since(now);
+        let until = if map.untried(&self.tried, self.scope()) <= 1 { self.deadline } else { now + remaining / 2 };
         self.tried.add(&candidate);
-        match candidate.line.ask(self.asked, map.layout(), message.body, until) {
-            Ok(sent) => {
-                self.in_flight.begin(candidate, sent);
+        match candidate.connection.start_call(self.request_kind, map.layout_id(), spec.body, until) {
+            Ok(pending) => {
+                self.in_flight.push(candidate, pending);
                 Ok(())
             }
-            Err(error) => self.note(&candidate, error).await,
+            Err(error) => self.handle_call_error(&candidate, error).await,
         }
     }
 
     /// Waits for what is in flight. While all of that is with silent nodes, somebody else may come up.
-    async fn listen(&mut self) -> Option<Over> {
-        if self.in_flight.are_heard() {
+    async fn next_finished(&mut self) -> Option<FinishedAttempt> {
+        if self.in_flight.any_responsive() {
             return self.in_flight.next().await;
         }
         tokio::select! {
             biased;
-            over = self.in_flight.next() => over,
+            finished = self.in_flight.next() => finished,
             () = self.shared.changed.notified() => None,
-            () = sleep_until(Instant::now() + PATIENCE) => None,
+            () = sleep_until(Instant::now() + CONNECT_GRACE) => None,
         }
     }
 
     /// An owner that has answered with its account is there: others could only ask it again.
-    const fn whom(&self) -> Whom {
-        if self.is_final { Whom::Owners } else { Whom::Anybody }
+    const fn scope(&self) -> NodeScope {
+        if self.owner_replied { NodeScope::Owners } else { NodeScope::AnyNode }
     }
 
-    fn note_useless(&mut self, candidate: &Candidate, useless: Useless) {
+    fn record_bad_reply(&mut self, candidate: &Candidate, failure: RetryableFailure) {
         let node = candidate.node.name.clone();
-        self.is_final |= candidate.slot.is_some();
-        self.account = Some(match useless {
-            Useless::Malformed(source) => ClientError::Malformed { node, source },
-            Useless::Corrupt(dot) => ClientError::Corrupt { node, dot },
+        self.owner_replied |= candidate.slot.is_some();
+        self.best_error = Some(match failure {
+            RetryableFailure::Malformed(source) => ClientError::Malformed { node, source },
+            RetryableFailure::Corrupt(dot) => ClientError::Corrupt { node, dot },
         });
     }
 
     /// Takes an attempt's failure; the error is the end of the errand.
-    async fn note(&mut self, candidate: &Candidate, error: CallError) -> Result<(), ClientError> {
+    async fn handle_call_error(&mut self, candidate: &Candidate, error: CallError) -> Result<(), ClientError> {
         let node = || candidate.node.name.clone();
-        self.last = Some(format!("{}: {error}", candidate.node.name));
+        self.last_failure = Some(format!("{}: {error}", candidate.node.name));
         match error {
-            CallError::Refused(failure) if !failure.code.is_retryable() => {
-                let Some(failure) = failure.of_old_version(self.asked.kind, &candidate.node.name) else {
-                    return Err(ClientError::Refused { node: node(), failure });
+            CallError::Rejected(failure) if !failure.code.is_retryable() => {
+                let Some(failure) = failure.of_old_version(self.request_kind.kind, &candidate.node.name) else {
+                    return Err(ClientError::Rejected { node: node(), failure });
                 };
-                self.account = Some(ClientError::Refused { node: node(), failure });
-                self.is_final |= candidate.slot.is_some();
+                self.best_error = Some(ClientError::Rejected { node: node(), failure });
+                self.owner_replied |= candidate.slot.is_some();
             }
-            CallError::Refused(failure) => {
+            CallError::Rejected(failure) => {
                 let code = failure.code;
                 if failure.retry_after_ms > 0 {
                     let after = Duration::from_millis(u64::from(failure.retry_after_ms));
                     self.retry_after = Some(self.retry_after.map_or(after, |other| other.min(after)));
                 }
-                self.account = Some(ClientError::Refused { node: node(), failure });
-                let is_account =
+                self.best_error = Some(ClientError::Rejected { node: node(), failure });
+                let is_definitive =
                     matches!(code, FailureCode::QuorumNotMet | FailureCode::TimedOut | FailureCode::DiskFull);
                 // Hours of an export may hang on one page: that is asked for as long as there is time.
-                self.is_final |= is_account && candidate.slot.is_some() && self.asked.kind != Kind::Scan;
-                if code == FailureCode::Stale && self.refreshed().await {
+                self.owner_replied |= is_definitive && candidate.slot.is_some() && self.request_kind.kind != Kind::Scan;
+                if code == FailureCode::Stale && self.refresh_layout().await {
                     // Other owners, or the same ones by another name.
-                    self.tried = Tried::default();
+                    self.tried = TriedNodes::default();
                 }
             }
-            CallError::Malformed(source) => self.note_useless(candidate, Useless::Malformed(source)),
-            CallError::Silent(_)
-            | CallError::Lost(_)
-            | CallError::Down(_)
-            | CallError::Full(_)
-            | CallError::TooMany => {}
+            CallError::Malformed(source) => self.record_bad_reply(candidate, RetryableFailure::Malformed(source)),
+            CallError::TimedOut(_)
+            | CallError::ConnectionLost(_)
+            | CallError::NotConnected(_)
+            | CallError::QueueFull(_)
+            | CallError::TooManyInFlight => {}
         }
         Ok(())
     }
 
     /// Whether the cluster has a newer layout, which is known now.
-    async fn refreshed(&mut self) -> bool {
-        let before = self.shared.map().layout();
+    async fn refresh_layout(&mut self) -> bool {
+        let before = self.shared.map().layout_id();
         match timeout_at(self.deadline, self.shared.refresh()).await {
-            Ok(Ok(())) => self.shared.map().layout() != before,
+            Ok(Ok(())) => self.shared.map().layout_id() != before,
             Ok(Err(error)) => {
-                self.last = Some(error.to_string());
+                self.last_failure = Some(error.to_string());
                 false
             }
             Err(_) => false,
@@ -270,52 +278,52 @@ impl<'a> Errand<'a> {
     }
 
     /// There is nobody to ask right now: waits for a line to come up, or until the next round.
-    async fn wait(&mut self, map: &Map, partition: PartitionId) -> Result<(), ClientError> {
+    async fn wait_for_candidate(&mut self, map: &ClusterMap, partition: PartitionId) -> Result<(), ClientError> {
         let mut changed = pin!(self.shared.changed.notified());
         changed.as_mut().enable();
         let now = Instant::now();
         // Looked at once more: a line may have come up just before the wait began.
-        let until = match map.pick(partition, &self.tried, self.whom()) {
-            Pick::Ask(_) => return Ok(()),
-            Pick::Soon => now + PATIENCE,
-            Pick::Nobody if self.tried.is_empty() => {
+        let until = match map.pick(partition, &self.tried, self.scope()) {
+            NodeChoice::Ready(_) => return Ok(()),
+            NodeChoice::Connecting => now + CONNECT_GRACE,
+            NodeChoice::Exhausted if self.tried.is_empty() => {
                 // Whatever their back-off is, somebody wants them now.
                 map.nodes().iter().for_each(|node| node.retry_now());
-                now + WAIT_MAX
+                now + BACKOFF_MAX
             }
-            Pick::Nobody => {
-                if self.is_final {
-                    return Err(self.give_up());
+            NodeChoice::Exhausted => {
+                if self.owner_replied {
+                    return Err(self.take_error());
                 }
-                self.tried = Tried::default();
+                self.tried = TriedNodes::default();
                 self.rounds += 1;
-                let wait = back_off(self.rounds, self.retry_after.take().unwrap_or_default());
+                let wait = retry_delay(self.rounds, self.retry_after.take().unwrap_or_default());
                 sleep_until((now + wait).min(self.deadline)).await;
-                return self.in_time(map, partition);
+                return self.check_deadline(map, partition);
             }
         };
         // Elapsed or changed: the next look finds out.
         timeout_at(until.min(self.deadline), changed).await.unwrap_or_default();
-        self.in_time(map, partition)
+        self.check_deadline(map, partition)
     }
 
-    fn in_time(&mut self, map: &Map, partition: PartitionId) -> Result<(), ClientError> {
+    fn check_deadline(&mut self, map: &ClusterMap, partition: PartitionId) -> Result<(), ClientError> {
         if Instant::now() < self.deadline {
             return Ok(());
         }
-        if self.last.is_none() {
-            let reasons: Vec<String> = map.owners(partition).map(|(_, node)| node.reason(partition)).collect();
-            self.last = Some(reasons.join("; "));
+        if self.last_failure.is_none() {
+            let reasons: Vec<String> = map.owners(partition).map(|(_, node)| node.down_reason(partition)).collect();
+            self.last_failure = Some(reasons.join("; "));
         }
-        Err(self.give_up())
+        Err(self.take_error())
     }
 
-    fn give_up(&mut self) -> ClientError {
-        self.account.take().unwrap_or_else(|| ClientError::Unanswered {
-            what: name_of(self.asked.kind),
+    fn take_error(&mut self) -> ClientError {
+        self.best_error.take().unwrap_or_else(|| ClientError::NoResponse {
+            what: request_name(self.request_kind.kind),
             timeout: self.timeout,
             attempts: self.attempts,
-            last: self.last.take().unwrap_or_else(|| "nobody was asked".to_owned()),
+            last: self.last_failure.take().unwrap_or_else(|| "nobody was asked".to_owned()),
             write_id: self.write_id,
         })
     }
@@ -324,10 +332,11 @@ impl<'a> Errand<'a> {
 /// The wait before a round: 10 ms, doubled each time up to 500 ms, of which a random half to whole is taken, so that
 /// clients of a node that was overloaded do not come back in step. Where the nodes said when to ask again, it is at
 /// least that, and up to half of it more.
-pub(crate) fn back_off(rounds: u32, hint: Duration) -> Duration {
-    let whole = backoff(WAIT_MIN, rounds.saturating_sub(1), WAIT_MAX);
-    let hint = hint.min(HINT_MAX);
-    let least = (whole / 2).max(hint);
-    let span = u64::try_from((whole / 2).max(hint / 2).as_nanos()).expect("half of the longest hint is 5 s");
-    least + Duration::from_nanos(Xoshiro256PlusPlus::seed_from_u64(fresh_seed()).next_u64() % (span + 1))
+pub(crate) fn retry_delay(rounds: u32, retry_after: Duration) -> Duration {
+    let full_delay = backoff(BACKOFF_MIN, rounds.saturating_sub(1), BACKOFF_MAX);
+    let retry_after = retry_after.min(RETRY_AFTER_MAX);
+    let min_delay = (full_delay / 2).max(retry_after);
+    let span =
+        u64::try_from((full_delay / 2).max(retry_after / 2).as_nanos()).expect("half of the longest hint is 5 s");
+    min_delay + Duration::from_nanos(Xoshiro256PlusPlus::seed_from_u64(random_seed()).next_u64() % (span + 1))
 }

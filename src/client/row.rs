@@ -3,18 +3,18 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use quorate_model::item_store::Terms;
-use quorate_model::row::{Cell, Cells as CellsOf, Family, Row as Columns, Selection, Timestamp};
+use quorate_model::item_store::QuorumOptions;
+use quorate_model::row::{Cell, CellSelection, ColumnFamily, RowBuilder as Columns, RowStore as CellsOf, Timestamp};
 use quorate_protocol::types::{Address, AddressError, Strictness};
 use quorate_protocol::wire::Cursor;
 
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::item_store::ClientItems;
-use crate::versions::Written;
+use crate::item_store::ClientItemStore;
+use crate::versions::WriteResult;
 
 /// Columns of a page when nothing is said.
-const COLUMNS: usize = 1_000;
+const DEFAULT_COLUMNS: usize = 1_000;
 
 /// A row: a key whose items are cells.
 ///
@@ -56,30 +56,30 @@ impl Client {
 
 impl Row {
     /// Writes a cell. The family says how many versions of the column are kept, and for how long.
-    pub fn put(&self, family: &Family, column: impl Into<Bytes>, value: impl Into<Bytes>) -> CellPut<'_> {
+    pub fn put(&self, family: &ColumnFamily, column: impl Into<Bytes>, value: impl Into<Bytes>) -> CellPut<'_> {
         let (family, column, value) = (family.clone(), column.into(), value.into());
-        let (terms, timeout) = (self.client.0.terms(), self.client.0.timeouts.request);
-        CellPut { row: self, family, column, value, time: None, terms, timeout }
+        let (options, timeout) = (self.client.0.quorum_options(), self.client.0.timeouts.request);
+        CellPut { row: self, family, column, value, time: None, options, timeout }
     }
 
     /// How many versions of a column the table has a family keep that names no number.
-    pub async fn versions_by_table(&self) -> Result<u16, ClientError> {
+    pub async fn default_versions(&self) -> Result<u16, ClientError> {
         Ok(self.client.tables().settings(self.first.table()).await?.versions.unwrap_or(1))
     }
 
     /// Reads cells, by default the newest of each column.
-    pub fn cells(&self, selection: Selection) -> Cells<'_> {
-        let (terms, timeout) = (self.client.0.terms(), self.client.0.timeouts.request);
-        Cells { row: self, selection, versions: 1, columns: COLUMNS, after: None, terms, timeout }
+    pub fn cells(&self, selection: CellSelection) -> Cells<'_> {
+        let (options, timeout) = (self.client.0.quorum_options(), self.client.0.timeouts.request);
+        Cells { row: self, selection, versions: 1, columns: DEFAULT_COLUMNS, after: None, options, timeout }
     }
 
     /// Deletes cells, with all their versions, and says how many there were. Those that are written meanwhile stay.
-    pub async fn delete(&self, selection: &Selection) -> Result<usize, ClientError> {
-        self.all(self.client.0.terms(), self.client.0.timeouts.request).delete(selection).await
+    pub async fn delete(&self, selection: &CellSelection) -> Result<usize, ClientError> {
+        self.store(self.client.0.quorum_options(), self.client.0.timeouts.request).delete(selection).await
     }
 
-    fn all(&self, terms: Terms, timeout: Duration) -> CellsOf<ClientItems> {
-        CellsOf { items: ClientItems::new(&self.client.0, timeout), row: self.first.clone(), terms }
+    fn store(&self, options: QuorumOptions, timeout: Duration) -> CellsOf<ClientItemStore> {
+        CellsOf { items: ClientItemStore::new(&self.client.0, timeout), row: self.first.clone(), quorum: options }
     }
 }
 
@@ -87,11 +87,11 @@ impl Row {
 #[must_use = "a request does nothing until it is sent"]
 pub struct CellPut<'a> {
     row: &'a Row,
-    family: Family,
+    family: ColumnFamily,
     column: Bytes,
     value: Bytes,
     time: Option<Timestamp>,
-    terms: Terms,
+    options: QuorumOptions,
     timeout: Duration,
 }
 
@@ -105,13 +105,13 @@ impl CellPut<'_> {
 
     /// How many copies must be stored, 1 to N.
     pub const fn w(mut self, copies: u8) -> Self {
-        self.terms.w = copies;
+        self.options.w = copies;
         self
     }
 
     /// Only copies on owners count.
     pub const fn strict(mut self) -> Self {
-        self.terms.strictness = Strictness::Strict;
+        self.options.strictness = Strictness::Strict;
         self
     }
 
@@ -123,11 +123,11 @@ impl CellPut<'_> {
 
     /// Writes the cell. In a family of more than one version the column is read before, and what is beyond its newest
     /// versions deleted behind.
-    pub async fn send(self) -> Result<Written, ClientError> {
-        let Self { row, family, column, value, time, terms, timeout } = self;
+    pub async fn send(self) -> Result<WriteResult, ClientError> {
+        let Self { row, family, column, value, time, options, timeout } = self;
         let (write_id, now) = (row.client.next_write_id(), SystemTime::now().into());
-        let written = row.all(terms, timeout).put((&family, column), (time, now), value, write_id).await;
-        written.map(Written::of)
+        let written = row.store(options, timeout).put((&family, column), (time, now), value, write_id).await;
+        written.map(WriteResult::from_reply)
     }
 }
 
@@ -135,11 +135,11 @@ impl CellPut<'_> {
 #[must_use = "a request does nothing until it is sent"]
 pub struct Cells<'a> {
     row: &'a Row,
-    selection: Selection,
+    selection: CellSelection,
     versions: u16,
     columns: usize,
     after: Option<Cursor>,
-    terms: Terms,
+    options: QuorumOptions,
     timeout: Duration,
 }
 
@@ -173,13 +173,13 @@ impl Cells<'_> {
 
     /// How many replicas must agree, 1 to N.
     pub const fn r(mut self, replicas: u8) -> Self {
-        self.terms.r = replicas;
+        self.options.r = replicas;
         self
     }
 
     /// Cells that replicas differ in are read strictly.
     pub const fn strict(mut self) -> Self {
-        self.terms.strictness = Strictness::Strict;
+        self.options.strictness = Strictness::Strict;
         self
     }
 
@@ -191,9 +191,9 @@ impl Cells<'_> {
 
     /// Reads the cells.
     pub async fn send(self) -> Result<CellsPage, ClientError> {
-        let Self { row, selection, versions, columns, after, terms, timeout } = self;
+        let Self { row, selection, versions, columns, after, options, timeout } = self;
         let page = Columns::new(versions, columns);
-        let (cells, next) = row.all(terms, timeout).read(&selection, page, after.as_ref()).await?;
+        let (cells, next) = row.store(options, timeout).read(&selection, page, after.as_ref()).await?;
         Ok(CellsPage { cells, next })
     }
 }

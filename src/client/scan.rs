@@ -10,22 +10,22 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{Listable, Listing};
+use quorate_protocol::replica::{Listing, ListingStep};
 use quorate_protocol::types::{Address, TableName};
 use quorate_protocol::wire::{Kind, ScanReply};
 
 use crate::error::ClientError;
-use crate::retry::{Errand, Message};
-use crate::shared::Shared;
+use crate::retry::{RequestSpec, RetryingRequest};
+use crate::shared::ClientInner;
 
 /// A scan in progress. Ask for [`next`](Scan::next) until it is `None`.
 pub struct Scan {
-    shared: Arc<Shared>,
+    shared: Arc<ClientInner>,
     listing: Listing,
 }
 
 impl Scan {
-    pub(crate) fn new(shared: Arc<Shared>, table: Option<&TableName>) -> Self {
+    pub(crate) fn new(shared: Arc<ClientInner>, table: Option<&TableName>) -> Self {
         let listing = Listing::new(shared.map().ring(), table);
         Self { shared, listing }
     }
@@ -53,13 +53,19 @@ impl Scan {
     pub async fn next(&mut self) -> Result<Option<Address>, ClientError> {
         loop {
             let request = match self.listing.take_next() {
-                Listable::Item(address) => return Ok(Some(address)),
-                Listable::End => return Ok(None),
-                Listable::Ask(request) => request,
+                ListingStep::Item(address) => return Ok(Some(address)),
+                ListingStep::End => return Ok(None),
+                ListingStep::Fetch(request) => request,
             };
-            let errand = Errand::at(&self.shared, request.partition, Kind::Scan.into(), self.shared.timeouts.request);
-            let read = |body: Bytes| Ok(ScanReply::answering(&request, body)?);
-            self.listing.add_page(errand.run(Message { body: &request, reply: Kind::ScanReply, read }).await?);
+            let retrying = RetryingRequest::for_partition(
+                &self.shared,
+                request.partition,
+                Kind::Scan.into(),
+                self.shared.timeouts.request,
+            );
+            let decode = |body: Bytes| Ok(ScanReply::decode_for(&request, body)?);
+            self.listing
+                .add_page(retrying.run(RequestSpec { body: &request, reply_kind: Kind::ScanReply, decode }).await?);
         }
     }
 }

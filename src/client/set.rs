@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_model::set::{FIRST, item, read};
+use quorate_model::set::{RANGE_START, item, read};
 use quorate_protocol::types::{Address, AddressError};
-use quorate_protocol::wire::{Cursor, Want};
+use quorate_protocol::wire::{Cursor, WriteMode};
 
 use crate::error::ClientError;
-use crate::item_store::ClientItems;
+use crate::item_store::ClientItemStore;
 use crate::request::Put;
-use crate::shared::Shared;
+use crate::shared::ClientInner;
 
 /// Values that are read at once.
 const PAGE_ITEMS: u16 = 256;
@@ -31,82 +31,83 @@ const PAGE_ITEMS: u16 = 256;
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct Values {
-    shared: Arc<Shared>,
+pub struct ValueSet {
+    shared: Arc<ClientInner>,
     /// The key, with the sort key at which its values begin.
     first: Address,
 }
 
 /// A value, and the place behind it.
 #[derive(Debug, Clone)]
-pub struct Match {
+pub struct SetEntry {
     value: Bytes,
-    at: Cursor,
+    cursor: Cursor,
     /// What was read with it.
     rest: VecDeque<(Bytes, Cursor)>,
     /// Where more begins.
     next: Option<Cursor>,
 }
 
-impl Match {
+impl SetEntry {
     /// The value.
     #[must_use]
     pub const fn value(&self) -> &Bytes {
         &self.value
     }
 
-    /// The place behind the value, as text if need be: [`Values::match_after`] goes on there, in another process or a
+    /// The place behind the value, as text if need be: [`ValueSet::match_after`] goes on there, in another process or a
     /// year later.
     #[must_use]
     pub const fn cursor(&self) -> &Cursor {
-        &self.at
+        &self.cursor
     }
 }
 
-impl Values {
-    pub(crate) fn new(shared: &Arc<Shared>, table: Bytes, key: Bytes) -> Result<Self, AddressError> {
-        let first = Address::new(table, key, Bytes::from_static(FIRST))?;
+impl ValueSet {
+    pub(crate) fn new(shared: &Arc<ClientInner>, table: Bytes, key: Bytes) -> Result<Self, AddressError> {
+        let first = Address::new(table, key, Bytes::from_static(RANGE_START))?;
         Ok(Self { shared: shared.clone(), first })
     }
 
     /// Adds a value, which changes nothing when it is there.
     pub fn add(&self, value: impl Into<Bytes>) -> Put<'_> {
         let (address, content) = item(&self.first, value.into());
-        Put::new(&self.shared, address, Want::Replace, content)
+        Put::new(&self.shared, address, WriteMode::Replace, content)
     }
 
     /// Removes a value, if it is there. One that somebody adds at the same moment stays.
     pub fn remove(&self, value: impl Into<Bytes>) -> Put<'_> {
-        Put::new(&self.shared, item(&self.first, value.into()).0, Want::DeleteSeen, Bytes::new())
+        Put::new(&self.shared, item(&self.first, value.into()).0, WriteMode::DeleteCurrent, Bytes::new())
     }
 
     /// The first value.
-    pub async fn first_match(&self) -> Result<Option<Match>, ClientError> {
+    pub async fn first_match(&self) -> Result<Option<SetEntry>, ClientError> {
         self.read(None).await
     }
 
     /// The value behind this one. 256 are read at once, so that one which was removed a moment ago may come yet.
-    pub async fn next_match(&self, found: Match) -> Result<Option<Match>, ClientError> {
-        let Match { mut rest, next, .. } = found;
+    pub async fn next_match(&self, found: SetEntry) -> Result<Option<SetEntry>, ClientError> {
+        let SetEntry { mut rest, next, .. } = found;
         match (rest.pop_front(), next) {
-            (Some((value, at)), next) => Ok(Some(Match { value, at, rest, next })),
+            (Some((value, at)), next) => Ok(Some(SetEntry { value, cursor: at, rest, next })),
             (None, Some(next)) => self.read(Some(next)).await,
             (None, None) => Ok(None),
         }
     }
 
     /// The first value behind a cursor.
-    pub async fn match_after(&self, cursor: &Cursor) -> Result<Option<Match>, ClientError> {
+    pub async fn match_after(&self, cursor: &Cursor) -> Result<Option<SetEntry>, ClientError> {
         self.read(Some(cursor.clone())).await
     }
 
-    async fn read(&self, mut after: Option<Cursor>) -> Result<Option<Match>, ClientError> {
-        let items = ClientItems::new(&self.shared, self.shared.timeouts.request);
+    async fn read(&self, mut after: Option<Cursor>) -> Result<Option<SetEntry>, ClientError> {
+        let items = ClientItemStore::new(&self.shared, self.shared.timeouts.request);
         loop {
-            let (found, next) = read(&items, &self.first, self.shared.terms(), PAGE_ITEMS, after.as_ref()).await?;
+            let (found, next) =
+                read(&items, &self.first, self.shared.quorum_options(), PAGE_ITEMS, after.as_ref()).await?;
             let mut rest = VecDeque::from(found);
             if let Some((value, at)) = rest.pop_front() {
-                return Ok(Some(Match { value, at, rest, next }));
+                return Ok(Some(SetEntry { value, cursor: at, rest, next }));
             }
             // Many that were removed may lie there.
             let Some(next) = next else { return Ok(None) };

@@ -16,36 +16,36 @@ use quorate_protocol::wire::{FailureCode, TableChange};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::admin::Control;
+use crate::admin::AdminClient;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::range::RangeItem;
 
 /// Keys that are worked at at once.
-const KEYS_AT_ONCE: usize = 16;
+const KEY_CONCURRENCY: usize = 16;
 /// Items of one key that are written at once.
-const ITEMS_AT_ONCE: usize = 16;
+const ITEM_CONCURRENCY: usize = 16;
 /// How long a change waits for members to hear of it. They do within a moment, or are away.
-const HEARD_WITHIN: Duration = Duration::from_secs(3);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between two questions to a member that has not heard yet.
-const ASK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What tables do, and their items. Changes need the certificate of an administrator.
 #[derive(Clone)]
-pub struct TableKeeper(Client);
+pub struct TableAdmin(Client);
 
 /// A change that is made.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Changed {
+pub struct TableChangeResult {
     /// The settings of all tables now.
     pub tables: Tables,
     /// Members that have not heard of it: they hear of it when they can be reached.
-    pub unaware: Vec<String>,
+    pub lagging: Vec<String>,
 }
 
 /// What a table has.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Extent {
+pub struct TableSize {
     /// Items that show a value.
     pub items: u64,
     /// Their values: more than the items where some have siblings.
@@ -54,7 +54,7 @@ pub struct Extent {
     pub with_siblings: Vec<Address>,
 }
 
-impl Extent {
+impl TableSize {
     fn add(&mut self, other: Self) {
         self.items += other.items;
         self.values += other.values;
@@ -64,7 +64,7 @@ impl Extent {
 
 /// What is done to each item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Deed {
+enum ItemAction {
     Count,
     Delete,
 }
@@ -72,12 +72,12 @@ enum Deed {
 impl Client {
     /// What tables do, and all the items of one.
     #[must_use]
-    pub fn tables(&self) -> TableKeeper {
-        TableKeeper(self.clone())
+    pub fn tables(&self) -> TableAdmin {
+        TableAdmin(self.clone())
     }
 }
 
-impl TableKeeper {
+impl TableAdmin {
     /// The entries of all tables that ever had settings, as the first member that answers knows them.
     ///
     /// # Errors
@@ -106,24 +106,24 @@ impl TableKeeper {
     pub async fn change(
         &self,
         name: &TableName,
-        present: Option<&TableEntry>,
+        current: Option<&TableEntry>,
         settings: Option<TableSettings>,
-    ) -> Result<Changed, ClientError> {
+    ) -> Result<TableChangeResult, ClientError> {
         let member = self.any_member().await?;
-        let expected = present.map(|entry| entry.stamp);
+        let expected = current.map(|entry| entry.stamp);
         let change = TableChange { name: name.as_str().to_owned(), expected, settings };
         let tables = member.change_table(&change).await?;
-        let unaware = self.unaware(name, &tables).await;
-        Ok(Changed { tables, unaware })
+        let lagging = self.lagging_members(name, &tables).await;
+        Ok(TableChangeResult { tables, lagging })
     }
 
     /// How much a table has.
     ///
     /// # Errors
     /// Too few owners of a partition answer.
-    pub async fn measure(&self, name: &TableName) -> Result<Extent, ClientError> {
-        let mut extent = Extent::default();
-        self.each_item(name, Deed::Count, &mut extent).await.map(|()| extent)
+    pub async fn measure(&self, name: &TableName) -> Result<TableSize, ClientError> {
+        let mut size = TableSize::default();
+        self.for_each_item(name, ItemAction::Count, &mut size).await.map(|()| size)
     }
 
     /// Writes the latest value of these items once more, in place of all that they have; it ends when it would have
@@ -134,14 +134,14 @@ impl TableKeeper {
     /// # Errors
     /// Too few owners of an item answer. Some items may be done.
     pub async fn keep_latest(&self, items: Vec<Address>) -> Result<(), ClientError> {
-        let mut left = items.into_iter().peekable();
-        while left.peek().is_some() {
-            let tasks = left.by_ref().take(ITEMS_AT_ONCE).map(|address| {
+        let mut remaining = items.into_iter().peekable();
+        while remaining.peek().is_some() {
+            let tasks = remaining.by_ref().take(ITEM_CONCURRENCY).map(|address| {
                 let client = self.0.clone();
                 tokio::spawn(async move { keep_latest(&client, address).await })
             });
             for task in tasks.collect::<Vec<_>>() {
-                outcome(task).await?;
+                join_task(task).await?;
             }
         }
         Ok(())
@@ -152,21 +152,21 @@ impl TableKeeper {
     ///
     /// # Errors
     /// Too few owners of a partition answer.
-    pub async fn empty(&self, name: &TableName, deleted: &mut u64) -> Result<(), ClientError> {
-        let mut done = Extent::default();
-        let result = self.each_item(name, Deed::Delete, &mut done).await;
+    pub async fn delete_all(&self, name: &TableName, deleted: &mut u64) -> Result<(), ClientError> {
+        let mut done = TableSize::default();
+        let result = self.for_each_item(name, ItemAction::Delete, &mut done).await;
         *deleted += done.items;
         result
     }
 
     /// A session with the first member that answers, of those with a connection first.
-    async fn any_member(&self) -> Result<Control, ClientError> {
+    async fn any_member(&self) -> Result<AdminClient, ClientError> {
         let map = self.0.0.map();
         let (up, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());
         let mut last = None;
         for node in up.into_iter().chain(down) {
-            match self.0.control(node.address).await {
-                Ok(control) => return Ok(control),
+            match self.0.admin(node.address).await {
+                Ok(admin) => return Ok(admin),
                 Err(error) => last = Some(error),
             }
         }
@@ -174,60 +174,65 @@ impl TableKeeper {
     }
 
     /// Who has not heard of the newest entry of a table after a moment.
-    async fn unaware(&self, name: &TableName, tables: &Tables) -> Vec<String> {
+    async fn lagging_members(&self, name: &TableName, tables: &Tables) -> Vec<String> {
         let Some(entry) = tables.entry(name.as_str()) else { return Vec::new() };
-        let until = Instant::now() + HEARD_WITHIN;
+        let until = Instant::now() + PROPAGATION_TIMEOUT;
         let view = self.0.view();
-        let asking = view.roster.members().iter().map(|member| {
+        let tasks = view.roster.members().iter().map(|member| {
             let (client, address, label) = (self.0.clone(), member.address, member.name.clone());
             let (name, stamp) = (name.as_str().to_owned(), entry.stamp);
             tokio::spawn(async move {
-                let hears = async {
+                let propagated = async {
                     loop {
-                        if let Ok(control) = client.control(address).await
-                            && let Ok(theirs) = control.tables().await
+                        if let Ok(admin) = client.admin(address).await
+                            && let Ok(theirs) = admin.tables().await
                             && theirs.entry(&name).is_some_and(|theirs| theirs.stamp >= stamp)
                         {
                             return;
                         }
-                        tokio::time::sleep(ASK_EVERY).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                 };
-                tokio::time::timeout_at(until, hears).await.err().map(|_| label)
+                tokio::time::timeout_at(until, propagated).await.err().map(|_| label)
             })
         });
-        let mut unaware = Vec::new();
-        for asked in asking.collect::<Vec<_>>() {
-            unaware.extend(outcome(asked).await);
+        let mut lagging = Vec::new();
+        for task in tasks.collect::<Vec<_>>() {
+            lagging.extend(join_task(task).await);
         }
-        unaware
+        lagging
     }
 
-    async fn each_item(&self, name: &TableName, deed: Deed, done: &mut Extent) -> Result<(), ClientError> {
+    async fn for_each_item(
+        &self,
+        name: &TableName,
+        action: ItemAction,
+        done: &mut TableSize,
+    ) -> Result<(), ClientError> {
         let mut scan = self.0.scan(Some(name));
-        let (mut working, mut failed, mut is_listed) = (VecDeque::new(), None, false);
+        let (mut tasks, mut failed, mut scan_done) = (VecDeque::new(), None, false);
         loop {
-            while !is_listed && working.len() < KEYS_AT_ONCE {
+            while !scan_done && tasks.len() < KEY_CONCURRENCY {
                 match scan.next().await {
                     Ok(Some(found)) => {
                         scan.skip_key(&found);
                         let (table, key) = (found.table().as_bytes().clone(), found.key().clone());
                         let Ok(first) = Address::new(table, key, Bytes::new()) else { continue };
-                        working.push_back(tokio::spawn(each_of_key(self.0.clone(), first, deed)));
+                        tasks.push_back(tokio::spawn(for_each_item_of_key(self.0.clone(), first, action)));
                     }
-                    Ok(None) => is_listed = true,
+                    Ok(None) => scan_done = true,
                     Err(error) => {
                         failed = failed.or(Some(error));
-                        is_listed = true;
+                        scan_done = true;
                     }
                 }
             }
-            let Some(work) = working.pop_front() else { break };
-            let (extent, result) = outcome(work).await;
-            done.add(extent);
+            let Some(work) = tasks.pop_front() else { break };
+            let (size, result) = join_task(work).await;
+            done.add(size);
             if let Err(error) = result {
                 failed = failed.or(Some(error));
-                is_listed = true;
+                scan_done = true;
             }
         }
         failed.map_or(Ok(()), Err)
@@ -235,8 +240,12 @@ impl TableKeeper {
 }
 
 /// Does something to each item of a key. What was done before a failure counts.
-async fn each_of_key(client: Client, first: Address, deed: Deed) -> (Extent, Result<(), ClientError>) {
-    let mut done = Extent::default();
+async fn for_each_item_of_key(
+    client: Client,
+    first: Address,
+    action: ItemAction,
+) -> (TableSize, Result<(), ClientError>) {
+    let mut done = TableSize::default();
     let mut after = None;
     loop {
         let range = client.range(first.clone()).limit(1_000).without_values();
@@ -248,22 +257,22 @@ async fn each_of_key(client: Client, first: Address, deed: Deed) -> (Extent, Res
             let (table, key) = (first.table().as_bytes().clone(), first.key().clone());
             Address::new(table, key, item.sort.clone()).expect("a range has items of its key, within the limits")
         };
-        for some in page.items.chunks(ITEMS_AT_ONCE) {
-            let work = some.iter().map(|item| {
+        for chunk in page.items.chunks(ITEM_CONCURRENCY) {
+            let work = chunk.iter().map(|item| {
                 let (client, address) = (client.clone(), address(item));
                 let delete = async move { client.delete(address).send().await.map(drop) };
-                (item, (deed == Deed::Delete).then(|| tokio::spawn(delete)))
+                (item, (action == ItemAction::Delete).then(|| tokio::spawn(delete)))
             });
             for (item, task) in work.collect::<Vec<_>>() {
                 if let Some(task) = task
-                    && let Err(error) = outcome(task).await
+                    && let Err(error) = join_task(task).await
                 {
                     return (done, Err(error));
                 }
                 let values = item.versions.values.len();
                 done.items += 1;
                 done.values += u64::try_from(values).unwrap_or(u64::MAX);
-                if deed == Deed::Count && values > 1 {
+                if action == ItemAction::Count && values > 1 {
                     done.with_siblings.push(address(item));
                 }
             }
@@ -281,11 +290,11 @@ async fn keep_latest(client: &Client, address: Address) -> Result<(), ClientErro
     let read = client.get(address.clone()).send().await?;
     let Some(latest) = read.values.iter().max_by_key(|value| (value.written_at, value.dot)) else { return Ok(()) };
     let put = client.put(address, latest.bytes.clone()).context(&read.context);
-    let put = if let Some(end) = latest.expires_at { put.expires_at(end) } else { put.for_ever() };
+    let put = if let Some(end) = latest.expires_at { put.expires_at(end) } else { put.no_expiry() };
     put.send().await.map(drop)
 }
 
 /// What a task returned. One that panicked has met a defect, which is not to be hidden.
-async fn outcome<T>(task: JoinHandle<T>) -> T {
+async fn join_task<T>(task: JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }

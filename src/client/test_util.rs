@@ -1,7 +1,7 @@
 //! A cluster of fake nodes: real QUIC on loopback, real certificates, and maps in memory for storage.
 //!
 //! A put is applied at once by every node that runs, so any owner's answer is as good as another's. What goes wrong is
-//! written into a node's [`Mood`]; everything that was asked is in the cluster's log.
+//! written into a node's [`Behavior`]; everything that was asked is in the cluster's log.
 
 #![expect(missing_docs, clippy::must_use_candidate, clippy::unwrap_used, reason = "a test fixture")]
 
@@ -13,17 +13,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::tls::quic_server_config;
-use quorate_pki::{Authority, Credentials, Identity, Moment, Role};
+use quorate_pki::{Authority, CertTime, Credentials, Identity, Role};
 use quorate_protocol::replica::ItemKey;
-use quorate_protocol::ring::{KeyHash, Layout, Member, Parameters, Roster, partition_of};
+use quorate_protocol::ring::{KeyHash, Layout, Member, RingParameters, Roster, partition_of};
 use quorate_protocol::types::*;
 use quorate_protocol::version;
-use quorate_protocol::version::{ConflictPolicy, Dot, Head, Siblings, TokenKey, TokenKeys, Version};
+use quorate_protocol::version::{ConflictPolicy, Dot, ItemHeader, Siblings, TokenKey, TokenKeys, Version};
 use quorate_protocol::wire::*;
 use quorate_transport::server_session::failure_frame;
-use quorate_transport::{CloseCode, LaneSender, Offload, Peer, Purpose, Tally, Terms, accept, bind, server_config};
+use quorate_transport::{
+    CloseCode, ConnectionPurpose, FrameSender, Peer, SegmentationOffload, SessionOptions, TransportStats, accept, bind,
+    server_config,
+};
 
-use crate::{wall_now, *};
+use crate::{wall_clock_now, *};
 
 pub const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -39,7 +42,7 @@ pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
 }
 
 /// Waits until the condition holds.
-pub async fn until(what: &str, condition: impl Fn() -> bool) {
+pub async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     within(what, async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -50,26 +53,26 @@ pub async fn until(what: &str, condition: impl Fn() -> bool) {
 
 /// How a node answers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Mood {
+pub enum Behavior {
     #[default]
-    Well,
+    Healthy,
     /// Applies the next put, then loses the connection in place of an answer.
-    LosesOne,
+    DropsNextReply,
     /// Refuses everything with this code.
-    Refuses(FailureCode),
+    Rejects(FailureCode),
     /// Refuses the next request only.
-    RefusesOne(FailureCode),
+    RejectsNext(FailureCode),
     /// Takes requests and never answers.
-    Silent,
+    Unresponsive,
     /// Every value has a wrong bit.
-    Damages,
+    CorruptsValues,
     /// Has its answers from somebody else.
-    Relays,
+    Forwards,
 }
 
 /// One request that a node was asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Asked {
+pub struct LoggedRequest {
     pub node: NodeId,
     pub shard: usize,
     pub kind: Kind,
@@ -81,15 +84,15 @@ pub struct FakeNode {
     pub id: NodeId,
     pub name: String,
     address: Mutex<SocketAddr>,
-    pub mood: Mutex<Mood>,
+    pub behavior: Mutex<Behavior>,
     pub items: Mutex<BTreeMap<Bytes, Siblings>>,
     endpoints: Mutex<Vec<quinn::Endpoint>>,
-    pub creation: Mutex<Option<Creation>>,
+    pub spec: Mutex<Option<ClusterSpec>>,
 }
 
 impl FakeNode {
-    pub fn feel(&self, mood: Mood) {
-        *self.mood.lock().unwrap() = mood;
+    pub fn set_behavior(&self, behavior: Behavior) {
+        *self.behavior.lock().unwrap() = behavior;
     }
 
     /// Its place among the nodes.
@@ -112,82 +115,82 @@ impl FakeNode {
 /// Stops a node's only thread and lets it go on, as SIGSTOP and SIGCONT do to a process: meanwhile the kernel takes its
 /// packets and nothing acknowledges them. Ends the thread when dropped.
 #[derive(Default)]
-pub struct Halt(Arc<Gate>);
+pub struct PauseHandle(Arc<PauseGate>);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Pace {
+enum ThreadState {
     #[default]
-    Starts,
-    Runs,
-    MustStop,
-    Stands,
-    MustEnd,
+    Starting,
+    Running,
+    PauseRequested,
+    Paused,
+    ExitRequested,
 }
 
 #[derive(Default)]
-struct Gate(Mutex<Pace>, std::sync::Condvar);
+struct PauseGate(Mutex<ThreadState>, std::sync::Condvar);
 
-impl Gate {
-    fn set(&self, pace: Pace) {
-        *self.0.lock().unwrap() = pace;
+impl PauseGate {
+    fn set(&self, state: ThreadState) {
+        *self.0.lock().unwrap() = state;
         self.1.notify_all();
     }
 
-    fn wait_for(&self, pace: Pace) {
-        let waited = self.1.wait_timeout_while(self.0.lock().unwrap(), DEADLINE, |now| *now != pace).unwrap();
-        assert!(!waited.1.timed_out(), "the node's thread is not at {pace:?} but at {:?}", *waited.0);
+    fn wait_for(&self, state: ThreadState) {
+        let waited = self.1.wait_timeout_while(self.0.lock().unwrap(), DEADLINE, |now| *now != state).unwrap();
+        assert!(!waited.1.timed_out(), "the node's thread is not at {state:?} but at {:?}", *waited.0);
     }
 
     /// Stands still while it must. False at the end.
-    fn pass(&self) -> bool {
-        let mut pace = self.0.lock().unwrap();
-        if *pace == Pace::MustStop {
-            *pace = Pace::Stands;
+    fn wait_while_paused(&self) -> bool {
+        let mut state = self.0.lock().unwrap();
+        if *state == ThreadState::PauseRequested {
+            *state = ThreadState::Paused;
             self.1.notify_all();
         }
-        while *pace == Pace::Stands {
-            pace = self.1.wait(pace).unwrap();
+        while *state == ThreadState::Paused {
+            state = self.1.wait(state).unwrap();
         }
-        *pace != Pace::MustEnd
+        *state != ThreadState::ExitRequested
     }
 }
 
-impl Halt {
-    /// From when this returns until [`Halt::go_on`] the node does nothing.
-    pub fn halt(&self) {
-        self.0.set(Pace::MustStop);
-        self.0.wait_for(Pace::Stands);
+impl PauseHandle {
+    /// From when this returns until [`PauseHandle::resume`] the node does nothing.
+    pub fn pause(&self) {
+        self.0.set(ThreadState::PauseRequested);
+        self.0.wait_for(ThreadState::Paused);
     }
 
-    pub fn go_on(&self) {
-        self.0.set(Pace::Runs);
+    pub fn resume(&self) {
+        self.0.set(ThreadState::Running);
     }
 }
 
-impl Drop for Halt {
+impl Drop for PauseHandle {
     fn drop(&mut self) {
-        self.0.set(Pace::MustEnd);
+        self.0.set(ThreadState::ExitRequested);
     }
 }
 
-pub struct Fake {
+pub struct FakeCluster {
     pub authority: Authority,
     pub nodes: Vec<Arc<FakeNode>>,
     pub view: Mutex<ViewReply>,
-    pub log: Mutex<Vec<Asked>>,
+    pub log: Mutex<Vec<LoggedRequest>>,
     keys: TokenKeys,
     counter: AtomicU64,
 }
 
-impl Fake {
+impl FakeCluster {
     /// Three nodes of two shards each, N=3 R=2 W=2.
     pub async fn start() -> Arc<Self> {
-        Self::start_of(3).await
+        Self::start_with_nodes(3).await
     }
 
     /// So many nodes; each item has three owners.
-    pub async fn start_of(count: u128) -> Arc<Self> {
-        let authority = Authority::generate(CLUSTER, 10 * HOUR, Moment::now()).unwrap();
+    pub async fn start_with_nodes(count: u128) -> Arc<Self> {
+        let authority = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
         let nodes = (1..=count).map(|number| {
             let socket = bind((Ipv4Addr::LOCALHOST, 0).into(), None, None).unwrap();
             Arc::new(FakeNode {
@@ -195,21 +198,21 @@ impl Fake {
                 name: format!("n{number}"),
                 // The port is free again, and nobody else asks for this one.
                 address: Mutex::new(socket.local_addr().unwrap()),
-                mood: Mutex::default(),
+                behavior: Mutex::default(),
                 items: Mutex::default(),
                 endpoints: Mutex::default(),
-                creation: Mutex::default(),
+                spec: Mutex::default(),
             })
         });
         let nodes: Vec<_> = nodes.collect();
         let view = Mutex::new(view_of(&nodes, ""));
         let keys = TokenKeys { current: TokenKey::new(1, [1; 16]), previous: None };
         let log = Mutex::default();
-        let fake = Arc::new(Self { authority, nodes, view, log, keys, counter: AtomicU64::new(0) });
-        for node in fake.nodes.clone() {
-            fake.run(&node, 2).await;
+        let cluster = Arc::new(Self { authority, nodes, view, log, keys, counter: AtomicU64::new(0) });
+        for node in cluster.nodes.clone() {
+            cluster.run(&node, 2).await;
         }
-        fake
+        cluster
     }
 
     /// Another layout of the same nodes: the zone of one has another name.
@@ -223,8 +226,8 @@ impl Fake {
     }
 
     pub fn credentials(&self, role: Role) -> Credentials {
-        let leaf = self.authority.issue("x", role, HOUR, Moment::now()).unwrap();
-        Credentials::from_leaf(&self.authority, &leaf, Moment::now()).unwrap()
+        let leaf = self.authority.issue("x", role, HOUR, CertTime::now()).unwrap();
+        Credentials::from_leaf(&self.authority, &leaf, CertTime::now()).unwrap()
     }
 
     pub fn options(&self) -> ClientOptions {
@@ -251,29 +254,29 @@ impl Fake {
     }
 
     /// The nodes that do not own an address.
-    pub fn others(&self, address: &Address) -> Vec<Arc<FakeNode>> {
+    pub fn non_owners(&self, address: &Address) -> Vec<Arc<FakeNode>> {
         let owners = self.owners(address);
         self.nodes.iter().filter(|node| owners.iter().all(|owner| owner.id != node.id)).cloned().collect()
     }
 
     /// What was asked of this kind since the last look.
-    pub fn asked(&self, kind: Kind) -> Vec<Asked> {
+    pub fn take_requests(&self, kind: Kind) -> Vec<LoggedRequest> {
         let mut log = self.log.lock().unwrap();
-        std::mem::take(&mut *log).into_iter().filter(|asked| asked.kind == kind).collect()
+        std::mem::take(&mut *log).into_iter().filter(|request| request.kind == kind).collect()
     }
 
     /// Starts a node's control endpoint at its address and this many shards at free ports.
     pub async fn run(self: &Arc<Self>, node: &Arc<FakeNode>, shards: usize) {
         let credentials = self.credentials(Role::Node(node.id));
         let endpoint = |address, purpose| {
-            let config = server_config(quic_server_config(&credentials).unwrap(), purpose, Offload::On);
+            let config = server_config(quic_server_config(&credentials).unwrap(), purpose, SegmentationOffload::On);
             bind(address, Some(config), None)
         };
         let address = *node.address.lock().unwrap();
         // The port of a node that was stopped is free as soon as its last connection has drained.
         let control = within("the node's port", async {
             loop {
-                match endpoint(address, Purpose::Control) {
+                match endpoint(address, ConnectionPurpose::Control) {
                     Ok(endpoint) => return endpoint,
                     Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
                 }
@@ -281,7 +284,7 @@ impl Fake {
         })
         .await;
         let loopback = (Ipv4Addr::LOCALHOST, 0).into();
-        let data: Vec<_> = (0..shards).map(|_| endpoint(loopback, Purpose::Data).unwrap()).collect();
+        let data: Vec<_> = (0..shards).map(|_| endpoint(loopback, ConnectionPurpose::Data).unwrap()).collect();
         let hello = Hello {
             version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
@@ -295,51 +298,55 @@ impl Fake {
             features: 0,
         };
         *node.endpoints.lock().unwrap() = data.iter().chain([&control]).cloned().collect();
-        self.serve(node, control, Purpose::Control, 0, &hello);
+        self.serve(node, control, ConnectionPurpose::Control, 0, &hello);
         for (shard, endpoint) in data.into_iter().enumerate() {
-            self.serve(node, endpoint, Purpose::Data, shard, &hello);
+            self.serve(node, endpoint, ConnectionPurpose::Data, shard, &hello);
         }
     }
 
     /// Lets a node go on in a thread of its own, which can be halted.
-    pub async fn run_apart(self: &Arc<Self>, node: &Arc<FakeNode>) -> Halt {
+    pub async fn run_on_own_thread(self: &Arc<Self>, node: &Arc<FakeNode>) -> PauseHandle {
         node.stop();
-        let (fake, node, halt) = (self.clone(), node.clone(), Halt::default());
-        let gate = halt.0.clone();
+        let (cluster, node, pause) = (self.clone(), node.clone(), PauseHandle::default());
+        let gate = pause.0.clone();
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                fake.run(&node, 2).await;
-                gate.set(Pace::Runs);
-                while gate.pass() {
+                cluster.run(&node, 2).await;
+                gate.set(ThreadState::Running);
+                while gate.wait_while_paused() {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             });
         });
         // Not by blocking: the node's old endpoints are of this runtime, and free their ports only when it goes on.
-        until("the node runs apart", || *halt.0.0.lock().unwrap() == Pace::Runs).await;
-        halt
+        wait_until("the node runs apart", || *pause.0.0.lock().unwrap() == ThreadState::Running).await;
+        pause
     }
 
     fn serve(
         self: &Arc<Self>,
         node: &Arc<FakeNode>,
         endpoint: quinn::Endpoint,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
         shard: usize,
         hello: &Hello,
     ) {
-        let (fake, node, hello) = (self.clone(), node.clone(), hello.clone());
+        let (cluster, node, hello) = (self.clone(), node.clone(), hello.clone());
         tokio::spawn(async move {
             while let Some(incoming) = endpoint.accept().await {
-                let (fake, node, hello) = (fake.clone(), node.clone(), hello.clone());
+                let (cluster, node, hello) = (cluster.clone(), node.clone(), hello.clone());
                 tokio::spawn(async move {
                     let policy = |_: &Identity| Ok(());
-                    let accepted = accept(incoming, &hello, &policy, Terms::new(purpose), &Tally::default()).await;
+                    let accepted =
+                        accept(incoming, &hello, &policy, SessionOptions::new(purpose), &TransportStats::default())
+                            .await;
                     let Ok(session) = accepted else { return };
-                    let handler = move |peer: &Peer, lane: &LaneSender, frame: Frame| match purpose {
-                        Purpose::Control => fake.control(&node, lane, &frame),
-                        Purpose::Data | Purpose::Client => fake.data(&node, shard, peer, lane, &frame),
+                    let handler = move |peer: &Peer, sender: &FrameSender, frame: Frame| match purpose {
+                        ConnectionPurpose::Control => cluster.handle_control(&node, sender, &frame),
+                        ConnectionPurpose::Data | ConnectionPurpose::Client => {
+                            cluster.handle_data(&node, shard, peer, sender, &frame)
+                        }
                     };
                     session.serve(None, Arc::default(), handler).await;
                 });
@@ -347,65 +354,70 @@ impl Fake {
         });
     }
 
-    fn control(&self, node: &FakeNode, lane: &LaneSender, frame: &Frame) {
-        let state = |creation: Option<Creation>| NodeState { node: node.id, name: node.name.clone(), creation };
+    fn handle_control(&self, node: &FakeNode, sender: &FrameSender, frame: &Frame) {
+        let state = |spec: Option<ClusterSpec>| NodeState { node: node.id, name: node.name.clone(), spec };
         let (kind, body) = match frame.kind().unwrap() {
             Kind::Ping => (Kind::Pong, Bytes::new()),
             Kind::View => (Kind::ViewReply, encode_control(&*self.view.lock().unwrap())),
             Kind::Status => (Kind::StatusReply, encode_control(&status_of(node))),
-            Kind::Counts => (Kind::CountsReply, encode_control(&NodeCounts::default())),
-            Kind::State => (Kind::StateReply, encode_control(&state(node.creation.lock().unwrap().clone()))),
+            Kind::Counts => (Kind::CountsReply, encode_control(&NodeStatsReply::default())),
+            Kind::State => (Kind::StateReply, encode_control(&state(node.spec.lock().unwrap().clone()))),
             Kind::Create => {
-                let creation: Creation = decode_control(&frame.body, "create").unwrap();
-                *node.creation.lock().unwrap() = Some(creation.clone());
-                (Kind::Created, encode_control(&state(Some(creation))))
+                let spec: ClusterSpec = decode_control(&frame.body, "create").unwrap();
+                *node.spec.lock().unwrap() = Some(spec.clone());
+                (Kind::Created, encode_control(&state(Some(spec))))
             }
             other => panic!("{other:?} on a control endpoint"),
         };
         let header = Header::new(kind, frame.header.correlation, 0, self.layout().id());
-        lane.try_send(Frame::new(header, body).to_bytes()).unwrap();
+        sender.try_send(Frame::new(header, body).to_bytes()).unwrap();
     }
 
-    fn data(&self, node: &FakeNode, shard: usize, peer: &Peer, lane: &LaneSender, frame: &Frame) {
+    fn handle_data(&self, node: &FakeNode, shard: usize, peer: &Peer, sender: &FrameSender, frame: &Frame) {
         let kind = frame.kind().unwrap();
         let put = (kind == Kind::Put).then(|| PutRequest::decode(frame.body.clone()).unwrap());
         let write_id = put.as_ref().map(|put| put.write_id);
-        let asked = Asked { node: node.id, shard, kind, write_id, layout_hash: frame.header.layout_hash };
-        self.log.lock().unwrap().push(asked);
-        let mood = node.mood.lock().unwrap().clone();
+        let logged = LoggedRequest { node: node.id, shard, kind, write_id, layout_hash: frame.header.layout_hash };
+        self.log.lock().unwrap().push(logged);
+        let behavior = node.behavior.lock().unwrap().clone();
         let layout = self.layout().id();
-        let refuse = |code| {
-            lane.try_send(failure_frame(frame.header.correlation, &Failure::new(code, format!("{code:?} for a test"))))
+        let reject = |code| {
+            sender
+                .try_send(failure_frame(frame.header.correlation, &Failure::new(code, format!("{code:?} for a test"))))
         };
-        match mood {
-            Mood::Silent => return,
-            Mood::Refuses(code) => return refuse(code).unwrap(),
-            Mood::RefusesOne(code) => {
-                node.feel(Mood::Well);
-                return refuse(code).unwrap();
+        match behavior {
+            Behavior::Unresponsive => return,
+            Behavior::Rejects(code) => return reject(code).unwrap(),
+            Behavior::RejectsNext(code) => {
+                node.set_behavior(Behavior::Healthy);
+                return reject(code).unwrap();
             }
-            Mood::Well | Mood::LosesOne | Mood::Damages | Mood::Relays => {}
+            Behavior::Healthy | Behavior::DropsNextReply | Behavior::CorruptsValues | Behavior::Forwards => {}
         }
-        if frame.header.layout_number != 0 && !frame.header.names(layout) && mood == Mood::Well && kind == Kind::Put {
-            return refuse(FailureCode::Stale).unwrap();
+        if frame.header.layout_number != 0
+            && !frame.header.has_layout(layout)
+            && behavior == Behavior::Healthy
+            && kind == Kind::Put
+        {
+            return reject(FailureCode::Stale).unwrap();
         }
         let answer = |kind, body| {
             let header = Header::new(kind, frame.header.correlation, 0, layout);
-            let header = if mood == Mood::Relays { header.as_forwarded() } else { header };
+            let header = if behavior == Behavior::Forwards { header.as_forwarded() } else { header };
             Frame::new(header, body).to_bytes()
         };
         let bytes = match put {
             Some(put) => {
                 let reply = self.apply(node, &put);
-                if mood == Mood::LosesOne {
-                    node.feel(Mood::Well);
+                if behavior == Behavior::DropsNextReply {
+                    node.set_behavior(Behavior::Healthy);
                     return peer.close(CloseCode::Done, "lost for a test");
                 }
                 answer(Kind::PutReply, reply.to_body())
             }
             None if kind == Kind::Get => {
                 let request = GetRequest::decode(frame.body.clone()).unwrap();
-                let reply = self.read(node, &request.address, &mood);
+                let reply = self.read(node, &request.address, &behavior);
                 answer(Kind::GetReply, reply.to_body())
             }
             None if kind == Kind::Inspect => {
@@ -418,35 +430,35 @@ impl Fake {
             }
         };
         // A full lane loses the answer, as a node would.
-        lane.try_send(bytes).ok();
+        sender.try_send(bytes).ok();
     }
 
-    fn read(&self, node: &FakeNode, address: &Address, mood: &Mood) -> GetReply {
+    fn read(&self, node: &FakeNode, address: &Address, behavior: &Behavior) -> GetReply {
         let items = node.items.lock().unwrap();
         let Some(item) = items.get(&item_key(address)) else {
-            let token = version::Context::default().to_token(address, &self.keys);
+            let token = version::CausalContext::default().to_token(address, &self.keys);
             return GetReply { token, versions: Vec::new() };
         };
-        let mut shown = item.show(wall_now());
-        if *mood == Mood::Damages {
-            shown.live.iter_mut().for_each(|version| version.checksum ^= 1);
+        let mut visible = item.visible(wall_clock_now());
+        if *behavior == Behavior::CorruptsValues {
+            visible.live.iter_mut().for_each(|version| version.checksum ^= 1);
         }
-        GetReply { token: shown.context.to_token(address, &self.keys), versions: shown.live }
+        GetReply { token: visible.context.to_token(address, &self.keys), versions: visible.live }
     }
 
     fn apply(&self, node: &FakeNode, put: &PutRequest) -> PutReply {
         let key = item_key(&put.address);
         let mut item = node.items.lock().unwrap().get(&key).cloned().unwrap_or_default();
-        let seen = match (put.want, put.token.is_empty()) {
-            (Want::DeleteSeen | Want::Replace, _) => version::Context::of(&item),
-            (_, true) => version::Context::default(),
-            (_, false) => version::Context::from_token(&put.token, &put.address, &self.keys).unwrap(),
+        let seen = match (put.mode, put.token.is_empty()) {
+            (WriteMode::DeleteCurrent | WriteMode::Replace, _) => version::CausalContext::of(&item),
+            (_, true) => version::CausalContext::default(),
+            (_, false) => version::CausalContext::from_token(&put.token, &put.address, &self.keys).unwrap(),
         };
         let dot = if let Some(known) = item.versions_of(put.write_id).next() {
             known.dot
         } else {
             let dot = Dot::new(ActorId::new(5), self.counter.fetch_add(1, Ordering::Relaxed) + 1);
-            let tombstone = put.want.is_delete();
+            let tombstone = put.mode.is_delete();
             let hlc = Hlc::ZERO.tick(WallTime::from_millis(1000 + dot.counter()));
             let (write_id, checksum, value) = (put.write_id, put.checksum, put.value.clone());
             let version = Version {
@@ -455,22 +467,22 @@ impl Fake {
                 write_id,
                 tombstone,
                 expires_at: put.expires_at,
-                seen: 0,
-                turned: false,
+                context_hash: 0,
+                policy_flipped: false,
                 checksum,
                 value,
             };
-            assert!(version.is_intact(&put.address), "the client's checksum is right");
+            assert!(version.has_valid_checksum(&put.address), "the client's checksum is right");
             item.put(&seen, version, ConflictPolicy::Siblings);
             dot
         };
-        let mut stored = Stored::default();
+        let mut stored = StoredCopies::default();
         for node in self.nodes.iter().filter(|node| node.is_running()) {
             node.items.lock().unwrap().insert(key.clone(), item.clone());
             stored.copies.push(StoredCopy { node: node.id, primary: true, fsynced: true });
         }
         let token = seen.after_write(dot, &item).to_token(&put.address, &self.keys);
-        let versions = u16::try_from(item.show(wall_now()).live.len()).unwrap();
+        let versions = u16::try_from(item.visible(wall_clock_now()).live.len()).unwrap();
         PutReply { dot, write_id: put.write_id, versions, token, stored }
     }
 }
@@ -484,8 +496,8 @@ fn view_of(nodes: &[Arc<FakeNode>], zone: &str) -> ViewReply {
         address: *node.address.lock().unwrap(),
     };
     let roster = Roster::new(nodes.iter().map(member).collect()).unwrap();
-    let parameters = Parameters { partitions: PARTITIONS, replicas: 3, hash_seed: SEED };
-    let layout = Layout::first(&roster, parameters).unwrap().id();
+    let parameters = RingParameters { partitions: PARTITIONS, replicas: 3, hash_seed: SEED };
+    let layout = Layout::initial(&roster, parameters).unwrap().id();
     ViewReply { cluster: CLUSTER, roster, parameters, layout, read_quorum: 2, write_quorum: 2 }
 }
 
@@ -502,7 +514,7 @@ fn status_of(node: &FakeNode) -> NodeStatus {
         shards: 2,
         durability: "os".to_owned(),
         unverified: false,
-        room: "plenty".to_owned(),
+        disk_level: "plenty".to_owned(),
         disk_free: 1 << 40,
         disk_reserve: 1 << 30,
         stored_bytes: 3 << 20,
@@ -520,20 +532,21 @@ fn status_of(node: &FakeNode) -> NodeStatus {
 /// The head of what a node has of an item.
 fn inspect(node: &FakeNode, request: &InspectRequest) -> InspectReply {
     let record = node.items.lock().unwrap().get(&item_key(&request.address)).map(Siblings::to_record);
-    let found = record.map_or(Inspected::Absent, |record| Inspected::Head(Head::of(&record).unwrap()));
-    InspectReply { found, unverified: false, hinted: false }
+    let found =
+        record.map_or(InspectResult::Absent, |record| InspectResult::Header(ItemHeader::extract(&record).unwrap()));
+    InspectReply { result: found, unverified: false, hinted: false }
 }
 
 /// Pages of at most three keys, so that they are many.
 fn list(node: &FakeNode, request: &ScanRequest) -> ScanReply {
     let items = node.items.lock().unwrap();
-    let is_asked_for = |key: &&Bytes| {
+    let matches_request = |key: &&Bytes| {
         let (hash, address) = ItemKey::from_bytes((*key).clone()).unwrap().parts().unwrap();
         **key > request.after
             && partition_of(hash, PARTITIONS.trailing_zeros()) == request.partition
             && (request.table.is_empty() || address.table().as_bytes() == &request.table)
     };
-    let mut keys: Vec<Bytes> = items.keys().filter(is_asked_for).take(4).cloned().collect();
+    let mut keys: Vec<Bytes> = items.keys().filter(matches_request).take(4).cloned().collect();
     let more = keys.len() == 4;
     keys.truncate(3);
     ScanReply { more, keys }

@@ -4,11 +4,11 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use quorate_model::{Entry, Stamp};
+use quorate_model::{StampedValue, WriteStamp};
 use quorate_protocol::types::{Hlc, WallTime, WriteId};
 use quorate_protocol::version;
 use quorate_protocol::version::{ContextError, Dot};
-use quorate_protocol::wire::{PutReply, Stored};
+use quorate_protocol::wire::{PutReply, StoredCopies};
 
 /// What a client has seen of one item: hand it back with the next write. Opaque, and bound to the item's address.
 ///
@@ -45,13 +45,13 @@ impl Context {
     /// it is a first write, beside whatever came meanwhile.
     #[must_use]
     pub fn has_seen_nothing(&self) -> bool {
-        self.is_none() || version::Context::is_token_of_nothing(&self.0)
+        self.is_none() || version::CausalContext::is_empty_token(&self.0)
     }
 }
 
 impl fmt::Display for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&version::Context::token_to_text(&self.0))
+        f.write_str(&version::CausalContext::token_to_text(&self.0))
     }
 }
 
@@ -65,7 +65,7 @@ impl FromStr for Context {
     type Err = ContextError;
 
     fn from_str(text: &str) -> Result<Self, ContextError> {
-        version::Context::token_from_text(text).map(Self)
+        version::CausalContext::token_from_text(text).map(Self)
     }
 }
 
@@ -86,9 +86,9 @@ pub struct Value {
     pub expires_at: Option<WallTime>,
 }
 
-impl<'a> From<&'a Value> for Entry<'a> {
+impl<'a> From<&'a Value> for StampedValue<'a> {
     fn from(Value { bytes, dot, hlc, expires_at, .. }: &'a Value) -> Self {
-        Self { stamp: Stamp { hlc: *hlc, dot: *dot }, expires_at: *expires_at, value: bytes }
+        Self { stamp: WriteStamp { hlc: *hlc, dot: *dot }, expires_at: *expires_at, value: bytes }
     }
 }
 
@@ -120,7 +120,7 @@ impl Versions {
 
 /// What became of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Written {
+pub struct WriteResult {
     /// Its name in the cluster.
     pub dot: Dot,
     /// Its name with its writer.
@@ -130,12 +130,12 @@ pub struct Written {
     /// What the writer has seen now: what it handed in, and its own write.
     pub context: Context,
     /// The nodes that hold it, as far as they had answered.
-    pub stored: Stored,
+    pub stored: StoredCopies,
 }
 
-impl Written {
+impl WriteResult {
     /// What a node said of it.
-    pub(crate) fn of(reply: PutReply) -> Self {
+    pub(crate) fn from_reply(reply: PutReply) -> Self {
         let PutReply { dot, write_id, versions, token, stored } = reply;
         Self { dot, write_id, versions, context: Context::from_token(token), stored }
     }

@@ -12,38 +12,38 @@ use std::fmt::Write as _;
 use std::ops::Range;
 
 use crate::error::ConfigError;
-use crate::field::{Field, Kind, Section, VARIABLE_PREFIX};
+use crate::field::{FieldKind, FieldSpec, SectionSpec, VARIABLE_PREFIX};
 use crate::suggest::nearest;
 
 /// The environment variable that names a profile.
 pub const PROFILE_VARIABLE: &str = "QUORATE_PROFILE";
 
 /// Variables with our prefix that are no field: the client's profile, and the places that the Makefile uses.
-const OTHERS: [&str; 3] = [PROFILE_VARIABLE, "QUORATE_CACHE", "QUORATE_CACHE_USED"];
+const NON_FIELD_VARIABLES: [&str; 3] = [PROFILE_VARIABLE, "QUORATE_CACHE", "QUORATE_CACHE_USED"];
 
 /// What the environment says, as a TOML text.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Environment {
+pub(crate) struct EnvOverrides {
     pub(crate) text: String,
     /// Which variable made which bytes of it.
-    pub(crate) places: Vec<(Range<usize>, String)>,
+    pub(crate) spans: Vec<(Range<usize>, String)>,
     /// Variables that look like ours and are not.
     pub(crate) ignored: Vec<String>,
 }
 
-impl Environment {
+impl EnvOverrides {
     /// Takes what these sections know out of the environment.
-    pub(crate) fn of(
-        sections: &[Section],
+    pub(crate) fn from_variables(
+        sections: &[SectionSpec],
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, ConfigError> {
-        let fields: Vec<Field> = sections.iter().flat_map(|section| section.fields).copied().collect();
+        let fields: Vec<FieldSpec> = sections.iter().flat_map(|section| section.fields).copied().collect();
         let mut found = Vec::new();
         let mut environment = Self::default();
         for (name, value) in variables {
             let Some(name) = name.to_str().filter(|name| name.starts_with(VARIABLE_PREFIX)) else { continue };
             let Some(at) = fields.iter().position(|field| field.variable() == name) else {
-                environment.note_stranger(name, &fields)?;
+                environment.handle_unknown_variable(name, &fields)?;
                 continue;
             };
             let value = value.into_string().map_err(|_| ConfigError::Variable {
@@ -56,15 +56,15 @@ impl Environment {
         // In the order of the reference, so that each section is opened once.
         found.sort();
         environment.ignored.sort();
-        let mut open = "";
+        let mut current_section = "";
         for (at, value) in found {
-            environment.write(&fields[at], &value, &mut open);
+            environment.write(&fields[at], &value, &mut current_section);
         }
         Ok(environment)
     }
 
-    fn note_stranger(&mut self, name: &str, fields: &[Field]) -> Result<(), ConfigError> {
-        if OTHERS.contains(&name) {
+    fn handle_unknown_variable(&mut self, name: &str, fields: &[FieldSpec]) -> Result<(), ConfigError> {
+        if NON_FIELD_VARIABLES.contains(&name) {
             return Ok(());
         }
         let short = |name: &str| name.trim_start_matches(VARIABLE_PREFIX).to_lowercase();
@@ -77,25 +77,27 @@ impl Environment {
         Ok(())
     }
 
-    fn write(&mut self, field: &Field, value: &str, open: &mut &'static str) {
-        if *open != field.section {
+    fn write(&mut self, field: &FieldSpec, value: &str, current_section: &mut &'static str) {
+        if *current_section != field.section {
             writeln!(self.text, "[{}]", field.section).expect("a String takes all that is written to it");
-            *open = field.section;
+            *current_section = field.section;
         }
-        let begin = self.text.len();
-        writeln!(self.text, "{} = {}", field.name, literal(field.kind, value))
+        let start = self.text.len();
+        writeln!(self.text, "{} = {}", field.name, toml_literal(field.kind, value))
             .expect("a String takes all that is written to it");
-        self.places.push((begin..self.text.len(), field.variable()));
+        self.spans.push((start..self.text.len(), field.variable()));
     }
 }
 
 /// The value as TOML. What does not fit its kind becomes a text, which the field then refuses in its own words.
-fn literal(kind: Kind, value: &str) -> String {
+fn toml_literal(kind: FieldKind, value: &str) -> String {
     let text = |value: &str| toml::Value::String(value.to_owned()).to_string();
     match kind {
-        Kind::Number | Kind::Bytes => value.parse::<i64>().map_or_else(|_| text(value), |number| number.to_string()),
-        Kind::Text | Kind::Time => text(value),
-        Kind::List => {
+        FieldKind::Number | FieldKind::Bytes => {
+            value.parse::<i64>().map_or_else(|_| text(value), |number| number.to_string())
+        }
+        FieldKind::Text | FieldKind::Time => text(value),
+        FieldKind::List => {
             let items = value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(text);
             format!("[{}]", items.collect::<Vec<_>>().join(", "))
         }

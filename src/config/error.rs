@@ -31,7 +31,7 @@ pub enum ConfigError {
         hint: String,
     },
     /// A field that has no default.
-    #[error("{}: the field \"{field}\" is missing; add the line {example}{}", path.display(), under(field))]
+    #[error("{}: the field \"{field}\" is missing; add the line {example}{}", path.display(), section_hint(field))]
     MissingField { path: PathBuf, field: &'static str, example: &'static str },
     /// A value of the wrong type or outside its limits, or one that contradicts another.
     #[error("{}:{line}: {field} = {found}: {reason}", path.display())]
@@ -48,6 +48,6 @@ fn in_section(section: &str) -> String {
     if section.is_empty() { String::new() } else { format!(" in [{section}]") }
 }
 
-fn under(field: &str) -> String {
+fn section_hint(field: &str) -> String {
     field.rsplit_once('.').map(|(section, _)| format!(" under [{section}]")).unwrap_or_default()
 }

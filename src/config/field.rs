@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 /// How a field's value is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum FieldKind {
     /// A text in quotes.
     Text,
     /// A whole number.
@@ -19,7 +19,7 @@ pub(crate) enum Kind {
 
 /// What the reference shows of a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Shown {
+pub(crate) enum ReferenceStyle {
     /// A value that everybody has to choose: the line stands.
     Required,
     /// The default: the line is commented out, and means nothing else when it is not.
@@ -30,29 +30,29 @@ pub(crate) enum Shown {
 
 /// A field of a configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Field {
+pub(crate) struct FieldSpec {
     /// The section it stands in, such as `http.data`; empty at the top.
     pub(crate) section: &'static str,
     /// Its name there.
     pub(crate) name: &'static str,
-    pub(crate) kind: Kind,
+    pub(crate) kind: FieldKind,
     /// What it means, what more and less of it cost; line by line, as rustdoc hands it over.
     pub(crate) help: &'static [&'static str],
-    pub(crate) shown: Shown,
+    pub(crate) style: ReferenceStyle,
     /// The value shown, as TOML.
     pub(crate) value: &'static str,
 }
 
 /// One section with its fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Section {
+pub(crate) struct SectionSpec {
     /// As in its header; empty at the top.
     pub(crate) path: &'static str,
-    pub(crate) head: &'static [&'static str],
-    pub(crate) fields: &'static [Field],
+    pub(crate) help: &'static [&'static str],
+    pub(crate) fields: &'static [FieldSpec],
 }
 
-impl Field {
+impl FieldSpec {
     /// Its name with its sections: `http.data.mode`.
     pub(crate) fn path(&self) -> String {
         match self.section {
@@ -71,35 +71,35 @@ impl Field {
 pub(crate) const VARIABLE_PREFIX: &str = "QUORATE_";
 
 /// The sections as a file with comments that one can start from.
-pub(crate) fn reference(sections: &[Section]) -> String {
+pub(crate) fn reference(sections: &[SectionSpec]) -> String {
     let mut text = String::new();
     for section in sections {
         if !section.path.is_empty() {
             text.push('\n');
         }
-        comment(&mut text, section.head);
+        write_comment(&mut text, section.help);
         if !section.path.is_empty() {
-            line(&mut text, &format!("[{}]", section.path));
+            write_line(&mut text, &format!("[{}]", section.path));
         }
         for (at, field) in section.fields.iter().enumerate() {
             // A header stands close to its first field.
             if at > 0 || section.path.is_empty() {
                 text.push('\n');
             }
-            comment(&mut text, field.help);
-            let off = if field.shown == Shown::Required { "" } else { "# " };
-            line(&mut text, &format!("{off}{} = {}", field.name, field.value));
+            write_comment(&mut text, field.help);
+            let prefix = if field.style == ReferenceStyle::Required { "" } else { "# " };
+            write_line(&mut text, &format!("{prefix}{} = {}", field.name, field.value));
         }
     }
     text
 }
 
-fn comment(text: &mut String, lines: &[&str]) {
-    for words in lines {
-        line(text, format!("#{words}").trim_end());
+fn write_comment(text: &mut String, lines: &[&str]) {
+    for content in lines {
+        write_line(text, format!("#{content}").trim_end());
     }
 }
 
-fn line(text: &mut String, words: &str) {
-    writeln!(text, "{words}").expect("a String takes all that is written to it");
+fn write_line(text: &mut String, content: &str) {
+    writeln!(text, "{content}").expect("a String takes all that is written to it");
 }

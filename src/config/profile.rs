@@ -23,10 +23,10 @@ use quorate_pki::CredentialFiles;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use crate::document::Document;
+use crate::document::ConfigDocument;
 use crate::error::ConfigError;
 use crate::server::{replicas_max, request_timeout};
-use crate::units::Period;
+use crate::units::ConfigDuration;
 
 pub use crate::environment::PROFILE_VARIABLE;
 
@@ -83,14 +83,14 @@ pub enum ProfileError {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Raw {
+struct RawProfile {
     nodes: Option<Spanned<Vec<Spanned<String>>>>,
     certificate: Option<String>,
     key: Option<String>,
     ca: Option<String>,
     read_quorum: Option<Spanned<i64>>,
     write_quorum: Option<Spanned<i64>>,
-    timeout: Option<Spanned<Period>>,
+    timeout: Option<Spanned<ConfigDuration>>,
     http: Option<Vec<Spanned<String>>>,
 }
 
@@ -104,15 +104,15 @@ impl Profile {
     }
 
     /// As [`Profile::discover`], with the variable's value and the current directory given.
-    fn discover_in(explicit: Option<&Path>, variable: Option<OsString>, here: &Path) -> Result<Self, ProfileError> {
+    fn discover_in(explicit: Option<&Path>, variable: Option<OsString>, cwd: &Path) -> Result<Self, ProfileError> {
         // A variable that is set to nothing is how people unset one for a single command.
         let variable = variable.filter(|value| !value.is_empty()).map(PathBuf::from);
         let (place, path) = match (explicit, variable) {
             (Some(path), _) => (Some("--profile"), path.to_owned()),
             (None, Some(path)) => (Some(PROFILE_VARIABLE), path),
             (None, None) => {
-                let path = here.join(PROFILE_PATH);
-                trust(&path)?;
+                let path = cwd.join(PROFILE_PATH);
+                check_trusted(&path)?;
                 (None, path)
             }
         };
@@ -129,18 +129,18 @@ impl Profile {
     /// # Errors
     /// The first mistake: file, line, field, what stands there, the limit and the way out.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let document = Document::read(path)?;
-        let file: Raw = document.parse()?;
+        let document = ConfigDocument::read(path)?;
+        let file: RawProfile = document.parse()?;
         let resolve = |value, field, example| -> Result<PathBuf, ConfigError> {
             Ok(document.resolve(&document.require::<String>(value, field, example)?))
         };
         let nodes = document.require(file.nodes, "nodes", "nodes = [\"127.0.0.1:7400\"]")?;
         let quorum = |value: Option<Spanned<i64>>| match value {
-            Some(value) => document.within(Some(&value), 1, 1..=replicas_max()).map(Some),
+            Some(value) => document.int_in_range(Some(&value), 1, 1..=replicas_max()).map(Some),
             None => Ok(None),
         };
         Ok(Self {
-            nodes: addresses(&document, &nodes)?,
+            nodes: parse_addresses(&document, &nodes)?,
             tls: CredentialFiles {
                 certificate: resolve(file.certificate, "certificate", "certificate = \"client.crt\"")?,
                 key: resolve(file.key, "key", "key = \"client.key\"")?,
@@ -150,7 +150,7 @@ impl Profile {
             read_quorum: quorum(file.read_quorum)?,
             write_quorum: quorum(file.write_quorum)?,
             timeout: request_timeout(&document, &file.timeout)?,
-            http: file.http.iter().flatten().map(|text| url(&document, text)).collect::<Result<_, _>>()?,
+            http: file.http.iter().flatten().map(|text| parse_url(&document, text)).collect::<Result<_, _>>()?,
         })
     }
 
@@ -167,23 +167,23 @@ impl Profile {
             fs::create_dir_all(directory).map_err(unwritable)?;
         }
         // A reader sees the old file or the new one, never a half.
-        let fresh = path.with_extension("toml.new");
+        let temp_path = path.with_extension("toml.new");
         // Whatever the umask is: one that others can write is not trusted.
-        let created = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&fresh);
+        let created = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&temp_path);
         let written = created.and_then(|mut file| file.write_all(text.as_bytes()));
-        written.and_then(|()| fs::rename(&fresh, path)).map_err(unwritable)
+        written.and_then(|()| fs::rename(&temp_path, path)).map_err(unwritable)
     }
 
     fn to_text(&self, directory: &Path) -> Result<String, toml::ser::Error> {
-        let shown = |path: &Path| match path.strip_prefix(directory) {
+        let relative_path = |path: &Path| match path.strip_prefix(directory) {
             Ok(inside) if !directory.as_os_str().is_empty() => inside.to_owned(),
             _ => std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
         };
-        let body = toml::to_string(&Written {
+        let body = toml::to_string(&SerializedProfile {
             nodes: self.nodes.iter().map(ToString::to_string).collect(),
-            certificate: shown(&self.tls.certificate),
-            key: shown(&self.tls.key),
-            ca: shown(&self.tls.ca),
+            certificate: relative_path(&self.tls.certificate),
+            key: relative_path(&self.tls.key),
+            ca: relative_path(&self.tls.ca),
             read_quorum: self.read_quorum,
             write_quorum: self.write_quorum,
             timeout: humantime::format_duration(self.timeout).to_string(),
@@ -195,13 +195,13 @@ impl Profile {
 
 /// Refuses a profile that lies about in a directory, if somebody else could have put it there: whoever runs a command
 /// in /tmp would send his data to whom a stranger likes. One that is named is his who names it.
-fn trust(path: &Path) -> Result<(), ProfileError> {
-    let me = rustix::process::geteuid().as_raw();
+fn check_trusted(path: &Path) -> Result<(), ProfileError> {
+    let uid = rustix::process::geteuid().as_raw();
     for path in [path.parent().unwrap_or(path), path] {
         // A link is as much of a claim as what it leads to.
-        for found in [fs::symlink_metadata(path), fs::metadata(path)].into_iter().flatten() {
-            let mode = if found.is_symlink() { 0 } else { found.mode() };
-            if let Some(reason) = distrust(found.uid(), mode, me) {
+        for metadata in [fs::symlink_metadata(path), fs::metadata(path)].into_iter().flatten() {
+            let mode = if metadata.is_symlink() { 0 } else { metadata.mode() };
+            if let Some(reason) = untrusted_reason(metadata.uid(), mode, uid) {
                 let reason = format!("{} {reason}", path.display());
                 return Err(ProfileError::Untrusted { path: path.to_owned(), reason });
             }
@@ -210,19 +210,19 @@ fn trust(path: &Path) -> Result<(), ProfileError> {
     Ok(())
 }
 
-/// Why a file of this owner and mode is not the word of the user `me` alone.
-fn distrust(owner: u32, mode: u32, me: u32) -> Option<String> {
+/// Why a file of this owner and mode is not the word of the user `uid` alone.
+fn untrusted_reason(owner: u32, mode: u32, uid: u32) -> Option<String> {
     /// The system's administrator could do anything in any case.
     const ROOT: u32 = 0;
-    if owner != me && owner != ROOT {
-        return Some(format!("belongs to user {owner}, and you are user {me}"));
+    if owner != uid && owner != ROOT {
+        return Some(format!("belongs to user {owner}, and you are user {uid}"));
     }
     let mode = mode & 0o777;
     (mode & 0o022 != 0).then(|| format!("can be written by others (mode {mode:04o}; `chmod go-w` ends that)"))
 }
 
 #[derive(Serialize)]
-struct Written<'a> {
+struct SerializedProfile<'a> {
     nodes: Vec<String>,
     certificate: PathBuf,
     key: PathBuf,
@@ -236,29 +236,32 @@ struct Written<'a> {
     http: &'a [String],
 }
 
-fn addresses(document: &Document, nodes: &Spanned<Vec<Spanned<String>>>) -> Result<Vec<SocketAddr>, ConfigError> {
+fn parse_addresses(
+    document: &ConfigDocument,
+    nodes: &Spanned<Vec<Spanned<String>>>,
+) -> Result<Vec<SocketAddr>, ConfigError> {
     let count = nodes.get_ref().len();
     if !(1..=NODES_MAX).contains(&count) {
         let reason = format!("it has {count} addresses; write 1 to {NODES_MAX}, such as [\"127.0.0.1:7400\"]");
-        return Err(document.refuse(nodes.span(), reason));
+        return Err(document.reject(nodes.span(), reason));
     }
     let parse = |text: &Spanned<String>| match text.get_ref().parse::<SocketAddr>() {
         Ok(address) if address.port() != 0 && !address.ip().is_unspecified() => Ok(address),
         _ => {
             let reason =
                 format!("{:?} is no address to dial; write IP:PORT, such as \"127.0.0.1:7400\"", text.get_ref());
-            Err(document.refuse(text.span(), reason))
+            Err(document.reject(text.span(), reason))
         }
     };
     nodes.get_ref().iter().map(parse).collect()
 }
 
-fn url(document: &Document, text: &Spanned<String>) -> Result<String, ConfigError> {
+fn parse_url(document: &ConfigDocument, text: &Spanned<String>) -> Result<String, ConfigError> {
     let value = text.get_ref();
     let rest = value.strip_prefix("http://").or_else(|| value.strip_prefix("https://"));
     match rest {
         Some(rest) if !rest.is_empty() && !rest.starts_with('/') => Ok(value.trim_end_matches('/').to_owned()),
-        _ => Err(document.refuse(text.span(), "write a base URL, such as \"http://127.0.0.1:7480\"")),
+        _ => Err(document.reject(text.span(), "write a base URL, such as \"http://127.0.0.1:7480\"")),
     }
 }
 

@@ -20,15 +20,15 @@ use std::path::Path;
 
 use checked::shard_port;
 
-use crate::document::Document;
-use crate::environment::Environment;
+use crate::document::ConfigDocument;
+use crate::environment::EnvOverrides;
 use crate::error::ConfigError;
 use crate::field;
 
 pub use checked::{
-    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HOSTS_ALWAYS, HttpConfig, HttpData, INTERVAL_MAX, LABEL_BYTES_MAX, LogConfig,
-    LogFormat, LogLevel, MEMORY_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig, StorageConfig,
-    WRITE_BUFFERS_MIN,
+    ALWAYS_ALLOWED_HOSTS, BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LABEL_BYTES_MAX,
+    LogConfig, LogFormat, LogLevel, MEMORY_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig,
+    StorageConfig, WRITE_BUFFERS_MIN,
 };
 
 mod check;
@@ -40,7 +40,7 @@ pub(super) use check::{replicas_max, request_timeout};
 
 /// A configuration from a file and the environment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// What both of them say.
     pub config: ServerConfig,
     /// The environment variables that overrode a field of the file.
@@ -54,13 +54,16 @@ impl ServerConfig {
     ///
     /// # Errors
     /// The first mistake: file, line, field, what stands there, the limit and the way out.
-    pub fn load(path: &Path, variables: impl IntoIterator<Item = (OsString, OsString)>) -> Result<Loaded, ConfigError> {
-        let document = Document::read(path)?;
-        let environment = Environment::of(&raw::SECTIONS, variables)?;
-        let overridden = environment.places.iter().map(|(_, variable)| variable.clone()).collect();
+    pub fn load(
+        path: &Path,
+        variables: impl IntoIterator<Item = (OsString, OsString)>,
+    ) -> Result<LoadedConfig, ConfigError> {
+        let document = ConfigDocument::read(path)?;
+        let environment = EnvOverrides::from_variables(&raw::SECTIONS, variables)?;
+        let overridden = environment.spans.iter().map(|(_, variable)| variable.clone()).collect();
         let ignored = environment.ignored.clone();
-        let config = check::check(&document.under(environment))?;
-        Ok(Loaded { config, overridden, ignored })
+        let config = check::check(&document.with_environment(environment))?;
+        Ok(LoadedConfig { config, overridden, ignored })
     }
 
     /// A whole file with every field, its meaning and its default, that one can start from.
@@ -74,7 +77,7 @@ impl ServerConfig {
     /// # Errors
     /// As [`ServerConfig::load`].
     pub fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        check::check(&Document::new(path, text.to_owned()))
+        check::check(&ConfigDocument::new(path, text.to_owned()))
     }
 
     /// Where shard `shard` listens; `None` for a shard that this node does not have.

@@ -18,10 +18,10 @@ pub struct ByteSize(u64);
 pub enum ByteSizeError {
     /// No number, or an unknown unit.
     #[error("write whole bytes, or a whole number with B, KiB, MiB or GiB, such as \"4 MiB\"")]
-    Form,
+    InvalidFormat,
     /// More than 64 bits of bytes, or less than none.
     #[error("it is no possible number of bytes; use 0 to 17179869183 GiB")]
-    Range,
+    OutOfRange,
 }
 
 impl ByteSize {
@@ -60,20 +60,21 @@ impl FromStr for ByteSize {
             "" => "B",
             unit => unit,
         };
-        let size = UNITS.iter().find(|(name, _)| *name == unit).map(|(_, size)| *size).ok_or(ByteSizeError::Form)?;
+        let size =
+            UNITS.iter().find(|(name, _)| *name == unit).map(|(_, size)| *size).ok_or(ByteSizeError::InvalidFormat)?;
         if number.is_empty() {
-            return Err(ByteSizeError::Form);
+            return Err(ByteSizeError::InvalidFormat);
         }
-        let number: u64 = number.parse().map_err(|_| ByteSizeError::Range)?;
-        number.checked_mul(size).map(Self).ok_or(ByteSizeError::Range)
+        let number: u64 = number.parse().map_err(|_| ByteSizeError::OutOfRange)?;
+        number.checked_mul(size).map(Self).ok_or(ByteSizeError::OutOfRange)
     }
 }
 
 impl<'de> Deserialize<'de> for ByteSize {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Bytes;
+        struct ByteSizeVisitor;
 
-        impl Visitor<'_> for Bytes {
+        impl Visitor<'_> for ByteSizeVisitor {
             type Value = ByteSize;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -81,7 +82,7 @@ impl<'de> Deserialize<'de> for ByteSize {
             }
 
             fn visit_i64<E: de::Error>(self, value: i64) -> Result<ByteSize, E> {
-                u64::try_from(value).map(ByteSize).map_err(|_| E::custom(ByteSizeError::Range))
+                u64::try_from(value).map(ByteSize).map_err(|_| E::custom(ByteSizeError::OutOfRange))
             }
 
             fn visit_u64<E: de::Error>(self, value: u64) -> Result<ByteSize, E> {
@@ -93,32 +94,34 @@ impl<'de> Deserialize<'de> for ByteSize {
             }
         }
 
-        deserializer.deserialize_any(Bytes)
+        deserializer.deserialize_any(ByteSizeVisitor)
     }
 }
 
 /// A length of time in a file: a text such as `"500ms"` or `"1m 30s"`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Period(pub(crate) Duration);
+pub(crate) struct ConfigDuration(pub(crate) Duration);
 
-impl<'de> Deserialize<'de> for Period {
+impl<'de> Deserialize<'de> for ConfigDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
+        struct DurationVisitor;
 
-        impl Visitor<'_> for Text {
-            type Value = Period;
+        impl Visitor<'_> for DurationVisitor {
+            type Value = ConfigDuration;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a time with its unit in quotes, such as \"500ms\" or \"2s\"")
             }
 
-            fn visit_str<E: de::Error>(self, value: &str) -> Result<Period, E> {
+            fn visit_str<E: de::Error>(self, value: &str) -> Result<ConfigDuration, E> {
                 let parsed = humantime::parse_duration(value);
-                parsed.map(Period).map_err(|e| E::custom(format!("{e}; write a time such as \"500ms\" or \"2s\"")))
+                parsed
+                    .map(ConfigDuration)
+                    .map_err(|e| E::custom(format!("{e}; write a time such as \"500ms\" or \"2s\"")))
             }
         }
 
-        deserializer.deserialize_any(Text)
+        deserializer.deserialize_any(DurationVisitor)
     }
 }
 
@@ -136,10 +139,10 @@ mod tests {
     #[test]
     fn byte_sizes_refuse_decimal_units_fractions_signs_and_overflow() {
         for text in ["4 MB", "1.5 MiB", "-1", "", "MiB", "4 mib"] {
-            assert_eq!(text.parse::<ByteSize>(), Err(ByteSizeError::Form), "{text}");
+            assert_eq!(text.parse::<ByteSize>(), Err(ByteSizeError::InvalidFormat), "{text}");
         }
         for text in ["18446744073709551616", "17179869184 GiB"] {
-            assert_eq!(text.parse::<ByteSize>(), Err(ByteSizeError::Range), "{text}");
+            assert_eq!(text.parse::<ByteSize>(), Err(ByteSizeError::OutOfRange), "{text}");
         }
     }
 

@@ -24,7 +24,7 @@ pub fn tls_config(credentials: &Credentials) -> Result<Arc<rustls::ServerConfig>
 
 /// What the door is told once.
 #[derive(Debug, Clone)]
-pub struct DoorConfig {
+pub struct ListenerConfig {
     /// TCP address of health, status and metrics, and of the data in the two loopback modes. Must be loopback unless
     /// the data is behind TLS: it asks nobody who they are.
     pub listen: SocketAddr,
@@ -35,17 +35,17 @@ pub struct DoorConfig {
     /// Time for a request that names none.
     pub request_timeout: Duration,
     /// How long a client may take.
-    pub deadlines: Deadlines,
+    pub timeouts: HttpTimeouts,
     /// Where the S3 door listens, and its TLS; none on loopback.
-    pub objects: Option<(SocketAddr, Option<TlsSource>)>,
+    pub s3: Option<(SocketAddr, Option<TlsSource>)>,
     /// Connections at once, over all listeners; none has more than [`CONNECTIONS_MAX`]. Each is an open file.
     pub connections_max: usize,
 }
 
-impl DoorConfig {
+impl ListenerConfig {
     /// The door of a `quorate server` configuration.
     #[must_use]
-    pub fn of(http: &HttpConfig, request_timeout: Duration, tls: &TlsSource) -> Self {
+    pub fn from_config(http: &HttpConfig, request_timeout: Duration, tls: &TlsSource) -> Self {
         let data = match &http.data {
             HttpData::Off => DataAccess::Off,
             HttpData::Loopback { token_file } => DataAccess::Loopback { token_file: token_file.clone() },
@@ -58,8 +58,8 @@ impl DoorConfig {
             hosts,
             data,
             request_timeout,
-            deadlines: Deadlines::default(),
-            objects: None,
+            timeouts: HttpTimeouts::default(),
+            s3: None,
             connections_max: LISTENERS_MAX * CONNECTIONS_MAX,
         }
     }
@@ -67,9 +67,9 @@ impl DoorConfig {
     /// The door of `quorate dev`: everything open on loopback, without a token.
     #[must_use]
     pub fn open_loopback(listen: SocketAddr, request_timeout: Duration) -> Self {
-        let (hosts, data, deadlines) = (Vec::new(), DataAccess::OpenLoopback, Deadlines::default());
-        let (objects, connections_max) = (None, CONNECTIONS_MAX);
-        Self { listen, hosts, data, request_timeout, deadlines, objects, connections_max }
+        let (hosts, data, timeouts) = (Vec::new(), DataAccess::OpenLoopback, HttpTimeouts::default());
+        let (s3, connections_max) = (None, CONNECTIONS_MAX);
+        Self { listen, hosts, data, request_timeout, timeouts, s3, connections_max }
     }
 }
 
@@ -92,7 +92,7 @@ pub enum DataAccess {
     },
     /// Whoever has a certificate of the cluster: client, administrator or node.
     Tls {
-        /// TCP address, other than [`DoorConfig::listen`].
+        /// TCP address, other than [`ListenerConfig::listen`].
         listen: SocketAddr,
         /// Certificate and key, and whom to believe.
         tls: TlsSource,
@@ -101,32 +101,32 @@ pub enum DataAccess {
 
 /// How long a client may take for each of its parts before its connection is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Deadlines {
+pub struct HttpTimeouts {
     /// From the beginning of a connection to the end of its first request's headers; as much for a TLS handshake
     /// before.
-    pub opening: Duration,
+    pub first_request: Duration,
     /// From the moment that a request is awaited to the end of its headers. Also ends idle connections.
     pub header: Duration,
     /// How long a body may take, beyond what the slowest that is taken needs for its length.
     pub body: Duration,
     /// Between two bytes of an answer that the client reads.
-    pub stall: Duration,
+    pub write_stall: Duration,
     /// From the order to stop to the end of the last request under way.
-    pub stop: Duration,
+    pub shutdown: Duration,
 }
 
-impl Default for Deadlines {
+impl Default for HttpTimeouts {
     fn default() -> Self {
         Self {
             // Who connects has something to ask: a second or two from the other side of the world.
-            opening: Duration::from_secs(10),
+            first_request: Duration::from_secs(10),
             // Clients that keep connections for longer open a new one; a slow loris holds a place no longer.
             header: Duration::from_secs(30),
             // Beyond that a line is broken or its user does not care; 1 MiB may take 26 s in all.
             body: Duration::from_secs(10),
-            stall: Duration::from_secs(30),
+            write_stall: Duration::from_secs(30),
             // Under the 15 s that most supervisors wait before they kill.
-            stop: Duration::from_secs(10),
+            shutdown: Duration::from_secs(10),
         }
     }
 }

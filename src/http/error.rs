@@ -14,18 +14,18 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use quorate_protocol::types::{ExpiryError, WriteId};
-use quorate_protocol::version::Context;
+use quorate_protocol::version::CausalContext;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{CursorError, Failure, FailureCode, StoredCopy};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::response::{StoredJson, WRITE_ID, header_of, json, text_of, token_header};
+use crate::response::{StoredJson, WRITE_ID, encode_json, header_value, json, set_context_header};
 use crate::routes::Route;
 
 /// What kind of refusal: the shards' kinds, and the door's own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Code {
+pub(crate) enum ErrorCode {
     /// As a node or its shard said, or would have.
     Failed(FailureCode),
     /// There is no such item.
@@ -46,9 +46,9 @@ pub(crate) enum Code {
     Internal,
 }
 
-impl Code {
+impl ErrorCode {
     /// The door's own kinds.
-    const OWN: [Self; 8] = [
+    const HTTP_ONLY: [Self; 8] = [
         Self::NotFound,
         Self::NoSuchPath,
         Self::NoSuchMethod(""),
@@ -61,7 +61,7 @@ impl Code {
 
     /// What all of them are called.
     fn names() -> Vec<&'static str> {
-        FailureCode::ALL.into_iter().map(Self::Failed).chain(Self::OWN).map(Self::as_str).collect()
+        FailureCode::ALL.into_iter().map(Self::Failed).chain(Self::HTTP_ONLY).map(Self::as_str).collect()
     }
 
     pub(crate) const fn as_str(self) -> &'static str {
@@ -123,57 +123,57 @@ const RETRY_AFTER_SECONDS_MIN: u32 = 1;
 /// A request that was not carried out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct Refusal {
-    pub(crate) code: Code,
+pub(crate) struct ApiError {
+    pub(crate) code: ErrorCode,
     pub(crate) message: String,
     /// Boxed: it is empty in most refusals, and a result is as large as its error.
-    about: Box<About>,
+    details: Box<ApiErrorDetails>,
 }
 
 /// What a refusal is about, as far as there is such a thing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct About {
+struct ApiErrorDetails {
     stored: Vec<StoredCopy>,
     write_id: Option<WriteId>,
     token: Bytes,
     retry_after_ms: u32,
 }
 
-impl Refusal {
-    pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), about: Box::default() }
+impl ApiError {
+    pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self { code, message: message.into(), details: Box::default() }
     }
 
     /// A refusal of a kind that the shards know too.
     pub(crate) fn failed(code: FailureCode, message: impl Into<String>) -> Self {
-        Self::new(Code::Failed(code), message)
+        Self::new(ErrorCode::Failed(code), message)
     }
 
-    /// Something that a route does not do. `who` is what it calls itself.
-    pub(crate) fn no_such_method(route: Route, who: &str) -> Self {
-        Self::new(Code::NoSuchMethod(route.methods()), format!("{who} knows {}", route.methods()))
+    /// Something that a route does not do. `resource` is what it calls itself.
+    pub(crate) fn no_such_method(route: Route, resource: &str) -> Self {
+        Self::new(ErrorCode::NoSuchMethod(route.methods()), format!("{resource} knows {}", route.methods()))
     }
 
     /// An item that is not there. Its token says whether it was once.
     pub(crate) fn not_found(token: Bytes) -> Self {
-        let message = if token.is_empty() || Context::is_token_of_nothing(&token) {
+        let message = if token.is_empty() || CausalContext::is_empty_token(&token) {
             "there is no such item"
         } else {
             "the item was deleted; to write it anew hand in the context of this answer"
         };
-        let mut refusal = Self::new(Code::NotFound, message);
-        refusal.about.token = token;
-        refusal
+        let mut error = Self::new(ErrorCode::NotFound, message);
+        error.details.token = token;
+        error
     }
 
     /// The same refusal, naming the write that it is about.
-    pub(crate) fn of_write(mut self, write_id: WriteId) -> Self {
-        self.about.write_id = Some(write_id);
+    pub(crate) fn with_write_id(mut self, write_id: WriteId) -> Self {
+        self.details.write_id = Some(write_id);
         self
     }
 
     /// What is the same whatever it is about.
-    fn in_short(&self) -> ErrorJson {
+    fn to_basic_json(&self) -> ErrorJson {
         ErrorJson {
             code: self.code.as_str(),
             message: self.message.clone(),
@@ -186,66 +186,70 @@ impl Refusal {
 
     /// The body of an answer that is written by hand.
     pub(crate) fn to_body(&self) -> Bytes {
-        text_of(&Wrapped { error: self.in_short() })
+        encode_json(&ErrorBody { error: self.to_basic_json() })
     }
 
     /// The refusal as it is told. The view names the nodes that hold copies.
-    pub(crate) fn told(&self, view: Option<&View>) -> ErrorJson {
-        let About { stored, write_id, retry_after_ms, .. } = &*self.about;
+    pub(crate) fn to_json(&self, view: Option<&View>) -> ErrorJson {
+        let ApiErrorDetails { stored, write_id, retry_after_ms, .. } = &*self.details;
         ErrorJson {
-            stored: (!stored.is_empty()).then(|| StoredJson::of(stored, view)),
+            stored: (!stored.is_empty()).then(|| StoredJson::new(stored, view)),
             write_id: write_id.map(|id| id.to_string()),
             retry_after_ms: (*retry_after_ms > 0).then_some(*retry_after_ms),
-            ..self.in_short()
+            ..self.to_basic_json()
         }
     }
 
     /// The answer.
     pub(crate) fn into_response(self, view: Option<&View>) -> Response {
-        let error = self.told(view);
+        let error = self.to_json(view);
         let write_id = error.write_id.clone();
-        let mut response = json(self.code.status(), &Wrapped { error });
-        let About { token, retry_after_ms, .. } = *self.about;
+        let mut response = json(self.code.status(), &ErrorBody { error });
+        let ApiErrorDetails { token, retry_after_ms, .. } = *self.details;
         let headers = response.headers_mut();
         if let Some(write_id) = write_id {
-            headers.insert(WRITE_ID, header_of(write_id));
+            headers.insert(WRITE_ID, header_value(write_id));
         }
-        token_header(headers, &token);
+        set_context_header(headers, &token);
         match self.code {
-            Code::Failed(FailureCode::Overloaded) => {
+            ErrorCode::Failed(FailureCode::Overloaded) => {
                 headers.insert(RETRY_AFTER, retry_after_ms.div_ceil(1_000).max(RETRY_AFTER_SECONDS_MIN).into());
             }
-            Code::NoSuchMethod(allow) => {
+            ErrorCode::NoSuchMethod(allow) => {
                 headers.insert(ALLOW, HeaderValue::from_static(allow));
             }
-            Code::NotAuthenticated(challenge) => {
+            ErrorCode::NotAuthenticated(challenge) => {
                 headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
             }
-            Code::HeadersTooLarge | Code::BodyTimedOut => {
+            ErrorCode::HeadersTooLarge | ErrorCode::BodyTimedOut => {
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            Code::Failed(_) | Code::NotFound | Code::NoSuchPath | Code::NotReady | Code::Internal => {}
+            ErrorCode::Failed(_)
+            | ErrorCode::NotFound
+            | ErrorCode::NoSuchPath
+            | ErrorCode::NotReady
+            | ErrorCode::Internal => {}
         }
         response
     }
 }
 
-impl From<Failure> for Refusal {
+impl From<Failure> for ApiError {
     fn from(failure: Failure) -> Self {
-        let mut refusal = Self::failed(failure.code, failure.message);
-        refusal.about.stored = failure.stored;
-        refusal.about.retry_after_ms = failure.retry_after_ms;
-        refusal
+        let mut error = Self::failed(failure.code, failure.message);
+        error.details.stored = failure.stored;
+        error.details.retry_after_ms = failure.retry_after_ms;
+        error
     }
 }
 
-impl From<CursorError> for Refusal {
+impl From<CursorError> for ApiError {
     fn from(error: CursorError) -> Self {
         Self::failed(FailureCode::BadInput, error.to_string())
     }
 }
 
-impl From<ExpiryError> for Refusal {
+impl From<ExpiryError> for ApiError {
     fn from(error: ExpiryError) -> Self {
         Self::failed(FailureCode::BadInput, error.to_string())
     }
@@ -253,7 +257,7 @@ impl From<ExpiryError> for Refusal {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Error")]
-pub(crate) struct Wrapped {
+pub(crate) struct ErrorBody {
     error: ErrorJson,
 }
 
@@ -261,7 +265,7 @@ pub(crate) struct Wrapped {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "ErrorDetail")]
 pub(crate) struct ErrorJson {
-    #[schemars(extend("enum" = Code::names()))]
+    #[schemars(extend("enum" = ErrorCode::names()))]
     code: &'static str,
     message: String,
     /// Whether the same request may succeed later or elsewhere; a write with the same write id.

@@ -12,18 +12,18 @@ use quorate_pki::Role;
 
 /// Whose connection it is.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Visitor {
+pub enum ClientIdentity {
     /// The name in a certificate, wherever it comes from.
-    Certified(Role),
+    Certificate(Role),
     /// An address, where nobody is asked for a certificate.
     Address(IpAddr),
     /// A user of this machine, at the unix socket.
-    User(u32),
+    UnixUser(u32),
 }
 
-impl Visitor {
+impl ClientIdentity {
     /// By address. One of IPv6 stands for its network: every machine has 2^64 of them.
-    pub(crate) fn at(address: IpAddr) -> Self {
+    pub(crate) fn from_ip(address: IpAddr) -> Self {
         Self::Address(match address.to_canonical() {
             IpAddr::V6(address) if !address.is_loopback() => {
                 let [a, b, c, d, ..] = address.segments();
@@ -36,19 +36,19 @@ impl Visitor {
     /// Whether it is on this machine, where no line is slow.
     pub(crate) fn is_local(&self) -> bool {
         match self {
-            Self::Certified(_) => false,
+            Self::Certificate(_) => false,
             Self::Address(address) => address.is_loopback(),
-            Self::User(_) => true,
+            Self::UnixUser(_) => true,
         }
     }
 }
 
-impl fmt::Display for Visitor {
+impl fmt::Display for ClientIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Certified(role) => role.fmt(f),
+            Self::Certificate(role) => role.fmt(f),
             Self::Address(address) => address.fmt(f),
-            Self::User(user) => write!(f, "user {user}"),
+            Self::UnixUser(user) => write!(f, "user {user}"),
         }
     }
 }
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn machine_is_one_visitor_however_many_addresses_it_has() {
-        let at = |address: &str| Visitor::at(address.parse().unwrap());
+        let at = |address: &str| ClientIdentity::from_ip(address.parse().unwrap());
         assert_eq!(at("2001:db8::1"), at("2001:db8::ffff:1"));
         assert_ne!(at("2001:db8::1"), at("2001:db8:0:1::1"));
         assert_eq!(at("::ffff:10.0.0.1"), at("10.0.0.1"));

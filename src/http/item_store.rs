@@ -4,133 +4,145 @@ use std::mem::take;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_model::item_store::{Items, TimedItems, leave_out_damaged};
+use quorate_model::item_store::{ItemStore, TimedItemStore, drop_corrupt_items};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{
     Body, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
 };
 use tokio::time::Instant;
 
-use crate::error::{Code, Refusal};
-use crate::listener::memory_budget::Charge;
-use crate::reply::shown_bytes;
-use crate::routes::kv::{ask, get, put, senseless};
-use crate::state::Desk;
-use crate::system::{random, wall};
-use crate::{Door, Visitor, body};
+use crate::error::{ApiError, ErrorCode};
+use crate::listener::memory_budget::MemoryCharge;
+use crate::reply::response_bytes;
+use crate::routes::kv::{call_backend, get, malformed_reply, put};
+use crate::state::AppState;
+use crate::system::{random, wall_clock};
+use crate::{Backend, ClientIdentity, body};
 
 /// The items of the cluster as a visitor reaches them.
 #[derive(Debug)]
-pub(crate) struct DoorItems<D> {
-    desk: Arc<Desk<D>>,
-    who: Visitor,
+pub(crate) struct HttpItemStore<D> {
+    state: Arc<AppState<D>>,
+    client: ClientIdentity,
     /// Time for each request ..
-    each: Duration,
+    request_timeout: Duration,
     /// .. and for all of them.
-    until: Option<Instant>,
+    deadline: Option<Instant>,
     /// For what is read to be shown, while more is read. What is read to be changed is gone before long.
-    charges: Option<Arc<Mutex<Vec<Charge>>>>,
+    charges: Option<Arc<Mutex<Vec<MemoryCharge>>>>,
 }
 
-impl<D> Clone for DoorItems<D> {
+impl<D> Clone for HttpItemStore<D> {
     fn clone(&self) -> Self {
-        let Self { desk, who, each, until, charges } = self;
-        Self { desk: desk.clone(), who: who.clone(), each: *each, until: *until, charges: charges.clone() }
+        let Self { state, client, request_timeout, deadline, charges } = self;
+        Self {
+            state: state.clone(),
+            client: client.clone(),
+            request_timeout: *request_timeout,
+            deadline: *deadline,
+            charges: charges.clone(),
+        }
     }
 }
 
-impl<D> DoorItems<D> {
+impl<D> HttpItemStore<D> {
     /// With so much time for each request.
-    pub(crate) fn new(desk: &Arc<Desk<D>>, who: &Visitor, each: Duration) -> Self {
-        Self { desk: desk.clone(), who: who.clone(), each, until: None, charges: None }
+    pub(crate) fn new(state: &Arc<AppState<D>>, client: &ClientIdentity, request_timeout: Duration) -> Self {
+        Self { state: state.clone(), client: client.clone(), request_timeout, deadline: None, charges: None }
     }
 
     /// With so much time for all requests together.
-    pub(crate) fn for_all(desk: &Arc<Desk<D>>, who: &Visitor, time: Duration) -> Self {
-        Self { until: Some(Instant::now() + time), ..Self::new(desk, who, time) }
+    pub(crate) fn with_total_timeout(state: &Arc<AppState<D>>, client: &ClientIdentity, timeout: Duration) -> Self {
+        Self { deadline: Some(Instant::now() + timeout), ..Self::new(state, client, timeout) }
     }
 
     /// For an answer of several pages: each is charged to the visitor as it comes.
-    pub(crate) fn charged(desk: &Arc<Desk<D>>, who: &Visitor, each: Duration) -> Self {
-        Self { charges: Some(Arc::default()), ..Self::new(desk, who, each) }
+    pub(crate) fn with_memory_accounting(
+        state: &Arc<AppState<D>>,
+        client: &ClientIdentity,
+        request_timeout: Duration,
+    ) -> Self {
+        Self { charges: Some(Arc::default()), ..Self::new(state, client, request_timeout) }
     }
 
     /// The charge for all that was read so, for the answer that it is in.
-    pub(crate) fn charge(&self) -> Result<Charge, Refusal> {
-        let mut all = self.desk.reply_memory.charge(&self.who, 0)?;
+    pub(crate) fn take_charge(&self) -> Result<MemoryCharge, ApiError> {
+        let mut total = self.state.reply_memory.charge(&self.client, 0)?;
         if let Some(charges) = &self.charges {
             for charge in take(&mut *charges.lock().unwrap_or_else(PoisonError::into_inner)) {
-                all.absorb(charge);
+                total.merge(charge);
             }
         }
-        Ok(all)
+        Ok(total)
     }
 
     /// As JSON it is there a second time.
-    fn pay(&self, read: &GetReply) -> Result<(), Refusal> {
+    fn charge_reply(&self, reply: &GetReply) -> Result<(), ApiError> {
         if let Some(charges) = &self.charges {
-            let charge = self.desk.reply_memory.charge(&self.who, shown_bytes(read, true))?;
+            let charge = self.state.reply_memory.charge(&self.client, response_bytes(reply, true))?;
             charges.lock().unwrap_or_else(PoisonError::into_inner).push(charge);
         }
         Ok(())
     }
 
-    fn left(&self) -> Duration {
-        let until = self.until.map(|until| until.saturating_duration_since(Instant::now()));
-        until.map_or(self.each, |left| left.min(self.each))
+    fn next_timeout(&self) -> Duration {
+        let deadline = self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        deadline.map_or(self.request_timeout, |remaining| remaining.min(self.request_timeout))
     }
 }
 
-impl<D: Door> Items for DoorItems<D> {
-    type Error = Refusal;
+impl<D: Backend> ItemStore for HttpItemStore<D> {
+    type Error = ApiError;
 
-    async fn get(&self, request: GetRequest) -> Result<GetReply, Refusal> {
-        let read = get(&self.desk, &self.who, &request, self.left()).await?;
-        self.pay(&read)?;
-        Ok(read)
-    }
-
-    async fn put(&self, request: PutRequest) -> Result<PutReply, Refusal> {
-        let limit = self.desk.door.value_bytes_max();
-        if request.value.len() > limit {
-            return Err(body::too_large(&format!("{} bytes", request.value.len()), limit));
-        }
-        put(&self.desk, &self.who, &request, self.left()).await
-    }
-
-    async fn range(&self, request: RangeRequest) -> Result<RangeReply, Refusal> {
-        let message = request.to_body();
-        let answer = ask(&self.desk, &self.who, (Kind::Range, Kind::RangeReply), message, self.left()).await?;
-        let mut reply = RangeReply::decode(answer).map_err(senseless)?;
-        leave_out_damaged(&request, &mut reply);
-        reply.items.iter().filter_map(|(_, got)| got.as_ref()).try_for_each(|got| self.pay(got))?;
+    async fn get(&self, request: GetRequest) -> Result<GetReply, ApiError> {
+        let reply = get(&self.state, &self.client, &request, self.next_timeout()).await?;
+        self.charge_reply(&reply)?;
         Ok(reply)
     }
 
-    fn is_crowded(refusal: &Refusal) -> bool {
-        refusal.code == Code::Failed(FailureCode::TooLarge)
+    async fn put(&self, request: PutRequest) -> Result<PutReply, ApiError> {
+        let limit = self.state.backend.value_bytes_max();
+        if request.value.len() > limit {
+            return Err(body::too_large(&format!("{} bytes", request.value.len()), limit));
+        }
+        put(&self.state, &self.client, &request, self.next_timeout()).await
+    }
+
+    async fn range(&self, request: RangeRequest) -> Result<RangeReply, ApiError> {
+        let message = request.to_body();
+        let body =
+            call_backend(&self.state, &self.client, (Kind::Range, Kind::RangeReply), message, self.next_timeout())
+                .await?;
+        let mut reply = RangeReply::decode(body).map_err(malformed_reply)?;
+        drop_corrupt_items(&request, &mut reply);
+        reply.items.iter().filter_map(|(_, item)| item.as_ref()).try_for_each(|item| self.charge_reply(item))?;
+        Ok(reply)
+    }
+
+    fn is_too_many_siblings(error: &ApiError) -> bool {
+        error.code == ErrorCode::Failed(FailureCode::TooLarge)
     }
 
     fn replicas(&self) -> u8 {
         // Without a cluster every request fails anyway.
-        self.desk.door.view().map_or(1, |view| view.layout.parameters().replicas)
+        self.state.backend.view().map_or(1, |view| view.layout.parameters().replicas)
     }
 
     fn now(&self) -> WallTime {
-        wall()
+        wall_clock()
     }
 
-    fn draw(&self) -> u128 {
+    fn random_id(&self) -> u128 {
         u128::from_be_bytes(random())
     }
 }
 
-impl<D: Door> TimedItems for DoorItems<D> {
-    fn within(&self, time: Duration) -> Self {
-        Self { each: time.min(self.each), ..self.clone() }
+impl<D: Backend> TimedItemStore for HttpItemStore<D> {
+    fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { request_timeout: timeout.min(self.request_timeout), ..self.clone() }
     }
 
-    fn is_out_of_reach(refusal: &Refusal) -> bool {
-        matches!(refusal.code, Code::Failed(code) if code.is_retryable())
+    fn is_unavailable(error: &ApiError) -> bool {
+        matches!(error.code, ErrorCode::Failed(code) if code.is_retryable())
     }
 }

@@ -15,7 +15,7 @@
 //! ```
 //!
 //! The door knows neither shards nor storage. It turns a request into the very message that a QUIC client would send,
-//! hands it to a [`Door`], and turns the answer into HTTP:
+//! hands it to a [`Backend`], and turns the answer into HTTP:
 //!
 //! ```text
 //!   socket -> connection -> router -> guard (Host, Origin, token) -> path, parameters, body -> item -> Door::ask
@@ -61,16 +61,16 @@ mod system;
 mod token;
 
 pub use bare::s3_error;
-pub use config::{DataAccess, Deadlines, DoorConfig, TlsSource, tls_config};
-pub use identity::Visitor;
+pub use config::{DataAccess, HttpTimeouts, ListenerConfig, TlsSource, tls_config};
+pub use identity::ClientIdentity;
 pub use limits::{CONNECTIONS_MAX, HEADER_BYTES_MAX, LISTENERS_MAX};
 pub use listener::bind_error::BindError;
-pub use listener::memory_budget::{Charge, Memory, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
+pub use listener::memory_budget::{HttpMemoryBudget, MemoryCharge, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
 pub use listener::unix_socket::SOCKET_MODE;
 pub use listener::{Listeners, bind};
 pub use routes::status::NodeCondition;
-pub use state::Door;
-pub use stats::{HttpNumbers, HttpTally, RouteNumbers};
+pub use state::Backend;
+pub use stats::{HttpCounters, HttpStats, RouteStats};
 pub use token::TokenError;
 
 #[cfg(test)]

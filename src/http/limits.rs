@@ -20,10 +20,10 @@ const _: () = assert!(HEADER_BYTES_MAX < BUFFER_BYTES_MAX);
 /// Headers of a request: a browser sends twenty.
 pub(crate) const HEADERS_MAX: usize = 100;
 
-/// Connections of one listener at once, where the process may open enough files ([`DoorConfig::connections_max`]).
+/// Connections of one listener at once, where the process may open enough files ([`ListenerConfig::connections_max`]).
 /// Health and metrics have a listener of their own wherever data is served to more than one machine's users.
 ///
-/// [`DoorConfig::connections_max`]: crate::DoorConfig::connections_max
+/// [`ListenerConfig::connections_max`]: crate::ListenerConfig::connections_max
 pub const CONNECTIONS_MAX: usize = 1024;
 
 /// Listeners of a door: that of `[http] listen`, and one where data is served if that is elsewhere.

@@ -5,27 +5,27 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Between two such lines: 8,640 a day at most, of each kind.
-const EVERY: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Counts what happened since it was last written.
 #[derive(Debug, Default)]
-pub(crate) struct Remark(Mutex<(Option<Instant>, u64)>);
+pub(crate) struct RateLimitedLog(Mutex<(Option<Instant>, u64)>);
 
-impl Remark {
+impl RateLimitedLog {
     /// It has happened again. If it is to be written now: how often it has happened since the last time.
-    pub(crate) fn due(&self) -> Option<u64> {
-        self.due_at(Instant::now())
+    pub(crate) fn record(&self) -> Option<u64> {
+        self.record_at(Instant::now())
     }
 
-    fn due_at(&self, now: Instant) -> Option<u64> {
+    fn record_at(&self, now: Instant) -> Option<u64> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (written, times) = &mut *state;
-        *times += 1;
-        if written.is_some_and(|written| now < written + EVERY) {
+        let (last_logged, count) = &mut *state;
+        *count += 1;
+        if last_logged.is_some_and(|last_logged| now < last_logged + LOG_INTERVAL) {
             return None;
         }
-        *written = Some(now);
-        Some(std::mem::take(times))
+        *last_logged = Some(now);
+        Some(std::mem::take(count))
     }
 }
 
@@ -35,9 +35,9 @@ mod tests {
 
     #[test]
     fn thousand_events_are_one_line_and_none_is_forgotten() {
-        let (remark, now) = (Remark::default(), Instant::now());
-        assert_eq!(remark.due_at(now), Some(1));
-        assert!((0..1_000).all(|_| remark.due_at(now).is_none()));
-        assert_eq!(remark.due_at(now + EVERY), Some(1_001));
+        let (log, now) = (RateLimitedLog::default(), Instant::now());
+        assert_eq!(log.record_at(now), Some(1));
+        assert!((0..1_000).all(|_| log.record_at(now).is_none()));
+        assert_eq!(log.record_at(now + LOG_INTERVAL), Some(1_001));
     }
 }

@@ -1,7 +1,7 @@
 //! The API's own description, in the words of `OpenAPI` 3.1: what `quorate openapi` prints and `GET /v1/openapi.json`
 //! answers.
 //!
-//! It is made of what the door works with: its routes (`routes`), the names that requests may have (`names`), and the
+//! It is made of what the door works with: its routes (`routes`), the names that requests may have (`params`), and the
 //! very types whose JSON it reads and writes. By hand stands here only what a request may be answered with; the door's
 //! tests hold every answer that they get against it (`http/tests/openapi.rs`).
 
@@ -18,13 +18,13 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
-use crate::error::{Code, Wrapped};
+use crate::error::{ErrorBody, ErrorCode};
 use crate::parameter_names;
-use crate::parameter_names::{Name, Query, Values};
-use crate::reply::{EXPIRES, OCTETS, VERSIONS, VersionsJson, WrittenJson};
+use crate::parameter_names::{ParamSpec, ParamType, QuerySpec};
+use crate::reply::{EXPIRES, OCTET_STREAM, VERSIONS, VersionsJson, WriteResultJson};
 use crate::response::{CONTEXT, JSON, WRITE_ID};
 use crate::routes::Route;
-use crate::routes::batch::{DoneJson, Operation as BatchOperation};
+use crate::routes::batch::{BatchResultJson, Operation as BatchOperation};
 use crate::routes::keys::KeysJson;
 use crate::routes::range::PageJson;
 use crate::routes::record::RecordJson;
@@ -33,7 +33,7 @@ use crate::routes::set::ValuesJson;
 use crate::routes::status::StatusJson;
 
 /// What the API is, for who reads only this.
-const ABOUT: &str = "\
+const API_DESCRIPTION: &str = "\
 Items are addressed by a table, a key and, where a key has many items, a sort key. A read hands out a context; a write \
 that hands it in replaces what that read has shown. A write without one replaces what a quorum shows. Two writes that \
 race leave two versions, side by side.
@@ -44,43 +44,46 @@ certificate of the cluster, or being on the same machine, is enough.";
 
 /// The whole description, as JSON for people.
 #[must_use]
-pub fn page() -> &'static str {
-    static PAGE: LazyLock<String> = LazyLock::new(|| {
-        let mut text = serde_json::to_string_pretty(&Page::new()).expect("text keys and no floats");
+pub fn document() -> &'static str {
+    static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
+        let mut text = serde_json::to_string_pretty(&OpenApiDocument::new()).expect("text keys and no floats");
         text.push('\n');
         text
     });
-    &PAGE
+    &DOCUMENT
 }
 
 /// The description, its parts in the order in which they are read.
 #[derive(Serialize)]
-struct Page {
+struct OpenApiDocument {
     openapi: &'static str,
     info: Json,
     paths: BTreeMap<&'static str, BTreeMap<String, Json>>,
     components: Json,
 }
 
-impl Page {
+impl OpenApiDocument {
     fn new() -> Self {
         let mut schemas = Schemas::new();
         let mut paths = BTreeMap::new();
         for route in Route::ALL {
             for path in route.paths() {
-                let of = |method: &str| {
-                    (method.to_ascii_lowercase(), Operation::of(route, path, method, &mut schemas).told(path, method))
+                let operation = |method: &str| {
+                    (
+                        method.to_ascii_lowercase(),
+                        OperationSpec::for_route(route, path, method, &mut schemas).into_json(path, method),
+                    )
                 };
-                paths.insert(*path, route.methods().split(", ").map(of).collect());
+                paths.insert(*path, route.methods().split(", ").map(operation).collect());
             }
         }
-        let definitions = schemas.definitions::<Wrapped>();
+        let definitions = schemas.definitions::<ErrorBody>();
         Self {
             openapi: "3.1.0",
             info: json!({
                 "title": "Quorate",
                 "version": env!("CARGO_PKG_VERSION"),
-                "description": ABOUT,
+                "description": API_DESCRIPTION,
                 "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
             }),
             paths,
@@ -98,8 +101,8 @@ impl Page {
 
 /// The schemas of what the door reads, and of what it writes.
 struct Schemas {
-    read: SchemaGenerator,
-    written: SchemaGenerator,
+    request: SchemaGenerator,
+    response: SchemaGenerator,
 }
 
 impl Schemas {
@@ -111,75 +114,78 @@ impl Schemas {
             })
         };
         Self {
-            read: settings().for_deserialize().into_generator(),
-            written: settings().for_serialize().into_generator(),
+            request: settings().for_deserialize().into_generator(),
+            response: settings().for_serialize().into_generator(),
         }
     }
 
     /// An answer in JSON.
-    fn answer<T: JsonSchema>(&mut self) -> Vec<(&'static str, Json)> {
-        vec![(JSON, self.written.subschema_for::<T>().to_value())]
+    fn json_content<T: JsonSchema>(&mut self) -> Vec<(&'static str, Json)> {
+        vec![(JSON, self.response.subschema_for::<T>().to_value())]
     }
 
     /// All that was named, and what every refusal is.
     fn definitions<Refused: JsonSchema>(mut self) -> Json {
-        self.written.subschema_for::<Refused>();
-        let mut all = self.read.take_definitions(true);
-        all.extend(self.written.take_definitions(true));
+        self.response.subschema_for::<Refused>();
+        let mut all = self.request.take_definitions(true);
+        all.extend(self.response.take_definitions(true));
         all.into()
     }
 }
 
 /// What a method does on a route.
 #[derive(Default)]
-struct Operation {
+struct OperationSpec {
     summary: &'static str,
-    query: Option<&'static Query>,
-    headers: &'static [Name],
+    query: Option<&'static QuerySpec>,
+    headers: &'static [ParamSpec],
     body: Option<Json>,
-    answers: Vec<Answer>,
-    refusals: Vec<Code>,
+    successes: Vec<ResponseSpec>,
+    errors: Vec<ErrorCode>,
     /// Whether it is closed to strangers.
     is_data: bool,
 }
 
 /// How it may end well.
-struct Answer {
+struct ResponseSpec {
     status: StatusCode,
-    means: &'static str,
+    description: &'static str,
     content: Vec<(&'static str, Json)>,
     headers: &'static [&'static str],
 }
 
-impl Answer {
-    fn ok(means: &'static str, content: Vec<(&'static str, Json)>, headers: &'static [&'static str]) -> Self {
-        Self { status: StatusCode::OK, means, content, headers }
+impl ResponseSpec {
+    fn ok(description: &'static str, content: Vec<(&'static str, Json)>, headers: &'static [&'static str]) -> Self {
+        Self { status: StatusCode::OK, description, content, headers }
     }
 }
 
 /// What anybody may be told, wherever they go: the guard's words, and those of the memory for headers.
-const ANYWHERE: [Code; 4] = [
-    Code::Failed(FailureCode::BadInput),
-    Code::Failed(FailureCode::NotAllowed),
-    Code::Failed(FailureCode::Overloaded),
-    Code::HeadersTooLarge,
+const COMMON_ERRORS: [ErrorCode; 4] = [
+    ErrorCode::Failed(FailureCode::BadInput),
+    ErrorCode::Failed(FailureCode::NotAllowed),
+    ErrorCode::Failed(FailureCode::Overloaded),
+    ErrorCode::HeadersTooLarge,
 ];
 
-/// What a request for data may be told besides: all that shards can say, but `never`.
-fn of_data(never: &[FailureCode], own: &[Code]) -> Vec<Code> {
-    let said = FailureCode::ALL.into_iter().filter(|code| !never.contains(code)).map(Code::Failed);
-    said.chain([Code::HeadersTooLarge, Code::NotAuthenticated(""), Code::Internal]).chain(own.iter().copied()).collect()
+/// What a request for data may be told besides: all that shards can say, but `excluded`.
+fn data_errors(excluded: &[FailureCode], extra: &[ErrorCode]) -> Vec<ErrorCode> {
+    let shard_errors = FailureCode::ALL.into_iter().filter(|code| !excluded.contains(code)).map(ErrorCode::Failed);
+    shard_errors
+        .chain([ErrorCode::HeadersTooLarge, ErrorCode::NotAuthenticated(""), ErrorCode::Internal])
+        .chain(extra.iter().copied())
+        .collect()
 }
 
 /// Only a write needs room, or has an id that may be another one's.
-const NEVER_OF_READS: &[FailureCode] = &[FailureCode::Conflict, FailureCode::DiskFull];
+const WRITE_ONLY_FAILURES: &[FailureCode] = &[FailureCode::Conflict, FailureCode::DiskFull];
 
-impl Operation {
-    fn of(route: Route, path: &str, method: &str, schemas: &mut Schemas) -> Self {
+impl OperationSpec {
+    fn for_route(route: Route, path: &str, method: &str, schemas: &mut Schemas) -> Self {
         match (route, method) {
             (Route::Items, "PUT") => Self {
                 summary: "Write an item",
-                body: Some(json!({OCTETS: {"schema": {"type": "string", "format": "binary"}}})),
+                body: Some(json!({OCTET_STREAM: {"schema": {"type": "string", "format": "binary"}}})),
                 ..Self::write(schemas)
             },
             (Route::Items, "DELETE") => {
@@ -189,30 +195,30 @@ impl Operation {
             (Route::Range, _) => Self {
                 summary: "Read the items of a key, by their sort keys",
                 query: Some(&parameter_names::RANGE),
-                ..Self::told_in_json(
+                ..Self::json_operation(
                     "A page. It may be empty and not the end: only a `next` of null is.",
-                    schemas.answer::<PageJson>(),
-                    of_data(NEVER_OF_READS, &[]),
+                    schemas.json_content::<PageJson>(),
+                    data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
             },
             (Route::Keys, _) => Self {
                 summary: "List the keys of a table, in the order of their hashes",
                 query: Some(&parameter_names::KEYS),
-                ..Self::told_in_json(
+                ..Self::json_operation(
                     "A page. It may be short and not the end: only a `next` of null is.",
-                    schemas.answer::<KeysJson>(),
-                    of_data(NEVER_OF_READS, &[]),
+                    schemas.json_content::<KeysJson>(),
+                    data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
             },
-            (Route::Values, method) => Self::of_values(method, schemas),
+            (Route::Values, method) => Self::for_values(method, schemas),
             (Route::Record, "GET" | "HEAD") => Self {
                 summary: "Read the attributes of a record",
                 query: Some(&parameter_names::READ),
-                ..Self::told_in_json(
+                ..Self::json_operation(
                     "Its attributes, merged from all that was written at once.",
-                    schemas.answer::<RecordJson>(),
+                    schemas.json_content::<RecordJson>(),
                     // A conflict is an item that is no record.
-                    of_data(&[FailureCode::DiskFull], &[Code::NotFound]),
+                    data_errors(&[FailureCode::DiskFull], &[ErrorCode::NotFound]),
                 )
             },
             (Route::Record, method) => Self {
@@ -220,21 +226,25 @@ impl Operation {
                     "PUT" => "Write a record as a whole: it has these attributes from then on, and no others",
                     _ => "Change attributes of a record; null takes one away, and what is not named stays",
                 },
-                query: Some(&parameter_names::CHANGE),
+                query: Some(&parameter_names::RECORD_UPDATE),
                 headers: parameter_names::MODEL_HEADERS,
-                body: Some(json!({JSON: {"schema": of_attributes(method == "PATCH")}})),
+                body: Some(json!({JSON: {"schema": attributes_schema(method == "PATCH")}})),
                 ..Self::write(schemas)
             },
             (Route::Row | Route::Cell, "DELETE") => Self {
                 summary: "Delete cells with all their versions",
                 query: Some(&parameter_names::DELETE),
-                ..Self::told_in_json("How many there were.", schemas.answer::<DeletedJson>(), of_data(&[], &[]))
+                ..Self::json_operation(
+                    "How many there were.",
+                    schemas.json_content::<DeletedJson>(),
+                    data_errors(&[], &[]),
+                )
             },
             (Route::Cell, "PUT") => Self {
                 summary: "Write a cell",
                 query: Some(&parameter_names::CELL_WRITE),
                 headers: parameter_names::MODEL_HEADERS,
-                body: Some(json!({OCTETS: {"schema": {"type": "string", "format": "binary"}}})),
+                body: Some(json!({OCTET_STREAM: {"schema": {"type": "string", "format": "binary"}}})),
                 ..Self::write(schemas)
             },
             (Route::Row | Route::Cell, _) => Self {
@@ -244,83 +254,92 @@ impl Operation {
                     _ if path.contains("{family}") => &parameter_names::FAMILY,
                     _ => &parameter_names::ROW,
                 }),
-                ..Self::told_in_json(
+                ..Self::json_operation(
                     "A page. A row without cells is an empty one.",
-                    schemas.answer::<CellsJson>(),
-                    of_data(NEVER_OF_READS, &[]),
+                    schemas.json_content::<CellsJson>(),
+                    data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
             },
             (Route::Batch, _) => Self {
                 summary: "Carry out up to 100 reads and writes, each by itself",
                 query: Some(&parameter_names::BATCH),
-                body: Some(json!({JSON: {"schema": schemas.read.subschema_for::<Vec<BatchOperation<'_>>>()}})),
-                ..Self::told_in_json(
+                body: Some(json!({JSON: {"schema": schemas.request.subschema_for::<Vec<BatchOperation<'_>>>()}})),
+                ..Self::json_operation(
                     "An answer for each, in their order.",
-                    schemas.answer::<Vec<DoneJson>>(),
-                    of_data(&[], &[Code::BodyTimedOut]),
+                    schemas.json_content::<Vec<BatchResultJson>>(),
+                    data_errors(&[], &[ErrorCode::BodyTimedOut]),
                 )
             },
-            (Route::Status, _) => Self::look("The cluster as this node sees it", schemas.answer::<StatusJson>()),
-            (Route::Description, _) => Self::look("This description", vec![(JSON, json!({"type": "object"}))]),
-            (Route::Health, _) => Self::look("Whether the process answers", text()),
-            (Route::Metrics, _) => Self::look("The node's numbers, in Prometheus' text format", text()),
+            (Route::Status, _) => {
+                Self::info_operation("The cluster as this node sees it", schemas.json_content::<StatusJson>())
+            }
+            (Route::OpenApi, _) => Self::info_operation("This description", vec![(JSON, json!({"type": "object"}))]),
+            (Route::Health, _) => Self::info_operation("Whether the process answers", text_content()),
+            (Route::Metrics, _) => {
+                Self::info_operation("The node's numbers, in Prometheus' text format", text_content())
+            }
             (Route::Readiness, _) => {
-                let look = Self::look("Whether the node should be sent requests", text());
-                Self { refusals: [&look.refusals[..], &[Code::NotReady]].concat(), ..look }
+                let base = Self::info_operation("Whether the node should be sent requests", text_content());
+                Self { errors: [&base.errors[..], &[ErrorCode::NotReady]].concat(), ..base }
             }
         }
     }
 
-    fn of_values(method: &str, schemas: &mut Schemas) -> Self {
+    fn for_values(method: &str, schemas: &mut Schemas) -> Self {
         match method {
             "POST" => Self {
                 summary: "Add a value to those of a key, or remove it",
                 query: Some(&parameter_names::VALUE_WRITE),
                 headers: parameter_names::MODEL_HEADERS,
-                body: Some(json!({OCTETS: {"schema": {"type": "string", "format": "binary"}}})),
+                body: Some(json!({OCTET_STREAM: {"schema": {"type": "string", "format": "binary"}}})),
                 ..Self::write(schemas)
             },
             _ => Self {
                 summary: "Read the values of a key, in their order",
                 query: Some(&parameter_names::VALUES),
-                ..Self::told_in_json(
+                ..Self::json_operation(
                     "A page. It may be empty and not the end: only a `next` of null is.",
-                    schemas.answer::<ValuesJson>(),
-                    of_data(NEVER_OF_READS, &[]),
+                    schemas.json_content::<ValuesJson>(),
+                    data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
             },
         }
     }
 
     /// A request for data that has its answer in JSON.
-    fn told_in_json(answer: &'static str, content: Vec<(&'static str, Json)>, refusals: Vec<Code>) -> Self {
-        Self { answers: vec![Answer::ok(answer, content, &[])], refusals, is_data: true, ..Self::default() }
+    fn json_operation(description: &'static str, content: Vec<(&'static str, Json)>, errors: Vec<ErrorCode>) -> Self {
+        Self { successes: vec![ResponseSpec::ok(description, content, &[])], errors, is_data: true, ..Self::default() }
     }
 
-    fn look(summary: &'static str, content: Vec<(&'static str, Json)>) -> Self {
-        Self { summary, answers: vec![Answer::ok("", content, &[])], refusals: ANYWHERE.to_vec(), ..Self::default() }
+    fn info_operation(summary: &'static str, content: Vec<(&'static str, Json)>) -> Self {
+        Self {
+            summary,
+            successes: vec![ResponseSpec::ok("", content, &[])],
+            errors: COMMON_ERRORS.to_vec(),
+            ..Self::default()
+        }
     }
 
     fn read(schemas: &mut Schemas) -> Self {
-        let several = schemas.answer::<VersionsJson>();
-        let one = [vec![(OCTETS, json!({"type": "string", "format": "binary"}))], several.clone()].concat();
+        let several = schemas.json_content::<VersionsJson>();
+        let one = [vec![(OCTET_STREAM, json!({"type": "string", "format": "binary"}))], several.clone()].concat();
         Self {
             summary: "Read an item",
             query: Some(&parameter_names::READ),
-            answers: vec![
-                Answer::ok(
+            successes: vec![
+                ResponseSpec::ok(
                     "Its value; all its versions for who accepts only JSON.",
                     one,
                     &[CONTEXT, VERSIONS, EXPIRES],
                 ),
-                Answer {
+                ResponseSpec {
                     status: StatusCode::MULTIPLE_CHOICES,
-                    means: "It has several versions. Write a merged value with this context, and they are one again.",
+                    description: "It has several versions. Write a merged value with this context, and they are one again.",
                     content: several,
                     headers: &[CONTEXT, VERSIONS],
                 },
             ],
-            refusals: of_data(NEVER_OF_READS, &[Code::NotFound]),
+            errors: data_errors(WRITE_ONLY_FAILURES, &[ErrorCode::NotFound]),
             is_data: true,
             ..Self::default()
         }
@@ -330,36 +349,36 @@ impl Operation {
         Self {
             query: Some(&parameter_names::WRITE),
             headers: parameter_names::WRITE_HEADERS,
-            answers: vec![Answer::ok(
+            successes: vec![ResponseSpec::ok(
                 "It is stored, and where.",
-                schemas.answer::<WrittenJson>(),
+                schemas.json_content::<WriteResultJson>(),
                 &[CONTEXT, WRITE_ID],
             )],
-            refusals: of_data(&[], &[Code::BodyTimedOut]),
+            errors: data_errors(&[], &[ErrorCode::BodyTimedOut]),
             is_data: true,
             ..Self::default()
         }
     }
 
-    fn told(self, path: &str, method: &str) -> Json {
-        let words = path.split(['/', '.']).filter(|word| !matches!(*word, "" | "v1"));
-        let name = words.map(|word| word.trim_matches(['{', '}'])).collect::<Vec<_>>().join("_");
-        let queried = self.query.iter().flat_map(|query| query.names).map(|name| parameter(name, "query"));
+    fn into_json(self, path: &str, method: &str) -> Json {
+        let segments = path.split(['/', '.']).filter(|segment| !matches!(*segment, "" | "v1"));
+        let name = segments.map(|segment| segment.trim_matches(['{', '}'])).collect::<Vec<_>>().join("_");
+        let query_params = self.query.iter().flat_map(|query| query.params).map(|name| parameter(name, "query"));
         let headers = self.headers.iter().map(|name| parameter(name, "header"));
-        let mut told = json!({
+        let mut json = json!({
             "operationId": format!("{}_{name}", method.to_ascii_lowercase()),
             "summary": self.summary,
-            "parameters": parts_of(path).into_iter().chain(queried).chain(headers).collect::<Vec<_>>(),
-            "responses": responses(&self.answers, &self.refusals, method == "HEAD"),
+            "parameters": path_parameters(path).into_iter().chain(query_params).chain(headers).collect::<Vec<_>>(),
+            "responses": responses(&self.successes, &self.errors, method == "HEAD"),
         });
         if let Some(content) = self.body {
             // No bytes are a value, too, and HTTP cannot tell them from no body.
-            told["requestBody"] = json!({"required": content.get(OCTETS).is_none(), "content": content});
+            json["requestBody"] = json!({"required": content.get(OCTET_STREAM).is_none(), "content": content});
         }
         if self.is_data {
-            told["security"] = json!([{}, {"token": []}]);
+            json["security"] = json!([{}, {"token": []}]);
         }
-        told
+        json
     }
 }
 
@@ -367,7 +386,7 @@ impl Operation {
 const BASE64: &str = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
 
 /// Attributes in a body.
-fn of_attributes(may_be_null: bool) -> Json {
+fn attributes_schema(may_be_null: bool) -> Json {
     let base64 = json!({
         "type": "object",
         "required": ["base64"],
@@ -384,71 +403,72 @@ fn of_attributes(may_be_null: bool) -> Json {
     })
 }
 
-fn text() -> Vec<(&'static str, Json)> {
+fn text_content() -> Vec<(&'static str, Json)> {
     vec![("text/plain", json!({"type": "string"}))]
 }
 
 /// All answers, by their status. A HEAD has them without their bodies.
-fn responses(answers: &[Answer], refusals: &[Code], is_bare: bool) -> BTreeMap<String, Json> {
+fn responses(successes: &[ResponseSpec], errors: &[ErrorCode], omit_body: bool) -> BTreeMap<String, Json> {
     let mut all = BTreeMap::new();
-    for answer in answers {
+    for response in successes {
         // Most values have no end.
-        let header = |name: &&'static str| (*name, json!({"required": *name != EXPIRES, "schema": of_header(name)}));
-        let headers = answer.headers.iter().map(header);
-        let content = answer.content.iter().map(|(kind, schema)| (*kind, json!({"schema": schema})));
-        let mut told = json!({"description": answer.means, "headers": headers.collect::<BTreeMap<_, _>>()});
-        if !is_bare {
-            told["content"] = json!(content.collect::<BTreeMap<_, _>>());
+        let header =
+            |name: &&'static str| (*name, json!({"required": *name != EXPIRES, "schema": header_schema(name)}));
+        let headers = response.headers.iter().map(header);
+        let content = response.content.iter().map(|(kind, schema)| (*kind, json!({"schema": schema})));
+        let mut json = json!({"description": response.description, "headers": headers.collect::<BTreeMap<_, _>>()});
+        if !omit_body {
+            json["content"] = json!(content.collect::<BTreeMap<_, _>>());
         }
-        all.insert(answer.status.as_str().to_owned(), told);
+        all.insert(response.status.as_str().to_owned(), json);
     }
     let mut statuses: BTreeMap<StatusCode, Vec<&str>> = BTreeMap::new();
-    for code in refusals {
+    for code in errors {
         statuses.entry(code.status()).or_default().push(code.as_str());
     }
     for (status, codes) in statuses {
-        let mut told = json!({"description": codes.join(", ")});
-        if !is_bare {
-            told["$ref"] = json!("#/components/responses/Refusal");
+        let mut json = json!({"description": codes.join(", ")});
+        if !omit_body {
+            json["$ref"] = json!("#/components/responses/Refusal");
         }
-        all.insert(status.as_str().to_owned(), told);
+        all.insert(status.as_str().to_owned(), json);
     }
     all
 }
 
-fn of_header(name: &str) -> Json {
+fn header_schema(name: &str) -> Json {
     match name {
         VERSIONS => json!({"type": "integer", "minimum": 1}),
         EXPIRES => json!({"type": "string", "format": "date-time"}),
-        WRITE_ID => schema_of(Values::WriteId),
-        _ => schema_of(Values::Token),
+        WRITE_ID => param_schema(ParamType::WriteId),
+        _ => param_schema(ParamType::Token),
     }
 }
 
-fn parameter(name: &Name, place: &str) -> Json {
-    json!({"name": name.word, "in": place, "description": name.means, "schema": schema_of(name.values)})
+fn parameter(name: &ParamSpec, location: &str) -> Json {
+    json!({"name": name.name, "in": location, "description": name.description, "schema": param_schema(name.value_type)})
 }
 
 /// Microseconds, or the form of RFC 3339 that ends with Z.
 const TIME: &str = "^([0-9]{1,19}|[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\\.[0-9]{1,9})?Z)$";
 
-fn schema_of(values: Values) -> Json {
+fn param_schema(values: ParamType) -> Json {
     match values {
-        Values::Number(least, most) => json!({"type": "integer", "minimum": least, "maximum": most}),
-        Values::Millis(most) => json!({"type": "integer", "minimum": 1, "maximum": most}),
-        Values::Word(words) => json!({"type": "string", "enum": words}),
-        Values::Truth => json!({"type": "boolean"}),
-        Values::Time => json!({"type": "string", "pattern": TIME}),
-        Values::Bytes => json!({"type": "string", "maxLength": SORT_KEY_BYTES_MAX}),
-        Values::Token => json!({"type": "string", "pattern": "^[A-Za-z0-9_-]+$"}),
-        Values::WriteId => json!({"type": "string", "pattern": "^[0-9a-f]{32}$"}),
+        ParamType::Number(min, max) => json!({"type": "integer", "minimum": min, "maximum": max}),
+        ParamType::Millis(max) => json!({"type": "integer", "minimum": 1, "maximum": max}),
+        ParamType::Enum(words) => json!({"type": "string", "enum": words}),
+        ParamType::Bool => json!({"type": "boolean"}),
+        ParamType::Time => json!({"type": "string", "pattern": TIME}),
+        ParamType::Bytes => json!({"type": "string", "maxLength": SORT_KEY_BYTES_MAX}),
+        ParamType::Token => json!({"type": "string", "pattern": "^[A-Za-z0-9_-]+$"}),
+        ParamType::WriteId => json!({"type": "string", "pattern": "^[0-9a-f]{32}$"}),
     }
 }
 
 /// The parts of a path that stand in braces.
-fn parts_of(path: &str) -> Vec<Json> {
+fn path_parameters(path: &str) -> Vec<Json> {
     let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-    let told = names.map(|name| {
+    let json = names.map(|name| {
         let schema = match name {
             "table" => json!({"type": "string", "pattern": format!("^[a-z0-9._-]{{1,{TABLE_BYTES_MAX}}}$")}),
             "family" => json!({"type": "string", "pattern": format!("^[a-z0-9_-]{{1,{FAMILY_BYTES_MAX}}}$")}),
@@ -457,5 +477,5 @@ fn parts_of(path: &str) -> Vec<Json> {
         };
         json!({"name": name, "in": "path", "required": true, "schema": schema})
     });
-    told.collect()
+    json.collect()
 }

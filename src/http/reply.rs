@@ -10,16 +10,18 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use quorate_model::json;
-use quorate_protocol::version::{Context, Version};
+use quorate_protocol::version::{CausalContext, Version};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{GetReply, PutReply};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::listener::memory_budget::Charge;
-use crate::response::{JSON, StoredJson, WRITE_ID, header_of, json, text_of, token_header, typed};
+use crate::listener::memory_budget::MemoryCharge;
+use crate::response::{
+    JSON, StoredJson, WRITE_ID, encode_json, header_value, json, set_context_header, with_content_type,
+};
 
-pub(crate) const OCTETS: &str = "application/octet-stream";
+pub(crate) const OCTET_STREAM: &str = "application/octet-stream";
 
 /// The header that says how many versions there are.
 pub(crate) const VERSIONS: &str = "quorate-versions";
@@ -30,7 +32,7 @@ pub(crate) const EXPIRES: &str = "quorate-expires";
 /// What became of a write.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Written")]
-pub(crate) struct WrittenJson {
+pub(crate) struct WriteResultJson {
     /// What the item is now, for the next write.
     context: String,
     dot: String,
@@ -40,24 +42,24 @@ pub(crate) struct WrittenJson {
     stored: StoredJson,
 }
 
-impl WrittenJson {
-    pub(crate) fn of(reply: &PutReply, view: Option<&View>) -> Self {
+impl WriteResultJson {
+    pub(crate) fn new(reply: &PutReply, view: Option<&View>) -> Self {
         Self {
-            context: Context::token_to_text(&reply.token),
+            context: CausalContext::token_to_text(&reply.token),
             dot: reply.dot.to_string(),
             write_id: reply.write_id.to_string(),
             versions: reply.versions,
-            stored: StoredJson::of(&reply.stored.copies, view),
+            stored: StoredJson::new(&reply.stored.copies, view),
         }
     }
 }
 
 /// The answer to a put or a delete.
-pub(crate) fn written(reply: &PutReply, view: Option<&View>) -> Response {
-    let body = WrittenJson::of(reply, view);
+pub(crate) fn write_response(reply: &PutReply, view: Option<&View>) -> Response {
+    let body = WriteResultJson::new(reply, view);
     let mut response = json(StatusCode::OK, &body);
-    response.headers_mut().insert(WRITE_ID, header_of(body.write_id));
-    token_header(response.headers_mut(), &reply.token);
+    response.headers_mut().insert(WRITE_ID, header_value(body.write_id));
+    set_context_header(response.headers_mut(), &reply.token);
     response
 }
 
@@ -71,8 +73,8 @@ pub(crate) struct VersionsJson {
 }
 
 impl VersionsJson {
-    pub(crate) fn of(token: &[u8], versions: &[Version]) -> Self {
-        Self { context: Context::token_to_text(token), versions: versions.iter().map(VersionJson::of).collect() }
+    pub(crate) fn new(token: &[u8], versions: &[Version]) -> Self {
+        Self { context: CausalContext::token_to_text(token), versions: versions.iter().map(VersionJson::new).collect() }
     }
 }
 
@@ -89,48 +91,48 @@ struct VersionJson {
 }
 
 impl VersionJson {
-    fn of(version: &Version) -> Self {
+    fn new(version: &Version) -> Self {
         Self {
             value: STANDARD.encode(&version.value),
             dot: version.dot.to_string(),
-            written_at: json::time(version.hlc.wall()),
-            expires_at: version.expires_at.moment().map(json::time),
+            written_at: json::format_time(version.hlc.wall_time()),
+            expires_at: version.expires_at.time().map(json::format_time),
         }
     }
 }
 
 /// About how many bytes the answer to a read needs at once: the values, and their base64 in the JSON form.
-pub(crate) fn shown_bytes(reply: &GetReply, as_json: bool) -> usize {
+pub(crate) fn response_bytes(reply: &GetReply, as_json: bool) -> usize {
     let values: usize = reply.versions.iter().map(|version| version.value.len()).sum();
     if as_json || reply.versions.len() > 1 { values + values.div_ceil(3) * 4 } else { values }
 }
 
 /// The answer to a read that found something. The caller has verified the versions, and took memory for
-/// [`shown_bytes`] of them: it is given back when the socket has taken the answer.
-pub(crate) fn shown(reply: GetReply, as_json: bool, charge: Charge) -> Response {
+/// [`response_bytes`] of them: it is given back when the socket has taken the answer.
+pub(crate) fn read_response(reply: GetReply, as_json: bool, charge: MemoryCharge) -> Response {
     let GetReply { token, versions } = reply;
     let count = versions.len();
-    let expires_at = versions.first().filter(|_| count == 1).and_then(|only| only.expires_at.moment());
-    let (status, kind, body) = match (<[Version; 1]>::try_from(versions), as_json) {
-        (Ok([only]), false) => (StatusCode::OK, OCTETS, only.value),
-        (Ok(only), true) => (StatusCode::OK, JSON, versions_text(&token, &only)),
-        (Err(many), true) => (StatusCode::OK, JSON, versions_text(&token, &many)),
-        (Err(many), false) => (StatusCode::MULTIPLE_CHOICES, JSON, versions_text(&token, &many)),
+    let expires_at = versions.first().filter(|_| count == 1).and_then(|only| only.expires_at.time());
+    let (status, content_type, body) = match (<[Version; 1]>::try_from(versions), as_json) {
+        (Ok([only]), false) => (StatusCode::OK, OCTET_STREAM, only.value),
+        (Ok(only), true) => (StatusCode::OK, JSON, encode_versions(&token, &only)),
+        (Err(many), true) => (StatusCode::OK, JSON, encode_versions(&token, &many)),
+        (Err(many), false) => (StatusCode::MULTIPLE_CHOICES, JSON, encode_versions(&token, &many)),
     };
-    let mut response = typed(status, kind, charge.hold(body));
+    let mut response = with_content_type(status, content_type, charge.attach(body));
     response.headers_mut().insert(VERSIONS, HeaderValue::from(count));
     if let Some(end) = expires_at {
-        response.headers_mut().insert(EXPIRES, header_of(json::time(end)));
+        response.headers_mut().insert(EXPIRES, header_value(json::format_time(end)));
     }
-    token_header(response.headers_mut(), &token);
+    set_context_header(response.headers_mut(), &token);
     response
 }
 
-fn versions_text(token: &[u8], versions: &[Version]) -> Bytes {
-    text_of(&VersionsJson::of(token, versions))
+fn encode_versions(token: &[u8], versions: &[Version]) -> Bytes {
+    encode_json(&VersionsJson::new(token, versions))
 }
 
 /// A page of items, for whose values there is memory until the socket has taken them.
-pub(crate) fn page(body: &impl Serialize, charge: Charge) -> Response {
-    typed(StatusCode::OK, JSON, charge.hold(text_of(body)))
+pub(crate) fn page_response(body: &impl Serialize, charge: MemoryCharge) -> Response {
+    with_content_type(StatusCode::OK, JSON, charge.attach(encode_json(body)))
 }

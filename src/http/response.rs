@@ -5,7 +5,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
-use quorate_protocol::version::Context;
+use quorate_protocol::version::CausalContext;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::StoredCopy;
 use schemars::JsonSchema;
@@ -31,7 +31,7 @@ pub(crate) struct StoredJson {
 
 impl StoredJson {
     /// The copies, with the roster's names of their nodes. A node that left meanwhile is shown by its id.
-    pub(crate) fn of(copies: &[StoredCopy], view: Option<&View>) -> Self {
+    pub(crate) fn new(copies: &[StoredCopy], view: Option<&View>) -> Self {
         let name = |copy: &StoredCopy| view.map_or_else(|| copy.node.to_string(), |v| v.roster.name_of(copy.node));
         let primaries = copies.iter().filter(|copy| copy.primary).count();
         Self {
@@ -45,42 +45,42 @@ impl StoredJson {
 
 /// An answer in JSON.
 pub(crate) fn json(status: StatusCode, body: &impl Serialize) -> Response {
-    typed(status, JSON, text_of(body))
+    with_content_type(status, JSON, encode_json(body))
 }
 
 /// An answer in words, for `curl`.
-pub(crate) fn text(kind: &'static str, body: impl Into<Body>) -> Response {
-    typed(StatusCode::OK, kind, body)
+pub(crate) fn text(content_type: &'static str, body: impl Into<Body>) -> Response {
+    with_content_type(StatusCode::OK, content_type, body)
 }
 
-pub(crate) fn typed(status: StatusCode, kind: &'static str, body: impl Into<Body>) -> Response {
+pub(crate) fn with_content_type(status: StatusCode, content_type: &'static str, body: impl Into<Body>) -> Response {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
 /// JSON with the line end that a terminal likes.
-pub(crate) fn text_of(body: &impl Serialize) -> Bytes {
+pub(crate) fn encode_json(body: &impl Serialize) -> Bytes {
     let mut text = serde_json::to_vec(body).expect("our answers have text keys and no floats, which is all it refuses");
     text.push(b'\n');
     text.into()
 }
 
 /// What every answer says: do not keep it (its context ages at once), do not guess its type.
-pub(crate) fn finish(headers: &mut HeaderMap) {
+pub(crate) fn set_common_headers(headers: &mut HeaderMap) {
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
 }
 
 /// Says the context, unless there is none.
-pub(crate) fn token_header(headers: &mut HeaderMap, token: &[u8]) {
+pub(crate) fn set_context_header(headers: &mut HeaderMap, token: &[u8]) {
     if !token.is_empty() {
-        headers.insert(CONTEXT, header_of(Context::token_to_text(token)));
+        headers.insert(CONTEXT, header_value(CausalContext::token_to_text(token)));
     }
 }
 
 /// A header out of a text that is hexadecimal or base64url.
-pub(crate) fn header_of(text: String) -> HeaderValue {
+pub(crate) fn header_value(text: String) -> HeaderValue {
     HeaderValue::try_from(text).expect("hexadecimal digits and base64url are visible ASCII")
 }

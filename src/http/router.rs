@@ -13,15 +13,15 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::any;
 
-use crate::error::{Code, Refusal};
+use crate::error::{ApiError, ErrorCode};
 use crate::limits::HEADER_BYTES_MAX;
 use crate::routes::status::StatusJson;
 use crate::routes::{Route, batch, keys, kv, range, record, row, set};
-use crate::state::Desk;
-use crate::{Door, openapi, response};
+use crate::state::AppState;
+use crate::{Backend, openapi, response};
 
 /// The routes of a listener.
-pub(crate) fn router<D: Door>(desk: Arc<Desk<D>>) -> Router {
+pub(crate) fn router<D: Backend>(state: Arc<AppState<D>>) -> Router {
     let mut router = Router::new();
     for route in Route::ALL {
         let serve = match route {
@@ -34,7 +34,7 @@ pub(crate) fn router<D: Door>(desk: Arc<Desk<D>>) -> Router {
             Route::Cell => any(row::serve_cell::<D>),
             Route::Batch => any(batch::serve::<D>),
             Route::Status => any(status::<D>),
-            Route::Description => any(description),
+            Route::OpenApi => any(openapi_document),
             Route::Health => any(health),
             Route::Readiness => any(readiness::<D>),
             Route::Metrics => any(metrics::<D>),
@@ -43,28 +43,28 @@ pub(crate) fn router<D: Door>(desk: Arc<Desk<D>>) -> Router {
             router = router.route(&pattern, serve.clone());
         }
     }
-    router.fallback(nowhere).layer(middleware::from_fn_with_state(desk.clone(), admit::<D>)).with_state(desk)
+    router.fallback(not_found).layer(middleware::from_fn_with_state(state.clone(), admit::<D>)).with_state(state)
 }
 
 /// Stands before every route: bounds the headers, asks the guard, finishes every answer and counts it.
-async fn admit<D: Door>(State(desk): State<Arc<Desk<D>>>, request: Request<Body>, next: Next) -> Response {
+async fn admit<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>, next: Next) -> Response {
     let (parts, body) = request.into_parts();
-    let (path, began) = (parts.uri.path().to_owned(), Instant::now());
-    let mut response = match bound_headers(&parts).and_then(|()| desk.guard.check_origin(&parts)) {
+    let (path, started) = (parts.uri.path().to_owned(), Instant::now());
+    let mut response = match check_header_size(&parts).and_then(|()| state.auth.check_origin(&parts)) {
         Ok(()) => next.run(Request::from_parts(parts, body)).await,
-        Err(refusal) => {
-            let mut response = refusal.into_response(None);
+        Err(error) => {
+            let mut response = error.into_response(None);
             // Whoever is not let in has no business on this connection.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             response
         }
     };
-    response::finish(response.headers_mut());
-    desk.door.tally().count(&path, response.status(), began.elapsed());
+    response::set_common_headers(response.headers_mut());
+    state.backend.counters().record(&path, response.status(), started.elapsed());
     response
 }
 
-fn bound_headers(parts: &Parts) -> Result<(), Refusal> {
+fn check_header_size(parts: &Parts) -> Result<(), ApiError> {
     let target = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());
     let found = target + parts.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum::<usize>();
     if found <= HEADER_BYTES_MAX {
@@ -74,51 +74,59 @@ fn bound_headers(parts: &Parts) -> Result<(), Refusal> {
         "the request's target and headers have {found} bytes; the limit is {HEADER_BYTES_MAX}, which is enough for \
          every context: send less beside it"
     );
-    Err(Refusal::new(Code::HeadersTooLarge, text))
+    Err(ApiError::new(ErrorCode::HeadersTooLarge, text))
 }
 
 /// Most routes are only looked at.
-fn looks(route: Route, method: &Method) -> Result<(), Refusal> {
+fn require_get(route: Route, method: &Method) -> Result<(), ApiError> {
     match *method {
         Method::GET | Method::HEAD => Ok(()),
-        _ => Err(Refusal::no_such_method(route, "this place")),
+        _ => Err(ApiError::no_such_method(route, "this place")),
     }
 }
 
-fn answer(answered: Result<Response, Refusal>) -> Response {
-    answered.unwrap_or_else(|refusal| refusal.into_response(None))
+fn into_response(result: Result<Response, ApiError>) -> Response {
+    result.unwrap_or_else(|error| error.into_response(None))
 }
 
-const PLAIN: &str = "text/plain; charset=utf-8";
+const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 /// Prometheus' text format, by its version.
-const NUMBERS: &str = "text/plain; version=0.0.4; charset=utf-8";
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 async fn health(method: Method) -> Response {
-    answer(looks(Route::Health, &method).map(|()| response::text(PLAIN, "ok\n")))
+    into_response(require_get(Route::Health, &method).map(|()| response::text(PLAIN_TEXT, "ok\n")))
 }
 
-async fn readiness<D: Door>(State(desk): State<Arc<Desk<D>>>, method: Method) -> Response {
-    let ready = looks(Route::Readiness, &method).and_then(|()| {
-        desk.door.readiness().map_err(|why| Refusal::new(Code::NotReady, format!("this node is not ready: {why}")))
+async fn readiness<D: Backend>(State(state): State<Arc<AppState<D>>>, method: Method) -> Response {
+    let ready = require_get(Route::Readiness, &method).and_then(|()| {
+        state
+            .backend
+            .readiness()
+            .map_err(|reason| ApiError::new(ErrorCode::NotReady, format!("this node is not ready: {reason}")))
     });
-    answer(ready.map(|()| response::text(PLAIN, "ready\n")))
+    into_response(ready.map(|()| response::text(PLAIN_TEXT, "ready\n")))
 }
 
-async fn metrics<D: Door>(State(desk): State<Arc<Desk<D>>>, method: Method) -> Response {
-    answer(looks(Route::Metrics, &method).map(|()| response::text(NUMBERS, desk.door.metrics())))
+async fn metrics<D: Backend>(State(state): State<Arc<AppState<D>>>, method: Method) -> Response {
+    into_response(
+        require_get(Route::Metrics, &method).map(|()| response::text(PROMETHEUS_TEXT, state.backend.metrics())),
+    )
 }
 
-async fn status<D: Door>(State(desk): State<Arc<Desk<D>>>, method: Method) -> Response {
-    answer(looks(Route::Status, &method).map(|()| {
-        let view = desk.door.view();
-        response::json(axum::http::StatusCode::OK, &StatusJson::of(desk.door.status(), view.as_deref()))
+async fn status<D: Backend>(State(state): State<Arc<AppState<D>>>, method: Method) -> Response {
+    into_response(require_get(Route::Status, &method).map(|()| {
+        let view = state.backend.view();
+        response::json(axum::http::StatusCode::OK, &StatusJson::new(state.backend.status(), view.as_deref()))
     }))
 }
 
-async fn description(method: Method) -> Response {
-    answer(looks(Route::Description, &method).map(|()| response::text(response::JSON, openapi::page())))
+async fn openapi_document(method: Method) -> Response {
+    into_response(require_get(Route::OpenApi, &method).map(|()| response::text(response::JSON, openapi::document())))
 }
 
-async fn nowhere() -> Response {
-    answer(Err(Refusal::new(Code::NoSuchPath, format!("there is no such path; there are {}", Route::every_path()))))
+async fn not_found() -> Response {
+    into_response(Err(ApiError::new(
+        ErrorCode::NoSuchPath,
+        format!("there is no such path; there are {}", Route::all_paths()),
+    )))
 }

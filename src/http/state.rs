@@ -8,21 +8,21 @@ use bytes::Bytes;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
 
-use crate::auth::Guard;
-use crate::identity::Visitor;
-use crate::listener::body_budget::Uploads;
-use crate::listener::memory_budget::Memory;
-use crate::stats::HttpTally;
+use crate::auth::Authorizer;
+use crate::identity::ClientIdentity;
+use crate::listener::body_budget::BodyBudget;
+use crate::listener::memory_budget::HttpMemoryBudget;
+use crate::stats::HttpCounters;
 
 /// What the door stands on: a node that answers messages and knows how it is.
-pub trait Door: Clone + Send + Sync + 'static {
-    /// Carries a visitor's request to the shard that it belongs to and brings its answer, within `budget`. An answer of
+pub trait Backend: Clone + Send + Sync + 'static {
+    /// Carries a visitor's request to the shard that it belongs to and brings its answer, within `timeout`. An answer of
     /// kind [`Kind::Error`] is a [`Failure`] from the shard; an `Err` is one from the way there.
-    fn ask(
+    fn request(
         &self,
-        who: &Visitor,
-        question: (Kind, Bytes),
-        budget: Duration,
+        client: &ClientIdentity,
+        message: (Kind, Bytes),
+        timeout: Duration,
     ) -> impl Future<Output = Result<Frame, Failure>> + Send;
 
     /// How the node sees itself.
@@ -41,7 +41,7 @@ pub trait Door: Clone + Send + Sync + 'static {
     fn metrics(&self) -> Bytes;
 
     /// Where requests are counted.
-    fn tally(&self) -> &HttpTally;
+    fn counters(&self) -> &HttpCounters;
 
     /// The largest value that the node takes, bytes.
     fn value_bytes_max(&self) -> usize;
@@ -49,10 +49,10 @@ pub trait Door: Clone + Send + Sync + 'static {
 
 /// What stands behind every route of one listener.
 #[derive(Debug)]
-pub(crate) struct Desk<D> {
-    pub(crate) door: D,
-    pub(crate) guard: Guard,
+pub(crate) struct AppState<D> {
+    pub(crate) backend: D,
+    pub(crate) auth: Authorizer,
     pub(crate) request_timeout: Duration,
-    pub(crate) uploads: Uploads,
-    pub(crate) reply_memory: Memory,
+    pub(crate) body_budget: BodyBudget,
+    pub(crate) reply_memory: HttpMemoryBudget,
 }

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use quorate_protocol::types::WallTime;
 
 /// Returns the current wall-clock time, or the Unix epoch if the clock is set before it.
-pub(crate) fn wall() -> WallTime {
+pub(crate) fn wall_clock() -> WallTime {
     let elapsed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     WallTime::from_millis(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
 }

@@ -13,19 +13,19 @@ use std::path::{Path, PathBuf};
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 
-use crate::error::{Code, Refusal};
+use crate::error::{ApiError, ErrorCode};
 
 /// Fewest characters of a token: 128 bits in base64 are 22, in hexadecimal 32; below this it can be guessed.
 const TOKEN_CHARACTERS_MIN: usize = 16;
 /// Most characters of a token: a longer file is surely another one.
 const TOKEN_CHARACTERS_MAX: usize = 512;
 /// The bits that let group or others touch a file.
-const FOREIGN_BITS: u32 = 0o077;
+const GROUP_OTHER_BITS: u32 = 0o077;
 
 /// What a client without a token is told to do.
 const CHALLENGE: &str = "Bearer realm=\"quorate\"";
 /// What a client with a wrong token is told.
-const CHALLENGE_WRONG: &str = "Bearer realm=\"quorate\", error=\"invalid_token\"";
+const CHALLENGE_INVALID_TOKEN: &str = "Bearer realm=\"quorate\", error=\"invalid_token\"";
 
 /// Why a token file is not taken. Nothing changed; whose fault: the operator's. The token itself is in no text.
 #[derive(Debug, thiserror::Error)]
@@ -46,26 +46,26 @@ pub enum TokenError {
          characters; make one with `(umask 077; openssl rand -hex 32 > {0})`",
         path.display()
     )]
-    Text { path: PathBuf },
+    Malformed { path: PathBuf },
 }
 
 /// What a request has to bring as its bearer token.
 #[derive(Clone)]
-pub(crate) struct Token(Vec<u8>);
+pub(crate) struct BearerToken(Vec<u8>);
 
-impl fmt::Debug for Token {
+impl fmt::Debug for BearerToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token(secret)")
     }
 }
 
-impl Token {
+impl BearerToken {
     /// Reads a file that only its owner can read.
     pub(crate) fn read(path: &Path) -> Result<Self, TokenError> {
         let unreadable = |source| TokenError::Unreadable { path: path.to_owned(), source };
         let file = File::open(path).map_err(unreadable)?;
         let mode = file.metadata().map_err(unreadable)?.mode() & 0o7777;
-        if mode & FOREIGN_BITS != 0 {
+        if mode & GROUP_OTHER_BITS != 0 {
             return Err(TokenError::Mode { path: path.to_owned(), mode });
         }
         let mut text = Vec::new();
@@ -74,32 +74,32 @@ impl Token {
         let token = text.trim_ascii();
         let long_enough = (TOKEN_CHARACTERS_MIN..=TOKEN_CHARACTERS_MAX).contains(&token.len());
         if !long_enough || !token.iter().all(u8::is_ascii_graphic) {
-            return Err(TokenError::Text { path: path.to_owned() });
+            return Err(TokenError::Malformed { path: path.to_owned() });
         }
         Ok(Self(token.to_vec()))
     }
 
     /// Checks that a request shows the token.
-    pub(crate) fn check(&self, headers: &HeaderMap) -> Result<(), Refusal> {
-        let mut shown = headers.get_all(AUTHORIZATION).iter();
-        let (Some(value), None) = (shown.next(), shown.next()) else {
+    pub(crate) fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+        let mut presented = headers.get_all(AUTHORIZATION).iter();
+        let (Some(value), None) = (presented.next(), presented.next()) else {
             let text = "data over HTTP needs the node's token: send one header Authorization: Bearer TOKEN, with the \
                         content of the token_file of [http.data]";
-            return Err(Refusal::new(Code::NotAuthenticated(CHALLENGE), text));
+            return Err(ApiError::new(ErrorCode::NotAuthenticated(CHALLENGE), text));
         };
         let (scheme, token) = value.as_bytes().split_at_checked(7).unwrap_or_default();
-        if scheme.eq_ignore_ascii_case(b"bearer ") && self.is(token.trim_ascii()) {
+        if scheme.eq_ignore_ascii_case(b"bearer ") && self.matches(token.trim_ascii()) {
             return Ok(());
         }
         let text = "the header Authorization does not have this node's token; send Authorization: Bearer TOKEN, with \
                     the content of the token_file of [http.data]";
-        Err(Refusal::new(Code::NotAuthenticated(CHALLENGE_WRONG), text))
+        Err(ApiError::new(ErrorCode::NotAuthenticated(CHALLENGE_INVALID_TOKEN), text))
     }
 
     /// Compares in a time that depends on the length alone, so that nobody can find the token byte by byte.
-    fn is(&self, shown: &[u8]) -> bool {
-        let differing = self.0.iter().zip(shown).fold(0, |seen, (a, b)| black_box(seen | (a ^ b)));
-        self.0.len() == shown.len() && differing == 0
+    fn matches(&self, presented: &[u8]) -> bool {
+        let differing = self.0.iter().zip(presented).fold(0, |seen, (a, b)| black_box(seen | (a ^ b)));
+        self.0.len() == presented.len() && differing == 0
     }
 }
 
@@ -109,10 +109,10 @@ mod tests {
 
     #[test]
     fn only_the_whole_token_is_the_token() {
-        let token = Token(b"0123456789abcdef".to_vec());
-        assert!(token.is(b"0123456789abcdef"));
+        let token = BearerToken(b"0123456789abcdef".to_vec());
+        assert!(token.matches(b"0123456789abcdef"));
         for wrong in ["", "0", "0123456789abcdeF", "0123456789abcde", "0123456789abcdef0", "X123456789abcdef"] {
-            assert!(!token.is(wrong.as_bytes()), "{wrong}");
+            assert!(!token.matches(wrong.as_bytes()), "{wrong}");
         }
         assert_eq!(format!("{token:?}"), "Token(secret)");
     }

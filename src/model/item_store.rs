@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::types::{Address, Expiry, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, Want};
+use quorate_protocol::wire::{GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, WriteMode};
 
 /// Items of a cluster. The client is one, over its lanes; a node's own doors have another. Clones are the same.
 ///
 /// Whoever carries a request out may repeat it, with the same write id, and shows no version whose checksum does not
 /// match.
-pub trait Items: Clone + Send + Sync + 'static {
+pub trait ItemStore: Clone + Send + Sync + 'static {
     /// Why a request did not succeed.
     type Error: std::error::Error + Send + Sync + 'static;
 
@@ -27,7 +27,7 @@ pub trait Items: Clone + Send + Sync + 'static {
 
     /// Whether an error says that an item takes no more versions: too many write it at once, and none replaces what the
     /// others wrote. Whoever reads it again can.
-    fn is_crowded(error: &Self::Error) -> bool;
+    fn is_too_many_siblings(error: &Self::Error) -> bool;
 
     /// How many owners an item has.
     fn replicas(&self) -> u8;
@@ -36,22 +36,22 @@ pub trait Items: Clone + Send + Sync + 'static {
     fn now(&self) -> WallTime;
 
     /// A random number: a name that nobody else draws.
-    fn draw(&self) -> u128;
+    fn random_id(&self) -> u128;
 }
 
 /// Items whose requests can be given less time than they have.
-pub trait TimedItems: Items {
+pub trait TimedItemStore: ItemStore {
     /// The same items, with so much time at most for each request.
     #[must_use]
-    fn within(&self, time: Duration) -> Self;
+    fn with_timeout(&self, timeout: Duration) -> Self;
 
     /// Whether an error says that nobody could tell what there is.
-    fn is_out_of_reach(error: &Self::Error) -> bool;
+    fn is_unavailable(error: &Self::Error) -> bool;
 }
 
 /// How many replicas count, and which. 0 is the cluster's own number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Terms {
+pub struct QuorumOptions {
     /// Replicas that answer a read.
     pub r: u8,
     /// Copies that a write needs.
@@ -60,7 +60,7 @@ pub struct Terms {
     pub strictness: Strictness,
 }
 
-impl Terms {
+impl QuorumOptions {
     /// A read.
     #[must_use]
     pub const fn get(self, address: Address) -> GetRequest {
@@ -72,25 +72,27 @@ impl Terms {
     pub fn put(
         self,
         (address, write_id): (Address, WriteId),
-        want: Want,
+        want: WriteMode,
         (value, expires_at): (Bytes, Expiry),
         token: Bytes,
     ) -> PutRequest {
         let checksum = checksum(&address, write_id, want.is_delete(), &value);
         let Self { w, strictness, .. } = self;
-        PutRequest { address, write_id, want, w, strictness, token, checksum, value, expires_at }
+        PutRequest { address, write_id, mode: want, w, strictness, token, checksum, value, expires_at }
     }
 }
 
 /// Leaves out what does not match its checksums: it is read by itself then, for another owner may have it whole.
-pub fn leave_out_damaged(request: &RangeRequest, reply: &mut RangeReply) {
+pub fn drop_corrupt_items(request: &RangeRequest, reply: &mut RangeReply) {
     if request.without_values {
         return;
     }
     let (table, key) = (request.first.table().as_bytes(), request.first.key());
-    for (sort, got) in &mut reply.items {
+    for (sort, item) in &mut reply.items {
         let address = Address::new(table.clone(), key.clone(), sort.clone()).ok();
-        got.take_if(|got| !address.is_some_and(|at| got.versions.iter().all(|version| version.is_intact(&at))));
+        item.take_if(|item| {
+            !address.is_some_and(|at| item.versions.iter().all(|version| version.has_valid_checksum(&at)))
+        });
     }
 }
 
@@ -100,31 +102,31 @@ pub struct ItemsPage {
     /// Sort keys and what is there, in the order of the range.
     pub items: Vec<(Bytes, GetReply)>,
     /// The sort key that the page reaches to; none at the end of the range.
-    pub reach: Option<Bytes>,
+    pub last_key: Option<Bytes>,
 }
 
 /// Reads a page of the items of one key, each as good as a read of it alone: those that replicas differ in are read so.
-pub async fn read_page<I: Items>(items: &I, request: RangeRequest) -> Result<ItemsPage, I::Error> {
+pub async fn read_page<I: ItemStore>(items: &I, request: RangeRequest) -> Result<ItemsPage, I::Error> {
     let RangeRequest { r, strictness, without_values, .. } = request;
     let (table, key) = (request.first.table().as_bytes().clone(), request.first.key().clone());
     let reply = items.range(request).await?;
-    let mut page = ItemsPage { items: Vec::with_capacity(reply.items.len()), reach: None };
-    for (sort, got) in reply.items {
-        let got = if let Some(got) = got {
-            got
+    let mut page = ItemsPage { items: Vec::with_capacity(reply.items.len()), last_key: None };
+    for (sort, item) in reply.items {
+        let item = if let Some(item) = item {
+            item
         } else {
             // No node names a longer sort key than there can be.
             let Ok(address) = Address::new(table.clone(), key.clone(), sort.clone()) else { continue };
-            let mut got = items.get(GetRequest { address, r, strictness }).await?;
+            let mut item = items.get(GetRequest { address, r, strictness }).await?;
             if without_values {
-                got.versions.iter_mut().for_each(|version| version.value = Bytes::new());
+                item.versions.iter_mut().for_each(|version| version.value = Bytes::new());
             }
-            got
+            item
         };
-        if !got.versions.is_empty() {
-            page.items.push((sort, got));
+        if !item.versions.is_empty() {
+            page.items.push((sort, item));
         }
     }
-    page.reach = (!reply.end).then_some(reply.reach);
+    page.last_key = (!reply.end).then_some(reply.last_sort_key);
     Ok(page)
 }

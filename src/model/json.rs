@@ -17,7 +17,7 @@ const BASE64: &str = "base64";
 /// What JSON does not stand for. Whose fault: the caller's. Nothing was done.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is neither text nor {{\"base64\": \"..\"}}; write numbers and all else as text, such as \"7\"")]
-pub struct NotationError(String);
+pub struct JsonBytesError(String);
 
 /// Bytes as JSON.
 #[must_use]
@@ -30,12 +30,12 @@ pub fn to_json(bytes: &[u8]) -> Value {
 
 /// A moment in UTC, such as `2026-11-25T10:00:04.000Z`.
 #[must_use]
-pub fn time(at: WallTime) -> String {
+pub fn format_time(at: WallTime) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at.as_millis().min(MILLIS_MAX))).to_string()
 }
 
 /// The bytes that a JSON value stands for.
-pub fn from_json(value: &Value) -> Result<Bytes, NotationError> {
+pub fn from_json(value: &Value) -> Result<Bytes, JsonBytesError> {
     let decoded = match value {
         Value::String(text) => Some(Bytes::copy_from_slice(text.as_bytes())),
         Value::Object(fields) if fields.len() == 1 => {
@@ -44,7 +44,7 @@ pub fn from_json(value: &Value) -> Result<Bytes, NotationError> {
         }
         _ => None,
     };
-    decoded.ok_or_else(|| NotationError(value.to_string().chars().take(64).collect()))
+    decoded.ok_or_else(|| JsonBytesError(value.to_string().chars().take(64).collect()))
 }
 
 #[cfg(test)]
@@ -57,8 +57,8 @@ mod tests {
             assert_eq!(from_json(&to_json(bytes)).unwrap(), bytes);
         }
         assert_eq!(to_json(b"\xff\x00"), json!({"base64": "/wA="}));
-        for strange in [json!(7), json!(null), json!(["a"]), json!({"base64": "%"}), json!({"base64": "", "x": ""})] {
-            let error = from_json(&strange).unwrap_err().to_string();
+        for invalid in [json!(7), json!(null), json!(["a"]), json!({"base64": "%"}), json!({"base64": "", "x": ""})] {
+            let error = from_json(&invalid).unwrap_err().to_string();
             assert!(error.contains("neither text nor"), "{error}");
         }
     }
@@ -66,8 +66,8 @@ mod tests {
     /// A stamp is a peer's word, and may be anything.
     #[test]
     fn times_beyond_the_calendar_are_shown_as_its_end() {
-        assert_eq!(time(WallTime::from_millis(1_753_000_000_123)), "2025-07-20T08:26:40.123Z");
-        assert_eq!(time(WallTime::from_millis(MILLIS_MAX)), "9999-12-31T23:59:59.999Z");
-        assert_eq!(time(WallTime::from_millis(u64::MAX)), "9999-12-31T23:59:59.999Z");
+        assert_eq!(format_time(WallTime::from_millis(1_753_000_000_123)), "2025-07-20T08:26:40.123Z");
+        assert_eq!(format_time(WallTime::from_millis(MILLIS_MAX)), "9999-12-31T23:59:59.999Z");
+        assert_eq!(format_time(WallTime::from_millis(u64::MAX)), "9999-12-31T23:59:59.999Z");
     }
 }

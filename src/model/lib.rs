@@ -1,7 +1,7 @@
 //! Data models over plain items: how a set, a record or a row lies in the items of a key.
 //!
 //! What is small is a pure function between what people have and addresses, sort keys and values. What takes several
-//! requests is written once over [`item_store::Items`], which the client and a node's own doors both are. So library,
+//! requests is written once over [`item_store::ItemStore`], which the client and a node's own doors both are. So library,
 //! command line and doors agree.
 //!
 //! | module | model |
@@ -21,4 +21,4 @@ pub mod row;
 pub mod set;
 mod timestamp;
 
-pub use timestamp::{Entry, Stamp};
+pub use timestamp::{StampedValue, WriteStamp};

@@ -30,7 +30,7 @@ use quorate_protocol::version::Dot;
 use serde_json::{Map, Value};
 
 use crate::json;
-use crate::timestamp::{Entry, Stamp};
+use crate::timestamp::{StampedValue, WriteStamp};
 
 /// Attributes of a record, removed ones that it remembers included.
 pub const ATTRIBUTES_MAX: usize = 1_024;
@@ -41,8 +41,8 @@ pub const NAME_BYTES_MAX: usize = u8::MAX as usize;
 const NEVER: WallTime = WallTime::from_millis(u64::MAX);
 
 const FORMAT: u8 = 1;
-const WHOLE_HERE: u8 = 1;
-const WHOLE_ELSEWHERE: u8 = 2;
+const REPLACED_BY_THIS_WRITE: u8 = 1;
+const REPLACED_EARLIER: u8 = 2;
 const REMOVED: u8 = 1;
 const STAMPED: u8 = 2;
 
@@ -51,48 +51,48 @@ const STAMPED: u8 = 2;
 pub enum RecordError {
     /// Whose fault: the caller's.
     #[error("the name of an attribute has {0} bytes; use 1 to {NAME_BYTES_MAX}")]
-    Name(usize),
+    InvalidName(usize),
     /// Whose fault: the caller's, or many changes by many over time.
     #[error(
         "the record would have {0} attributes, with the removed ones that it remembers; the limit is {ATTRIBUTES_MAX}: \
          write it as a whole, which forgets the removed ones, or split it over several sort keys"
     )]
-    Many(usize),
+    TooManyAttributes(usize),
     /// Whose fault: of whoever wrote something else there.
     #[error(
         "the item is no record: its version {0} was written as a plain value; read it by an ordinary get, and write \
          records under other keys"
     )]
-    Foreign(Dot),
+    NotARecord(Dot),
 }
 
 /// The attributes of a record as its versions have them together.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Attributes {
     /// The latest write of the record as a whole.
-    whole: Option<Stamp>,
-    by_name: BTreeMap<String, Held>,
+    replaced_at: Option<WriteStamp>,
+    by_name: BTreeMap<String, AttributeState>,
     /// When the last of the versions is over.
-    until: WallTime,
+    expiry: WallTime,
 }
 
 /// The latest change of an attribute. Ordered: the greater stays.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Held {
-    stamp: Stamp,
+struct AttributeState {
+    stamp: WriteStamp,
     /// None: it was removed.
     value: Option<Bytes>,
 }
 
 /// What is to be done with a record. The last word on an attribute counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Changes {
+pub struct RecordUpdate {
     /// What is set here is all that the record has from then on.
-    pub whole: bool,
+    pub replace: bool,
     by_name: BTreeMap<String, Option<Bytes>>,
 }
 
-impl Changes {
+impl RecordUpdate {
     /// Gives an attribute a value.
     pub fn set(&mut self, name: impl Into<String>, value: impl Into<Bytes>) {
         self.by_name.insert(name.into(), Some(value.into()));
@@ -107,47 +107,51 @@ impl Changes {
     /// read, and no others.
     ///
     /// # Errors
-    /// [`RecordError::Name`] and [`RecordError::Many`].
-    pub fn over(&self, read: &Attributes) -> Result<Bytes, RecordError> {
-        let is_there = |name: &String| read.get(name).is_some();
-        let changed = self.by_name.iter().filter(|(name, value)| value.is_some() || is_there(name));
-        self.lay(changed.collect(), read)
+    /// [`RecordError::InvalidName`] and [`RecordError::TooManyAttributes`].
+    pub fn apply_to(&self, current: &Attributes) -> Result<Bytes, RecordError> {
+        let exists = |name: &String| current.get(name).is_some();
+        let changed = self.by_name.iter().filter(|(name, value)| value.is_some() || exists(name));
+        self.encode(changed.collect(), current)
     }
 
     /// The value that says all this of a record that nobody could read: it belongs beside what is there.
     ///
     /// # Errors
-    /// [`RecordError::Name`] and [`RecordError::Many`].
-    pub fn beside_all(&self) -> Result<Bytes, RecordError> {
-        self.lay(self.by_name.iter().collect(), &Attributes::default())
+    /// [`RecordError::InvalidName`] and [`RecordError::TooManyAttributes`].
+    pub fn encode_blind(&self) -> Result<Bytes, RecordError> {
+        self.encode(self.by_name.iter().collect(), &Attributes::default())
     }
 
-    fn lay(&self, mut changed: BTreeMap<&String, &Option<Bytes>>, read: &Attributes) -> Result<Bytes, RecordError> {
-        let bad = |name: &&&String| name.is_empty() || name.len() > NAME_BYTES_MAX;
-        if let Some(name) = self.by_name.keys().collect::<Vec<_>>().iter().find(bad) {
-            return Err(RecordError::Name(name.len()));
+    fn encode(
+        &self,
+        mut changed: BTreeMap<&String, &Option<Bytes>>,
+        current: &Attributes,
+    ) -> Result<Bytes, RecordError> {
+        let is_invalid = |name: &&&String| name.is_empty() || name.len() > NAME_BYTES_MAX;
+        if let Some(name) = self.by_name.keys().collect::<Vec<_>>().iter().find(is_invalid) {
+            return Err(RecordError::InvalidName(name.len()));
         }
-        let mut kept: BTreeMap<&String, &Held> = read.by_name.iter().collect();
-        if self.whole {
+        let mut kept: BTreeMap<&String, &AttributeState> = current.by_name.iter().collect();
+        if self.replace {
             changed.retain(|_, value| value.is_some());
             kept.clear();
         }
         kept.retain(|name, _| !changed.contains_key(name));
         let count = changed.len() + kept.len();
         if count > ATTRIBUTES_MAX {
-            return Err(RecordError::Many(count));
+            return Err(RecordError::TooManyAttributes(count));
         }
         let mut out = Vec::new();
         out.put_u8(FORMAT);
-        let whole = read.whole.filter(|_| !self.whole);
-        out.put_u8(if self.whole { WHOLE_HERE } else { whole.map_or(0, |_| WHOLE_ELSEWHERE) });
-        out.put_u64(read.latest().to_bits());
-        if let Some(stamp) = whole {
+        let replaced_at = current.replaced_at.filter(|_| !self.replace);
+        out.put_u8(if self.replace { REPLACED_BY_THIS_WRITE } else { replaced_at.map_or(0, |_| REPLACED_EARLIER) });
+        out.put_u64(current.latest_hlc().to_bits());
+        if let Some(stamp) = replaced_at {
             put_stamp(&mut out, stamp);
         }
         out.put_u16(u16::try_from(count).expect("1,024 at most"));
         let changed = changed.into_iter().map(|(name, value)| (name, (None, value)));
-        let kept = kept.into_iter().map(|(name, held)| (name, (Some(&held.stamp), &held.value)));
+        let kept = kept.into_iter().map(|(name, state)| (name, (Some(&state.stamp), &state.value)));
         for (name, (stamp, value)) in changed.chain(kept).collect::<BTreeMap<_, _>>() {
             out.put_u8(u8::try_from(name.len()).expect("255 at most"));
             out.put_slice(name.as_bytes());
@@ -168,30 +172,33 @@ impl Attributes {
     /// The record that an item's versions are together.
     ///
     /// # Errors
-    /// [`RecordError::Foreign`].
-    pub fn read<'a>(versions: impl IntoIterator<Item = impl Into<Entry<'a>>>) -> Result<Self, RecordError> {
-        versions.into_iter().map(Into::into).try_fold(Self::default(), |all, Entry { stamp, expires_at, value }| {
-            let one = Self::decode(stamp, value.clone()).ok_or(RecordError::Foreign(stamp.dot))?;
-            Ok(all.merge(Self { until: expires_at.unwrap_or(NEVER), ..one }))
-        })
+    /// [`RecordError::NotARecord`].
+    pub fn read<'a>(versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Result<Self, RecordError> {
+        versions.into_iter().map(Into::into).try_fold(
+            Self::default(),
+            |all, StampedValue { stamp, expires_at, value }| {
+                let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
+                Ok(all.merge(Self { expiry: expires_at.unwrap_or(NEVER), ..one }))
+            },
+        )
     }
 
     /// What two versions of a record are together: commutative, associative, idempotent.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
-        self.whole = self.whole.max(other.whole);
-        self.until = self.until.max(other.until);
-        for (name, held) in other.by_name {
+        self.replaced_at = self.replaced_at.max(other.replaced_at);
+        self.expiry = self.expiry.max(other.expiry);
+        for (name, state) in other.by_name {
             match self.by_name.get_mut(&name) {
-                Some(own) if *own >= held => {}
-                Some(own) => *own = held,
+                Some(own) if *own >= state => {}
+                Some(own) => *own = state,
                 None => {
-                    self.by_name.insert(name, held);
+                    self.by_name.insert(name, state);
                 }
             }
         }
-        let whole = self.whole;
-        self.by_name.retain(|_, held| Some(held.stamp) >= whole);
+        let replaced_at = self.replaced_at;
+        self.by_name.retain(|_, state| Some(state.stamp) >= replaced_at);
         self
     }
 
@@ -203,7 +210,7 @@ impl Attributes {
 
     /// All of them, by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Bytes)> {
-        self.by_name.iter().filter_map(|(name, held)| Some((name.as_str(), held.value.as_ref()?)))
+        self.by_name.iter().filter_map(|(name, state)| Some((name.as_str(), state.value.as_ref()?)))
     }
 
     /// Whether there is no attribute.
@@ -215,7 +222,7 @@ impl Attributes {
     /// When the record is over, if ever. What somebody has written at the same moment as another may be over before.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallTime> {
-        Some(self.until).filter(|until| (WallTime::from_millis(1)..NEVER).contains(until))
+        Some(self.expiry).filter(|until| (WallTime::from_millis(1)..NEVER).contains(until))
     }
 
     /// `{"colour": "red", "photo": {"base64": "/wA="}}`.
@@ -225,64 +232,64 @@ impl Attributes {
     }
 
     /// The latest stamp in it.
-    fn latest(&self) -> Hlc {
-        let stamps = self.by_name.values().map(|held| held.stamp).chain(self.whole);
+    fn latest_hlc(&self) -> Hlc {
+        let stamps = self.by_name.values().map(|state| state.stamp).chain(self.replaced_at);
         stamps.map(|stamp| stamp.hlc).max().unwrap_or(Hlc::ZERO)
     }
 
     /// Reads a version; none when it is no record's.
-    fn decode(carrier: Stamp, mut value: Bytes) -> Option<Self> {
-        let from = &mut value;
-        if from.try_get_u8().ok()? != FORMAT {
+    fn decode(version_stamp: WriteStamp, mut value: Bytes) -> Option<Self> {
+        let buf = &mut value;
+        if buf.try_get_u8().ok()? != FORMAT {
             return None;
         }
-        let flags = from.try_get_u8().ok()?;
-        let here = carrier.above(Hlc::from_bits(from.try_get_u64().ok()?));
-        let whole = match flags {
+        let flags = buf.try_get_u8().ok()?;
+        let write_stamp = version_stamp.advance_past(Hlc::from_bits(buf.try_get_u64().ok()?));
+        let replaced_at = match flags {
             0 => None,
-            WHOLE_HERE => Some(here),
-            WHOLE_ELSEWHERE => Some(take_stamp(from)?),
+            REPLACED_BY_THIS_WRITE => Some(write_stamp),
+            REPLACED_EARLIER => Some(take_stamp(buf)?),
             _ => return None,
         };
-        let count = usize::from(from.try_get_u16().ok()?);
+        let count = usize::from(buf.try_get_u16().ok()?);
         if count > ATTRIBUTES_MAX {
             return None;
         }
         let mut by_name = BTreeMap::new();
         for _ in 0..count {
-            let len = usize::from(from.try_get_u8().ok()?);
-            let name = String::from_utf8(take(from, len)?.to_vec()).ok()?;
-            let flags = from.try_get_u8().ok().filter(|flags| flags & !(REMOVED | STAMPED) == 0)?;
-            let stamp = if flags & STAMPED == 0 { here } else { take_stamp(from)? };
+            let len = usize::from(buf.try_get_u8().ok()?);
+            let name = String::from_utf8(take_bytes(buf, len)?.to_vec()).ok()?;
+            let flags = buf.try_get_u8().ok().filter(|flags| flags & !(REMOVED | STAMPED) == 0)?;
+            let stamp = if flags & STAMPED == 0 { write_stamp } else { take_stamp(buf)? };
             let value = if flags & REMOVED == 0 {
-                let len = usize::try_from(from.try_get_u32().ok()?).ok()?;
-                Some(take(from, len)?)
+                let len = usize::try_from(buf.try_get_u32().ok()?).ok()?;
+                Some(take_bytes(buf, len)?)
             } else {
                 None
             };
-            let is_rising = by_name.last_key_value().is_none_or(|(last, _)| *last < name);
-            if name.is_empty() || !is_rising {
+            let is_ascending = by_name.last_key_value().is_none_or(|(last, _)| *last < name);
+            if name.is_empty() || !is_ascending {
                 return None;
             }
-            by_name.insert(name, Held { stamp, value });
+            by_name.insert(name, AttributeState { stamp, value });
         }
-        from.is_empty().then_some(Self { whole, by_name, until: NEVER })
+        buf.is_empty().then_some(Self { replaced_at, by_name, expiry: NEVER })
     }
 }
 
-fn put_stamp(out: &mut Vec<u8>, Stamp { hlc, dot }: Stamp) {
+fn put_stamp(out: &mut Vec<u8>, WriteStamp { hlc, dot }: WriteStamp) {
     out.put_u64(hlc.to_bits());
     out.put_u64(dot.actor().as_u64());
     out.put_u64(dot.counter());
 }
 
-fn take_stamp(from: &mut Bytes) -> Option<Stamp> {
-    let mut word = || from.try_get_u64().ok();
-    Some(Stamp { hlc: Hlc::from_bits(word()?), dot: Dot::new(ActorId::new(word()?), word()?) })
+fn take_stamp(buf: &mut Bytes) -> Option<WriteStamp> {
+    let mut next_u64 = || buf.try_get_u64().ok();
+    Some(WriteStamp { hlc: Hlc::from_bits(next_u64()?), dot: Dot::new(ActorId::new(next_u64()?), next_u64()?) })
 }
 
-fn take(from: &mut Bytes, len: usize) -> Option<Bytes> {
-    (len <= from.len()).then(|| from.split_to(len))
+fn take_bytes(buf: &mut Bytes, len: usize) -> Option<Bytes> {
+    (len <= buf.len()).then(|| buf.split_to(len))
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use quorate_protocol::wire::RANGE_ITEMS_MAX;
 use serde_json::{Value, json};
 
 use crate::json;
-use crate::timestamp::Entry;
+use crate::timestamp::StampedValue;
 
 /// Bytes of a family's name.
 pub const FAMILY_BYTES_MAX: usize = 64;
@@ -48,19 +48,19 @@ const PAGE_BYTES: usize = 4 * 1024 * 1024;
 pub enum CellError {
     /// Not the name of a family.
     #[error("{0:?} is no name of a family; use 1 to {FAMILY_BYTES_MAX} of a-z, 0-9, _ and -")]
-    Family(String),
+    InvalidFamily(String),
     /// Not a number of versions.
     #[error("a family keeps 1 to {VERSIONS_MAX} versions of a column, not {0}")]
-    Versions(u16),
+    InvalidVersions(u16),
     /// Family and column together are longer than a sort key.
     #[error("family and column need {0} bytes in the sort key; the limit is {SORT_KEY_BYTES_MAX}: shorten the column")]
-    Long(usize),
+    KeyTooLong(usize),
     /// A time for a cell that has none of its own.
     #[error("the family keeps one version, whose time is that of its write; leave the time out, or keep more versions")]
-    Time,
+    TimestampNotAllowed,
     /// Not a time.
     #[error("{0:?} is no time; write microseconds since 1970, or a time such as 2026-11-25T10:00:04Z")]
-    Timestamp(String),
+    InvalidTimestamp(String),
 }
 
 /// Microseconds since 1970, as Bigtable has them.
@@ -69,7 +69,7 @@ pub struct Timestamp(u64);
 
 /// A family of columns, and how much of them it keeps.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Family {
+pub struct ColumnFamily {
     name: String,
     versions: u16,
     ttl: Option<Duration>,
@@ -86,7 +86,7 @@ pub struct Column {
 
 /// Which cells of a row.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Selection {
+pub enum CellSelection {
     /// All of them.
     #[default]
     Row,
@@ -113,7 +113,7 @@ pub struct Cell {
     pub sort: Bytes,
 }
 
-impl Selection {
+impl CellSelection {
     /// What the sort keys of these cells begin with, and no others.
     pub fn prefix(&self) -> Result<Bytes, CellError> {
         let (family, name, end) = match self {
@@ -122,9 +122,9 @@ impl Selection {
             Self::Columns(Column { family, name }) => (family, name, &[][..]),
             Self::Column(Column { family, name }) => (family, name, &[0, 0][..]),
         };
-        let mut key = columns(checked_family(family)?, name);
+        let mut key = column_prefix(validate_family(family)?, name);
         key.put_slice(end);
-        if key.len() > SORT_KEY_BYTES_MAX { Err(CellError::Long(key.len())) } else { Ok(key.into()) }
+        if key.len() > SORT_KEY_BYTES_MAX { Err(CellError::KeyTooLong(key.len())) } else { Ok(key.into()) }
     }
 }
 
@@ -168,30 +168,30 @@ impl FromStr for Timestamp {
         }
         let since = humantime::parse_rfc3339_weak(text).ok().and_then(|t| t.duration_since(UNIX_EPOCH).ok());
         let micros = since.and_then(|since| u64::try_from(since.as_micros()).ok());
-        micros.map(Self).ok_or_else(|| CellError::Timestamp(text.chars().take(64).collect()))
+        micros.map(Self).ok_or_else(|| CellError::InvalidTimestamp(text.chars().take(64).collect()))
     }
 }
 
-impl Family {
+impl ColumnFamily {
     /// A family that keeps the newest so many versions of each column.
     pub fn new(name: &str, versions: u16) -> Result<Self, CellError> {
-        let name = checked_family(name)?.to_owned();
+        let name = validate_family(name)?.to_owned();
         match versions {
             1..=VERSIONS_MAX => Ok(Self { name, versions, ttl: None }),
-            _ => Err(CellError::Versions(versions)),
+            _ => Err(CellError::InvalidVersions(versions)),
         }
     }
 
     /// Its cells are over so long after they were written. Without it they live as their table says.
     #[must_use]
-    pub const fn ttl(mut self, ttl: Duration) -> Self {
+    pub const fn with_ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
     }
 
     /// How long its cells live, where it says so.
     #[must_use]
-    pub const fn lifetime(&self) -> Option<Duration> {
+    pub const fn ttl(&self) -> Option<Duration> {
         self.ttl
     }
 
@@ -209,28 +209,32 @@ impl Family {
 
     /// The sort key that a new cell has. A family of one version has one place for each column. One of more is to be
     /// given the cells that the column has, and what the clock says.
-    pub fn place(
+    pub fn sort_key(
         &self,
         column: Bytes,
         time: Option<Timestamp>,
-        there: &[Cell],
+        existing: &[Cell],
         now: Timestamp,
     ) -> Result<Bytes, CellError> {
-        let prefix = Selection::Column(self.column(column)).prefix()?;
+        let prefix = CellSelection::Column(self.column(column)).prefix()?;
         if self.versions == 1 {
-            return if time.is_some() { Err(CellError::Time) } else { Ok(prefix) };
+            return if time.is_some() { Err(CellError::TimestampNotAllowed) } else { Ok(prefix) };
         }
-        let newest = there.iter().map(|cell| cell.time.0.saturating_add(1)).max();
+        let newest = existing.iter().map(|cell| cell.time.0.saturating_add(1)).max();
         let Timestamp(micros) = time.unwrap_or(Timestamp(newest.map_or(now.0, |newest| newest.max(now.0))));
-        let place = [prefix.as_ref(), &(!micros).to_be_bytes()].concat();
-        if place.len() > SORT_KEY_BYTES_MAX { Err(CellError::Long(place.len())) } else { Ok(place.into()) }
+        let sort_key = [prefix.as_ref(), &(!micros).to_be_bytes()].concat();
+        if sort_key.len() > SORT_KEY_BYTES_MAX {
+            Err(CellError::KeyTooLong(sort_key.len()))
+        } else {
+            Ok(sort_key.into())
+        }
     }
 
     /// Which cells of a column are beyond the newest n, once there is one at this place.
     #[must_use]
-    pub fn beyond<'a>(&self, there: &'a [Cell], place: &Bytes) -> Vec<&'a Cell> {
-        let Some((_, new)) = parse(place) else { return Vec::new() };
-        let mut others: Vec<&Cell> = there.iter().filter(|cell| cell.sort != *place).collect();
+    pub fn excess_cells<'a>(&self, existing: &'a [Cell], sort_key: &Bytes) -> Vec<&'a Cell> {
+        let Some((_, new)) = parse_sort_key(sort_key) else { return Vec::new() };
+        let mut others: Vec<&Cell> = existing.iter().filter(|cell| cell.sort != *sort_key).collect();
         others.sort_by_key(|cell| Reverse(cell.time));
         let newer = others.iter().take_while(|cell| new.is_some_and(|new| cell.time > new)).count();
         // The new one takes the place behind those that are newer, and may itself be too old to be kept.
@@ -249,11 +253,11 @@ impl Cell {
     /// The cell that an item is, by its sort key and its versions, of which the latest counts. None when it is no
     /// cell's.
     #[must_use]
-    pub fn read<'a>(sort: &Bytes, versions: impl IntoIterator<Item = impl Into<Entry<'a>>>) -> Option<Self> {
-        let (column, time) = parse(sort)?;
+    pub fn read<'a>(sort: &Bytes, versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Option<Self> {
+        let (column, time) = parse_sort_key(sort)?;
         let latest = versions.into_iter().map(Into::into).max_by_key(|entry| entry.stamp);
-        let Entry { stamp, expires_at, value } = latest?;
-        let time = time.unwrap_or(Timestamp(stamp.hlc.wall().as_millis().saturating_mul(1_000)));
+        let StampedValue { stamp, expires_at, value } = latest?;
+        let time = time.unwrap_or(Timestamp(stamp.hlc.wall_time().as_millis().saturating_mul(1_000)));
         Some(Self { column, time, expires_at, value: value.clone(), sort: sort.clone() })
     }
 
@@ -261,22 +265,22 @@ impl Cell {
     /// `expires_at` for one that ever is over.
     #[must_use]
     pub fn to_json(&self) -> Value {
-        let mut shown = json!({
+        let mut json = json!({
             "family": self.column.family,
             "column": json::to_json(&self.column.name),
             "time_micros": self.time.0,
             "value": json::to_json(&self.value),
         });
         if let Some(end) = self.expires_at {
-            shown["expires_at"] = json::time(end).into();
+            json["expires_at"] = json::format_time(end).into();
         }
-        shown
+        json
     }
 }
 
 /// A row that is put together from pages of its items.
 #[derive(Debug)]
-pub struct Row {
+pub struct RowBuilder {
     versions: usize,
     columns_max: usize,
     columns: usize,
@@ -284,27 +288,27 @@ pub struct Row {
     /// Bytes of the complete columns.
     bytes: usize,
     /// Where the column begins that is not complete.
-    begun: usize,
+    column_start: usize,
 }
 
-impl Row {
+impl RowBuilder {
     /// Takes the newest so many versions of each column, and at most so many columns; fewer when they are large.
     #[must_use]
     pub const fn new(versions: u16, columns_max: usize) -> Self {
-        Self { versions: versions as usize, columns_max, columns: 0, cells: Vec::new(), bytes: 0, begun: 0 }
+        Self { versions: versions as usize, columns_max, columns: 0, cells: Vec::new(), bytes: 0, column_start: 0 }
     }
 
     /// Takes the next item's cell. False when the row has all that it may have, and this cell is of another column.
-    pub fn take(&mut self, cell: Cell) -> bool {
-        if self.cells.get(self.begun).is_some_and(|begun| begun.column != cell.column) {
+    pub fn push(&mut self, cell: Cell) -> bool {
+        if self.cells.get(self.column_start).is_some_and(|first| first.column != cell.column) {
             self.finish_column();
         }
         let is_full = self.columns == self.columns_max || self.bytes >= PAGE_BYTES;
-        if is_full && self.begun == self.cells.len() {
+        if is_full && self.column_start == self.cells.len() {
             return false;
         }
         self.cells.push(cell);
-        if self.cells.len() - self.begun > self.versions {
+        if self.cells.len() - self.column_start > self.versions {
             self.keep_newest();
         }
         true
@@ -312,41 +316,41 @@ impl Row {
 
     /// The cells, and if the row was cut the sort key behind which the next column begins.
     #[must_use]
-    pub fn finish(mut self, is_cut: bool) -> (Vec<Cell>, Option<Bytes>) {
+    pub fn finish(mut self, is_truncated: bool) -> (Vec<Cell>, Option<Bytes>) {
         self.finish_column();
-        let end = self.cells.last().filter(|_| is_cut).map(|last| last.column.end());
+        let end = self.cells.last().filter(|_| is_truncated).map(|last| last.column.end());
         (self.cells, end)
     }
 
     fn finish_column(&mut self) {
-        if self.begun < self.cells.len() {
+        if self.column_start < self.cells.len() {
             self.keep_newest();
             self.bytes +=
-                self.cells.iter().skip(self.begun).map(|cell| cell.sort.len() + cell.value.len()).sum::<usize>();
-            self.begun = self.cells.len();
+                self.cells.iter().skip(self.column_start).map(|cell| cell.sort.len() + cell.value.len()).sum::<usize>();
+            self.column_start = self.cells.len();
             self.columns += 1;
         }
     }
 
     /// One from when the family kept one version comes first, and may be the oldest.
     fn keep_newest(&mut self) {
-        let column = self.cells.get_mut(self.begun..).unwrap_or_default();
+        let column = self.cells.get_mut(self.column_start..).unwrap_or_default();
         column.sort_by_key(|cell| Reverse(cell.time));
-        self.cells.truncate(self.begun + self.versions);
+        self.cells.truncate(self.column_start + self.versions);
     }
 }
 
 impl Column {
     /// Behind the sort keys of all its cells, and before those of any other column.
     fn end(&self) -> Bytes {
-        let mut key = columns(&self.family, &self.name);
+        let mut key = column_prefix(&self.family, &self.name);
         key.put_slice(&[0, 1]);
         key.into()
     }
 }
 
 /// What the sort keys of all columns of a family begin with whose name begins so.
-fn columns(family: &str, prefix: &[u8]) -> Vec<u8> {
+fn column_prefix(family: &str, prefix: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(family.len() + prefix.len() + 11);
     key.put_slice(family.as_bytes());
     key.put_u8(0);
@@ -360,7 +364,7 @@ fn columns(family: &str, prefix: &[u8]) -> Vec<u8> {
 }
 
 /// Column and time of a sort key; none when it is no cell's.
-fn parse(sort: &[u8]) -> Option<(Column, Option<Timestamp>)> {
+fn parse_sort_key(sort: &[u8]) -> Option<(Column, Option<Timestamp>)> {
     let (family, mut rest) = sort.split_at_checked(sort.iter().position(|byte| *byte == 0)?)?;
     rest = rest.get(1..)?;
     let mut name = Vec::new();
@@ -382,22 +386,22 @@ fn parse(sort: &[u8]) -> Option<(Column, Option<Timestamp>)> {
         [] => None,
         time => Some(Timestamp(!u64::from_be_bytes(time.try_into().ok()?))),
     };
-    let family = String::from_utf8(family.to_vec()).ok().filter(|family| is_family(family))?;
+    let family = String::from_utf8(family.to_vec()).ok().filter(|family| is_valid_family(family))?;
     Some((Column { family, name: name.into() }, time))
 }
 
-fn checked_family(name: &str) -> Result<&str, CellError> {
-    let shown = || name.chars().take(FAMILY_BYTES_MAX).collect();
-    if is_family(name) { Ok(name) } else { Err(CellError::Family(shown())) }
+fn validate_family(name: &str) -> Result<&str, CellError> {
+    let truncated = || name.chars().take(FAMILY_BYTES_MAX).collect();
+    if is_valid_family(name) { Ok(name) } else { Err(CellError::InvalidFamily(truncated())) }
 }
 
-fn is_family(name: &str) -> bool {
-    let fits = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
-    (1..=FAMILY_BYTES_MAX).contains(&name.len()) && name.bytes().all(fits)
+fn is_valid_family(name: &str) -> bool {
+    let is_valid = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
+    (1..=FAMILY_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_valid)
 }
 
 mod table;
-pub use table::Cells;
+pub use table::RowStore;
 
 #[cfg(test)]
 mod tests;

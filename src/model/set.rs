@@ -17,33 +17,33 @@ use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::wire::{Cursor, CursorError, RangeRequest};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::item_store::{Items, ItemsPage, Terms, read_page};
+use crate::item_store::{ItemStore, ItemsPage, QuorumOptions, read_page};
 
 /// Before a value in its sort key.
-const SHORT: u8 = b'v';
+const INLINE_TAG: u8 = b'v';
 /// Before the hash of a value that is too long for one.
-const LONG: u8 = b'w';
+const HASHED_TAG: u8 = b'w';
 
 /// Where the values of a key begin among its sort keys.
-pub const FIRST: &[u8] = &[SHORT];
+pub const RANGE_START: &[u8] = &[INLINE_TAG];
 /// And where they have ended.
-pub const END: &[u8] = &[LONG + 1];
+pub const RANGE_END: &[u8] = &[HASHED_TAG + 1];
 
 /// The sort key and the content of the item that says that a key has this value.
 #[must_use]
-pub fn item_of(value: Bytes) -> (Bytes, Bytes) {
+pub fn encode_value(value: Bytes) -> (Bytes, Bytes) {
     if value.len() < SORT_KEY_BYTES_MAX {
-        return ([FIRST, &value].concat().into(), Bytes::new());
+        return ([RANGE_START, &value].concat().into(), Bytes::new());
     }
-    ([&[LONG], xxh3_128(&value).to_be_bytes().as_slice()].concat().into(), value)
+    ([&[HASHED_TAG], xxh3_128(&value).to_be_bytes().as_slice()].concat().into(), value)
 }
 
 /// The value that an item stands for. None when it is no value's: something else may lie beside them under one key.
 #[must_use]
-pub fn value_of(sort: &Bytes, content: &Bytes) -> Option<Bytes> {
+pub fn decode_value(sort: &Bytes, content: &Bytes) -> Option<Bytes> {
     match sort.first() {
-        Some(&SHORT) if content.is_empty() => Some(sort.slice(1..)),
-        Some(&LONG) if item_of(content.clone()).0 == *sort => Some(content.clone()),
+        Some(&INLINE_TAG) if content.is_empty() => Some(sort.slice(1..)),
+        Some(&HASHED_TAG) if encode_value(content.clone()).0 == *sort => Some(content.clone()),
         _ => None,
     }
 }
@@ -51,28 +51,28 @@ pub fn value_of(sort: &Bytes, content: &Bytes) -> Option<Bytes> {
 /// The address and the content of the item that says that a key has this value.
 #[must_use]
 pub fn item(key: &Address, value: Bytes) -> (Address, Bytes) {
-    let (sort, content) = item_of(value);
+    let (sort, content) = encode_value(value);
     let address = Address::new(key.table().as_bytes().clone(), key.key().clone(), sort);
     (address.expect("table and key are an address's, and no sort key of a value is too long"), content)
 }
 
 /// Up to `limit` values of a key, each with the place behind it, and where the next page begins. A page may be empty
 /// and not the end: many that were removed may lie there.
-pub async fn read<I: Items<Error: From<CursorError>>>(
+pub async fn read<I: ItemStore<Error: From<CursorError>>>(
     items: &I,
     key: &Address,
-    Terms { r, strictness, .. }: Terms,
+    QuorumOptions { r, strictness, .. }: QuorumOptions,
     limit: u16,
     after: Option<&Cursor>,
 ) -> Result<(Vec<(Bytes, Cursor)>, Option<Cursor>), I::Error> {
-    let (least, _) = item(key, Bytes::new());
-    let range = RangeRequest { until: END.into(), limit, r, strictness, ..RangeRequest::from(least) };
+    let (first, _) = item(key, Bytes::new());
+    let range = RangeRequest { until: RANGE_END.into(), limit, r, strictness, ..RangeRequest::from(first) };
     let range = if let Some(after) = after { range.after(after)? } else { range };
-    let ItemsPage { items, reach } = read_page(items, range).await?;
+    let ItemsPage { items, last_key } = read_page(items, range).await?;
     let found = items
         .into_iter()
-        .filter_map(|(sort, got)| Some((value_of(&sort, &got.versions.first()?.value)?, Cursor::behind(sort))));
-    Ok((found.collect(), reach.map(Cursor::behind)))
+        .filter_map(|(sort, reply)| Some((decode_value(&sort, &reply.versions.first()?.value)?, Cursor::after(sort))));
+    Ok((found.collect(), last_key.map(Cursor::after)))
 }
 
 #[cfg(test)]
@@ -94,13 +94,13 @@ mod tests {
         /// Against a set of the values themselves.
         #[test]
         fn items_are_a_sorted_set(values in prop::collection::vec(any_value(), 0..20)) {
-            let items: BTreeSet<(Bytes, Bytes)> = values.iter().cloned().map(item_of).collect();
+            let items: BTreeSet<(Bytes, Bytes)> = values.iter().cloned().map(encode_value).collect();
             let set: BTreeSet<Bytes> = values.into_iter().collect();
-            let shown: Vec<Bytes> = items.iter().map(|(sort, content)| value_of(sort, content).unwrap()).collect();
+            let decoded: Vec<Bytes> = items.iter().map(|(sort, content)| decode_value(sort, content).unwrap()).collect();
             prop_assert_eq!(items.iter().map(|(sort, _)| sort).collect::<BTreeSet<_>>().len(), set.len());
-            let fits = |sort: &Bytes| sort.len() <= SORT_KEY_BYTES_MAX && (FIRST..END).contains(&sort.as_ref());
+            let fits = |sort: &Bytes| sort.len() <= SORT_KEY_BYTES_MAX && (RANGE_START..RANGE_END).contains(&sort.as_ref());
             prop_assert!(items.iter().all(|(sort, _)| fits(sort)));
-            let (short, long): (Vec<Bytes>, Vec<Bytes>) = shown.into_iter().partition(|v| v.len() < SORT_KEY_BYTES_MAX);
+            let (short, long): (Vec<Bytes>, Vec<Bytes>) = decoded.into_iter().partition(|v| v.len() < SORT_KEY_BYTES_MAX);
             prop_assert!(short.is_sorted());
             prop_assert_eq!(short.into_iter().chain(long).collect::<BTreeSet<_>>(), set);
         }
@@ -110,7 +110,7 @@ mod tests {
     fn what_is_no_value_is_not_taken_for_one() {
         let bytes = Bytes::from_static;
         for (sort, content) in [(b"".as_slice(), b"x".as_slice()), (b"vx", b"x"), (b"w", b"x"), (b"x", b"")] {
-            assert_eq!(value_of(&bytes(sort), &bytes(content)), None, "{sort:?}");
+            assert_eq!(decode_value(&bytes(sort), &bytes(content)), None, "{sort:?}");
         }
     }
 }

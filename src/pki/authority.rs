@@ -24,7 +24,7 @@ use crate::identity::{
 use crate::pem;
 use crate::pem::PemError;
 use crate::provider::{KeyMismatch, certified_key};
-use crate::time::{Moment, Validity};
+use crate::time::{CertTime, Validity};
 
 /// File name of an authority's certificate.
 pub const CERTIFICATE_FILE: &str = "ca.crt";
@@ -64,21 +64,21 @@ pub enum AuthorityError {
         "{} is not an authority's certificate (its basic constraints do not say CA); make one with `quorate cert ca`",
         path.display()
     )]
-    Leaf { path: PathBuf },
+    NotCa { path: PathBuf },
     /// An authority past its last day issues nothing: the leaf would be invalid at once.
     #[error(
         "the authority of cluster {cluster} expired at {not_after}; make a new one with \
          `quorate cert ca --cluster {cluster}` in another directory and reissue"
     )]
-    Expired { cluster: ClusterId, not_after: Moment },
+    Expired { cluster: ClusterId, not_after: CertTime },
     /// Another authority's certificate cannot be revoked, or renewed, by this one.
     #[error(
         "the certificate of {identity} was not issued by this authority; use the directory of the one that issued it"
     )]
-    Foreign { identity: Identity },
+    WrongIssuer { identity: Identity },
     /// A list of revoked certificates that cannot be added to.
     #[error("the revocation list {} cannot be used: {reason}; move it away to begin a new one", path.display())]
-    List { path: PathBuf, reason: String },
+    InvalidCrl { path: PathBuf, reason: String },
     /// An alternative host that is neither a name nor an address.
     #[error("{0:?} is no host; use a DNS name such as kv1.example.org or an IP address, without port")]
     Host(String),
@@ -90,7 +90,7 @@ pub enum AuthorityError {
     Entropy(String),
     /// The certificate library failed. It should not: report it.
     #[error("cannot make the certificate: {0}")]
-    Make(#[from] rcgen::Error),
+    Generate(#[from] rcgen::Error),
 }
 
 /// A loaded authority. Its key never leaves it.
@@ -106,14 +106,14 @@ impl Authority {
     /// Makes an authority in memory, valid from five minutes before `now`.
     ///
     /// # Errors
-    /// [`AuthorityError::Make`].
-    pub fn generate(cluster: ClusterId, lifetime: Duration, now: Moment) -> Result<Self, AuthorityError> {
+    /// [`AuthorityError::Generate`].
+    pub fn generate(cluster: ClusterId, lifetime: Duration, now: CertTime) -> Result<Self, AuthorityError> {
         let validity = Validity::starting(now, lifetime);
         let key = KeyPair::generate()?;
         // While one authority replaces the other both are trusted, and a revocation list finds its authority by name:
         // so the name has to tell them apart.
-        let label = format!("Quorate authority {:.8} {:08x}", cluster.to_string(), mark(&key));
-        let mut params = params(&label, authority_uri(cluster), validity)?;
+        let label = format!("Quorate authority {:.8} {:08x}", cluster.to_string(), key_fingerprint(&key));
+        let mut params = base_params(&label, authority_uri(cluster), validity)?;
         // It signs leaves only, never another authority.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -135,7 +135,7 @@ impl Authority {
         directory: &Path,
         cluster: ClusterId,
         lifetime: Duration,
-        now: Moment,
+        now: CertTime,
     ) -> Result<Self, AuthorityError> {
         let authority = Self::generate(cluster, lifetime, now)?;
         authority.write(directory)?;
@@ -170,12 +170,12 @@ impl Authority {
         let (path, key_path) = (directory.join(CERTIFICATE_FILE), directory.join(KEY_FILE));
         let bundle = pem::read_certificates(&path)?;
         let key = pem::read_key(&key_path)?;
-        let certificate = choose(bundle, &key, &path, &key_path)?;
+        let certificate = find_certificate_for_key(bundle, &key, &path, &key_path)?;
         let identity_error = |source| AuthorityError::Identity { path: path.clone(), source };
         let cluster = cluster_of_authority(&certificate).map_err(identity_error)?;
-        let validity = Validity::of(&certificate).map_err(identity_error)?;
+        let validity = Validity::from_certificate(&certificate).map_err(identity_error)?;
         if !parse_certificate(&certificate).map_err(identity_error)?.is_ca() {
-            return Err(AuthorityError::Leaf { path });
+            return Err(AuthorityError::NotCa { path });
         }
         let key = KeyPair::try_from(&key)
             .map_err(|e| AuthorityError::Key { path: key_path.clone(), reason: e.to_string() })?;
@@ -190,7 +190,7 @@ impl Authority {
     /// # Errors
     /// [`AuthorityError::Name`] for a name that is no identity, [`AuthorityError::Expired`] for an authority that is
     /// over.
-    pub fn issue(&self, label: &str, role: Role, lifetime: Duration, now: Moment) -> Result<Leaf, AuthorityError> {
+    pub fn issue(&self, label: &str, role: Role, lifetime: Duration, now: CertTime) -> Result<Leaf, AuthorityError> {
         self.issue_for_hosts(label, role, &[], lifetime, now)
     }
 
@@ -205,7 +205,7 @@ impl Authority {
         role: Role,
         hosts: &[String],
         lifetime: Duration,
-        now: Moment,
+        now: CertTime,
     ) -> Result<Leaf, AuthorityError> {
         check_name(label)?;
         if let Role::Client(name) | Role::Admin(name) = &role {
@@ -214,10 +214,10 @@ impl Authority {
         if now > self.validity.not_after {
             return Err(AuthorityError::Expired { cluster: self.cluster, not_after: self.validity.not_after });
         }
-        let asked = Validity::starting(now, lifetime);
-        let validity = Validity { not_after: asked.not_after.min(self.validity.not_after), ..asked };
+        let requested = Validity::starting(now, lifetime);
+        let validity = Validity { not_after: requested.not_after.min(self.validity.not_after), ..requested };
         let identity = Identity { cluster: self.cluster, role };
-        let mut params = params(label, identity.to_string(), validity)?;
+        let mut params = base_params(label, identity.to_string(), validity)?;
         for host in hosts {
             params.subject_alt_names.push(host_name(host)?);
         }
@@ -288,7 +288,7 @@ impl Leaf {
     /// # Errors
     /// [`PemError::Exists`] when either is there already.
     pub fn write(&self, directory: &Path, name: &str) -> Result<LeafFiles, AuthorityError> {
-        let files = LeafFiles::of(directory, name)?;
+        let files = LeafFiles::new(directory, name)?;
         pem::write_pair((&files.certificate, &self.certificate_pem), (&files.key, &self.key_pem))?;
         Ok(files)
     }
@@ -298,7 +298,7 @@ impl Leaf {
     /// # Errors
     /// [`PemError::Unwritable`].
     pub fn replace(&self, directory: &Path, name: &str) -> Result<LeafFiles, AuthorityError> {
-        let files = LeafFiles::of(directory, name)?;
+        let files = LeafFiles::new(directory, name)?;
         pem::replace_pair((&files.certificate, &self.certificate_pem), (&files.key, &self.key_pem))?;
         Ok(files)
     }
@@ -348,7 +348,7 @@ impl LeafFiles {
     ///
     /// # Errors
     /// [`IdentityError::Name`].
-    pub fn of(directory: &Path, name: &str) -> Result<Self, IdentityError> {
+    pub fn new(directory: &Path, name: &str) -> Result<Self, IdentityError> {
         check_name(name)?;
         Ok(Self { certificate: directory.join(format!("{name}.crt")), key: directory.join(format!("{name}.key")) })
     }
@@ -377,7 +377,7 @@ fn random() -> Result<u128, AuthorityError> {
 }
 
 /// What every certificate of ours has: one organisation, one label, one URI, its dates.
-fn params(label: &str, uri: String, validity: Validity) -> Result<CertificateParams, AuthorityError> {
+fn base_params(label: &str, uri: String, validity: Validity) -> Result<CertificateParams, AuthorityError> {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -391,10 +391,10 @@ fn params(label: &str, uri: String, validity: Validity) -> Result<CertificatePar
 }
 
 /// Four bytes that two keys share once in four thousand million times.
-fn mark(key: &KeyPair) -> u32 {
+fn key_fingerprint(key: &KeyPair) -> u32 {
     key.public_key_raw()
         .iter()
-        .fold(0, |mark: u32, byte| mark.rotate_left(5).wrapping_mul(0x0100_0193) ^ u32::from(*byte))
+        .fold(0, |hash: u32, byte| hash.rotate_left(5).wrapping_mul(0x0100_0193) ^ u32::from(*byte))
 }
 
 /// The DNS names and IP addresses that a certificate carries beside its identity, as [`Authority::issue_for_hosts`]
@@ -441,7 +441,7 @@ fn purposes(role: &Role) -> Vec<ExtendedKeyUsagePurpose> {
 }
 
 /// The certificate of a bundle that belongs to the key.
-fn choose(
+fn find_certificate_for_key(
     bundle: Vec<CertificateDer<'static>>,
     key: &PrivateKeyDer<'static>,
     path: &Path,
@@ -450,7 +450,7 @@ fn choose(
     for certificate in bundle {
         match certified_key(vec![certificate.clone()], key.clone_key()) {
             Ok(_) => return Ok(certificate),
-            Err(KeyMismatch::Other) => {}
+            Err(KeyMismatch::DifferentPair) => {}
             Err(KeyMismatch::Unusable(reason)) => {
                 return Err(AuthorityError::Key { path: key_path.to_owned(), reason });
             }

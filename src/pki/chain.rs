@@ -12,7 +12,7 @@ use crate::provider::provider;
 
 /// What a certificate is used for in a handshake, hence the extended key usage that it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum CertUsage {
     /// It opens the connection.
     Client,
     /// It accepts the connection.
@@ -21,38 +21,39 @@ pub(crate) enum Purpose {
 
 /// The roots that a chain must lead to, and what is needed to follow it. Made once, used in every handshake.
 #[derive(Debug)]
-pub(crate) struct Chains {
+pub(crate) struct ChainVerifier {
     roots: Arc<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
-    clients: Arc<dyn ClientCertVerifier>,
-    revokes: bool,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+    has_crls: bool,
 }
 
-impl Chains {
+impl ChainVerifier {
     /// Chains to these roots, none of whose leaves is on one of these lists.
-    pub(crate) fn to(roots: RootCertStore, revoked: Vec<CertificateRevocationListDer<'static>>) -> Result<Self, Error> {
+    pub(crate) fn new(roots: RootCertStore, crls: Vec<CertificateRevocationListDer<'static>>) -> Result<Self, Error> {
         let (roots, provider) = (Arc::new(roots), provider());
         let algorithms = provider.signature_verification_algorithms;
-        let mut clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider);
-        let has_lists = !revoked.is_empty();
-        if has_lists {
+        let mut client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider);
+        let has_crls = !crls.is_empty();
+        if has_crls {
             // An authority that has no list has revoked nobody: while one replaces the other only one may have one. A
             // list past its date still says who was revoked, and refusing everybody for it would end the cluster.
-            clients = clients.with_crls(revoked).only_check_end_entity_revocation().allow_unknown_revocation_status();
+            client_verifier =
+                client_verifier.with_crls(crls).only_check_end_entity_revocation().allow_unknown_revocation_status();
         }
-        let clients = clients.build().map_err(|e| Error::General(e.to_string()))?;
-        Ok(Self { roots, algorithms, clients, revokes: has_lists })
+        let client_verifier = client_verifier.build().map_err(|e| Error::General(e.to_string()))?;
+        Ok(Self { roots, algorithms, client_verifier, has_crls })
     }
 
     /// Checks the signatures up to a root, the dates and the purpose.
-    pub(crate) fn check(
+    pub(crate) fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        purpose: Purpose,
+        purpose: CertUsage,
         now: UnixTime,
     ) -> Result<(), Error> {
-        if purpose == Purpose::Server {
+        if purpose == CertUsage::Server {
             rustls::client::verify_server_cert_signed_by_trust_anchor(
                 &ParsedCertificate::try_from(leaf)?,
                 &self.roots,
@@ -62,8 +63,8 @@ impl Chains {
             )?;
         }
         // That function takes no lists. Whoever may serve here may connect, too, so the other one does it.
-        if purpose == Purpose::Client || self.revokes {
-            self.clients.verify_client_cert(leaf, intermediates, now)?;
+        if purpose == CertUsage::Client || self.has_crls {
+            self.client_verifier.verify_client_cert(leaf, intermediates, now)?;
         }
         Ok(())
     }

@@ -18,12 +18,12 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 use crate::authority::{Authority, CERTIFICATE_FILE, Leaf};
-use crate::chain::{Chains, Purpose};
+use crate::chain::{CertUsage, ChainVerifier};
 use crate::identity::{Identity, IdentityError, Role, cluster_of_authority};
 use crate::pem::PemError;
 use crate::provider::{KeyMismatch, certified_key};
-use crate::time::{Moment, Validity};
-use crate::verifier::{PeerError, Trust};
+use crate::time::{CertTime, Validity};
+use crate::verifier::{PeerError, TrustStore};
 use crate::{pem, revocation, verifier};
 
 pub use crate::credentials_error::CredentialsError;
@@ -58,10 +58,10 @@ impl CredentialFiles {
 #[derive(Clone)]
 pub struct Credentials {
     key: Arc<CertifiedKey>,
-    chains: Arc<Chains>,
+    verifier: Arc<ChainVerifier>,
     identity: Identity,
     validity: Validity,
-    authority_not_after: Moment,
+    authority_not_after: CertTime,
 }
 
 impl Credentials {
@@ -72,30 +72,30 @@ impl Credentials {
     pub fn load(certificate: &Path, key: &Path, ca: &Path) -> Result<Self, CredentialsError> {
         let paths =
             CredentialFiles { certificate: certificate.to_owned(), key: key.to_owned(), ca: ca.to_owned(), crl: None };
-        Self::load_at(&paths, Moment::now())
+        Self::load_at(&paths, CertTime::now())
     }
 
     /// As [`Credentials::load`], at a given time.
     ///
     /// # Errors
     /// Names the file, what is wrong with it and the way out.
-    pub fn load_at(paths: &CredentialFiles, now: Moment) -> Result<Self, CredentialsError> {
+    pub fn load_at(paths: &CredentialFiles, now: CertTime) -> Result<Self, CredentialsError> {
         let chain = pem::read_certificates(&paths.certificate)?;
         let key = pem::read_key(&paths.key)?;
         let authorities = pem::read_certificates(&paths.ca)?;
-        let revoked = paths.crl.as_deref().map(pem::read_revocation_lists).transpose()?.unwrap_or_default();
-        check(chain, key, (&authorities, revoked), paths, now)
+        let crls = paths.crl.as_deref().map(pem::read_revocation_lists).transpose()?.unwrap_or_default();
+        validate(chain, key, (&authorities, crls), paths, now)
     }
 
     /// Credentials of a leaf that was never on disk: for `quorate dev` and tests.
     ///
     /// # Errors
     /// The same checks as for files; the paths read `(in memory)`.
-    pub fn from_leaf(authority: &Authority, leaf: &Leaf, now: Moment) -> Result<Self, CredentialsError> {
-        let place = || PathBuf::from("(in memory)");
-        let paths = CredentialFiles { certificate: place(), key: place(), ca: place(), crl: None };
+    pub fn from_leaf(authority: &Authority, leaf: &Leaf, now: CertTime) -> Result<Self, CredentialsError> {
+        let placeholder = || PathBuf::from("(in memory)");
+        let paths = CredentialFiles { certificate: placeholder(), key: placeholder(), ca: placeholder(), crl: None };
         let trusted = (&[authority.certificate().clone()][..], Vec::new());
-        check(vec![leaf.certificate().clone()], leaf.key(), trusted, &paths, now)
+        validate(vec![leaf.certificate().clone()], leaf.key(), trusted, &paths, now)
     }
 
     /// Whether a chain that somebody showed when connecting to us would be believed by these credentials: for sessions
@@ -103,16 +103,16 @@ impl Credentials {
     ///
     /// # Errors
     /// Why not.
-    pub fn believe_client(&self, chain: &[CertificateDer<'_>], now: Moment) -> Result<Identity, PeerError> {
-        verifier::judge(&self.trust(), chain, Purpose::Client, now)
+    pub fn verify_client(&self, chain: &[CertificateDer<'_>], now: CertTime) -> Result<Identity, PeerError> {
+        verifier::verify_chain(&self.trust(), chain, CertUsage::Client, now)
     }
 
     /// Whether a chain that a node showed when we connected to it would be believed by these credentials.
     ///
     /// # Errors
     /// Why not.
-    pub fn believe_node(&self, chain: &[CertificateDer<'_>], now: Moment) -> Result<Identity, PeerError> {
-        verifier::judge(&self.trust(), chain, Purpose::Server, now)
+    pub fn verify_node(&self, chain: &[CertificateDer<'_>], now: CertTime) -> Result<Identity, PeerError> {
+        verifier::verify_chain(&self.trust(), chain, CertUsage::Server, now)
     }
 
     /// The leaf and any intermediate certificates, as peers see them.
@@ -130,12 +130,12 @@ impl Credentials {
     /// The authorities that peers must be signed by.
     #[must_use]
     pub fn roots(&self) -> &Arc<RootCertStore> {
-        self.chains.roots()
+        self.verifier.roots()
     }
 
     /// What peers are judged by.
-    pub(crate) fn trust(&self) -> Trust {
-        Trust { chains: self.chains.clone(), cluster: self.cluster() }
+    pub(crate) fn trust(&self) -> TrustStore {
+        TrustStore { verifier: self.verifier.clone(), cluster: self.cluster() }
     }
 
     /// Who these credentials say we are.
@@ -152,13 +152,13 @@ impl Credentials {
 
     /// The last second of the leaf, for the expiry metric.
     #[must_use]
-    pub const fn not_after(&self) -> Moment {
+    pub const fn not_after(&self) -> CertTime {
         self.validity.not_after
     }
 
     /// The last second of the authority; of several, of the one that ends first.
     #[must_use]
-    pub const fn authority_not_after(&self) -> Moment {
+    pub const fn authority_not_after(&self) -> CertTime {
         self.authority_not_after
     }
 }
@@ -173,15 +173,15 @@ impl fmt::Debug for Credentials {
 }
 
 /// Every check, the plainest mistake first.
-fn check(
+fn validate(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    (authorities, revoked): (&[CertificateDer<'static>], Vec<CertificateRevocationListDer<'static>>),
+    (authorities, crls): (&[CertificateDer<'static>], Vec<CertificateRevocationListDer<'static>>),
     paths: &CredentialFiles,
-    now: Moment,
+    now: CertTime,
 ) -> Result<Credentials, CredentialsError> {
     let key = certified_key(chain, key).map_err(|e| match e {
-        KeyMismatch::Other => {
+        KeyMismatch::DifferentPair => {
             CredentialsError::KeyMismatch { certificate: paths.certificate.clone(), key: paths.key.clone() }
         }
         KeyMismatch::Unusable(reason) => CredentialsError::Key { path: paths.key.clone(), reason },
@@ -191,7 +191,8 @@ fn check(
             PemError::Empty { path: paths.certificate.clone(), what: "certificate", begin: "CERTIFICATE" }.into()
         );
     };
-    let Trusted { chains, cluster, not_after: authority_not_after } = trust(authorities, revoked, paths)?;
+    let TrustAnchors { verifier, cluster, not_after: authority_not_after } =
+        load_trust_anchors(authorities, crls, paths)?;
     let identity_error = |source| CredentialsError::Identity { path: paths.certificate.clone(), source };
     let identity = Identity::from_certificate(leaf).map_err(identity_error)?;
     if identity.cluster != cluster {
@@ -202,58 +203,61 @@ fn check(
             expected: cluster,
         });
     }
-    let validity = Validity::of(leaf).map_err(identity_error)?;
+    let validity = Validity::from_certificate(leaf).map_err(identity_error)?;
     check_dates(validity, &paths.certificate, now)?;
     for purpose in purposes(&identity.role) {
-        chains.check(leaf, intermediates, *purpose, now.to_unix_time()).map_err(|e| CredentialsError::NotSigned {
-            path: paths.certificate.clone(),
-            ca: paths.ca.clone(),
-            role: identity.role.clone(),
-            reason: e.to_string(),
+        verifier.verify(leaf, intermediates, *purpose, now.to_unix_time()).map_err(|e| {
+            CredentialsError::NotSigned {
+                path: paths.certificate.clone(),
+                ca: paths.ca.clone(),
+                role: identity.role.clone(),
+                reason: e.to_string(),
+            }
         })?;
     }
-    Ok(Credentials { key: Arc::new(key), chains: Arc::new(chains), identity, validity, authority_not_after })
+    Ok(Credentials { key: Arc::new(key), verifier: Arc::new(verifier), identity, validity, authority_not_after })
 }
 
 /// Chains to the roots, the one cluster that they are of, and the end of the one that ends first.
-struct Trusted {
-    chains: Chains,
+struct TrustAnchors {
+    verifier: ChainVerifier,
     cluster: ClusterId,
-    not_after: Moment,
+    not_after: CertTime,
 }
 
-fn trust(
+fn load_trust_anchors(
     authorities: &[CertificateDer<'static>],
-    revoked: Vec<CertificateRevocationListDer<'static>>,
+    crls: Vec<CertificateRevocationListDer<'static>>,
     paths: &CredentialFiles,
-) -> Result<Trusted, CredentialsError> {
+) -> Result<TrustAnchors, CredentialsError> {
     let path = paths.ca.as_path();
     let authority_error = |source| CredentialsError::Authority { path: path.to_owned(), source };
     let mut roots = RootCertStore::empty();
     let mut cluster = None;
-    let mut not_after = Moment::MAX;
+    let mut not_after = CertTime::MAX;
     for authority in authorities {
         let second = cluster_of_authority(authority).map_err(authority_error)?;
         let first = *cluster.get_or_insert(second);
         if first != second {
-            return Err(CredentialsError::TwoClusters { path: path.to_owned(), first, second });
+            return Err(CredentialsError::MixedClusters { path: path.to_owned(), first, second });
         }
-        not_after = not_after.min(Validity::of(authority).map_err(authority_error)?.not_after);
+        not_after = not_after.min(Validity::from_certificate(authority).map_err(authority_error)?.not_after);
         let added = roots.add(authority.clone());
         added.map_err(|e| authority_error(IdentityError::Certificate(e.to_string())))?;
     }
     let Some(cluster) = cluster else {
         return Err(PemError::Empty { path: path.to_owned(), what: "certificate", begin: "CERTIFICATE" }.into());
     };
-    let revoked = match &paths.crl {
-        Some(list) => revocation::in_force(&revoked, authorities, list, path)?,
-        None => revoked,
+    let crls = match &paths.crl {
+        Some(list) => revocation::effective_crls(&crls, authorities, list, path)?,
+        None => crls,
     };
-    let chains = Chains::to(roots, revoked).map_err(|e| authority_error(IdentityError::Certificate(e.to_string())))?;
-    Ok(Trusted { chains, cluster, not_after })
+    let verifier =
+        ChainVerifier::new(roots, crls).map_err(|e| authority_error(IdentityError::Certificate(e.to_string())))?;
+    Ok(TrustAnchors { verifier, cluster, not_after })
 }
 
-fn check_dates(validity: Validity, path: &Path, now: Moment) -> Result<(), CredentialsError> {
+fn check_dates(validity: Validity, path: &Path, now: CertTime) -> Result<(), CredentialsError> {
     let Validity { not_before, not_after } = validity;
     if now > not_after {
         return Err(CredentialsError::Expired { path: path.to_owned(), not_after, now });
@@ -265,10 +269,10 @@ fn check_dates(validity: Validity, path: &Path, now: Moment) -> Result<(), Crede
 }
 
 /// What a role does with its certificate.
-const fn purposes(role: &Role) -> &'static [Purpose] {
+const fn purposes(role: &Role) -> &'static [CertUsage] {
     match role {
-        Role::Node(_) => &[Purpose::Client, Purpose::Server],
-        Role::Client(_) | Role::Admin(_) => &[Purpose::Client],
+        Role::Node(_) => &[CertUsage::Client, CertUsage::Server],
+        Role::Client(_) | Role::Admin(_) => &[CertUsage::Client],
     }
 }
 

@@ -6,7 +6,7 @@ use quorate_protocol::types::ClusterId;
 
 use crate::identity::{IdentityError, Role};
 use crate::pem::PemError;
-use crate::time::Moment;
+use crate::time::CertTime;
 
 /// Why credentials were not loaded. Nothing changed: a process that reloads keeps the old ones. Whose fault: the
 /// operator's.
@@ -33,7 +33,7 @@ pub enum CredentialsError {
     Authority { path: PathBuf, source: IdentityError },
     /// A bundle of authorities of two clusters would let one cluster's nodes into the other.
     #[error("{} has authorities of two clusters, {first} and {second}; keep those of one", path.display())]
-    TwoClusters { path: PathBuf, first: ClusterId, second: ClusterId },
+    MixedClusters { path: PathBuf, first: ClusterId, second: ClusterId },
     /// Files of two clusters were mixed.
     #[error(
         "{} is of trust domain {found}, but the authority {} is of {expected}; use the files of one cluster",
@@ -46,19 +46,19 @@ pub enum CredentialsError {
          node's with the same --id)",
         path.display()
     )]
-    Expired { path: PathBuf, not_after: Moment, now: Moment },
+    Expired { path: PathBuf, not_after: CertTime, now: CertTime },
     /// Its time has not come, or this machine's clock is wrong.
     #[error("{} is not valid before {not_before}, now is {now}; check this machine's clock", path.display())]
-    NotYetValid { path: PathBuf, not_before: Moment, now: Moment },
+    NotYetValid { path: PathBuf, not_before: CertTime, now: CertTime },
     /// A list of another authority would revoke nobody here, and its operator would believe that it does.
     #[error(
         "the revocation list {} is not of an authority in {}; make it with `quorate cert revoke` of that authority",
         path.display(), ca.display()
     )]
-    OtherList { path: PathBuf, ca: PathBuf },
+    UntrustedCrl { path: PathBuf, ca: PathBuf },
     /// A list that is no list.
     #[error("the revocation list {} is damaged: {reason}; make it again with `quorate cert revoke`", path.display())]
-    List { path: PathBuf, reason: String },
+    InvalidCrl { path: PathBuf, reason: String },
     /// The right cluster id, but another authority's signature, or purposes that do not fit the role.
     #[error(
         "{} is not signed by the authority {} for the role {role}: {reason}; issue it again with that authority",

@@ -91,7 +91,7 @@ pub enum IdentityError {
     NoUri,
     /// A certificate with two identities could be taken for either.
     #[error("the certificate has {0} URIs in its subject alternative name; it needs exactly one, spiffe://CLUSTER/..")]
-    ManyUris(usize),
+    MultipleUris(usize),
     /// Another scheme, or no scheme.
     #[error("the identity {0:?} does not begin with spiffe://")]
     Scheme(String),
@@ -130,9 +130,9 @@ impl Identity {
 /// Says what the certificate lacks.
 pub fn cluster_of_authority(certificate: &CertificateDer<'_>) -> Result<ClusterId, IdentityError> {
     let uri = uri_of(certificate)?;
-    let domain = uri.strip_prefix(SCHEME).ok_or_else(|| IdentityError::Scheme(shorten(&uri)))?;
+    let domain = uri.strip_prefix(SCHEME).ok_or_else(|| IdentityError::Scheme(truncate(&uri)))?;
     if domain.contains('/') {
-        return Err(IdentityError::NotAuthority(shorten(&uri)));
+        return Err(IdentityError::NotAuthority(truncate(&uri)));
     }
     parse_cluster(domain, &uri)
 }
@@ -157,8 +157,8 @@ impl FromStr for Identity {
     type Err = IdentityError;
 
     fn from_str(text: &str) -> Result<Self, IdentityError> {
-        let rest = text.strip_prefix(SCHEME).ok_or_else(|| IdentityError::Scheme(shorten(text)))?;
-        let wrong_path = || IdentityError::Path(shorten(text));
+        let rest = text.strip_prefix(SCHEME).ok_or_else(|| IdentityError::Scheme(truncate(text)))?;
+        let wrong_path = || IdentityError::Path(truncate(text));
         let (domain, path) = rest.split_once('/').ok_or_else(wrong_path)?;
         let cluster = parse_cluster(domain, text)?;
         let (kind, name) = path.split_once('/').ok_or_else(wrong_path)?;
@@ -181,13 +181,13 @@ pub fn check_name(name: &str) -> Result<(), IdentityError> {
     let length = 1..=NAME_BYTES_MAX;
     // SPIFFE forbids the relative path segments, and as a file's name they are trouble.
     if !length.contains(&name.len()) || !name.bytes().all(allowed) || matches!(name, "." | "..") {
-        return Err(IdentityError::Name(shorten(name)));
+        return Err(IdentityError::Name(truncate(name)));
     }
     Ok(())
 }
 
 fn parse_cluster(domain: &str, text: &str) -> Result<ClusterId, IdentityError> {
-    let wrong = || IdentityError::TrustDomain(shorten(text));
+    let wrong = || IdentityError::TrustDomain(truncate(text));
     if is_lower_case(domain) { domain.parse().map_err(|_| wrong()) } else { Err(wrong()) }
 }
 
@@ -208,7 +208,7 @@ pub(crate) fn uri_of(certificate: &CertificateDer<'_>) -> Result<String, Identit
     match (uris.next(), uris.count()) {
         (None, _) => Err(IdentityError::NoUri),
         (Some(uri), 0) => Ok(uri.to_owned()),
-        (Some(_), more) => Err(IdentityError::ManyUris(more + 1)),
+        (Some(_), more) => Err(IdentityError::MultipleUris(more + 1)),
     }
 }
 
@@ -222,10 +222,10 @@ pub(crate) fn parse_certificate<'a>(certificate: &'a CertificateDer<'_>) -> Resu
 }
 
 /// At most this many characters of a foreign text go into an error.
-const SHOWN_CHARACTERS_MAX: usize = 128;
+const ECHO_CHARS_MAX: usize = 128;
 
-fn shorten(text: &str) -> String {
-    text.chars().take(SHOWN_CHARACTERS_MAX).collect()
+fn truncate(text: &str) -> String {
+    text.chars().take(ECHO_CHARS_MAX).collect()
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ pub const CERTIFICATE_MODE: u32 = 0o644;
 pub const KEY_MODE: u32 = 0o600;
 
 /// The bits that let anyone but the owner touch a file.
-const FOREIGN_BITS: u32 = 0o077;
+const GROUP_OTHER_BITS: u32 = 0o077;
 
 /// 1 MiB: a chain or a bundle of authorities is a few kilobytes; a wrong path may be anything.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -28,7 +28,7 @@ pub enum PemError {
     Unreadable { path: PathBuf, source: io::Error },
     /// Surely not a certificate or a key.
     #[error("{} has more than {FILE_BYTES_MAX} bytes, so it is no certificate or key; check the path", path.display())]
-    Large { path: PathBuf },
+    TooLarge { path: PathBuf },
     /// A readable file without what was looked for.
     #[error("{} has no {what} in PEM form; it should have a line -----BEGIN {begin}-----", path.display())]
     Empty {
@@ -39,7 +39,7 @@ pub enum PemError {
     },
     /// A section that is cut off or not base64.
     #[error("{} is damaged: {reason}; copy it again", path.display())]
-    Damaged { path: PathBuf, reason: String },
+    Corrupt { path: PathBuf, reason: String },
     /// Others could read the key and take this identity.
     #[error("the key {0} has mode {mode:04o}, so others can read it; run `chmod 600 {0}`", path.display())]
     KeyMode { path: PathBuf, mode: u32 },
@@ -63,7 +63,7 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Pe
     let (text, _) = read(path)?;
     let certificates = CertificateDer::pem_slice_iter(&text)
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|e| PemError::Damaged { path: path.to_owned(), reason: e.to_string() })?;
+        .map_err(|e| PemError::Corrupt { path: path.to_owned(), reason: e.to_string() })?;
     if certificates.is_empty() {
         return Err(PemError::Empty { path: path.to_owned(), what: "certificate", begin: "CERTIFICATE" });
     }
@@ -78,7 +78,7 @@ pub fn read_revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationLis
     let (text, _) = read(path)?;
     let lists = CertificateRevocationListDer::pem_slice_iter(&text)
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|e| PemError::Damaged { path: path.to_owned(), reason: e.to_string() })?;
+        .map_err(|e| PemError::Corrupt { path: path.to_owned(), reason: e.to_string() })?;
     if lists.is_empty() {
         return Err(PemError::Empty { path: path.to_owned(), what: "revocation list", begin: "X509 CRL" });
     }
@@ -96,9 +96,9 @@ pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
         rustls_pki_types::pem::Error::NoItemsFound => {
             PemError::Empty { path: path.to_owned(), what: "private key", begin: "PRIVATE KEY" }
         }
-        e => PemError::Damaged { path: path.to_owned(), reason: e.to_string() },
+        e => PemError::Corrupt { path: path.to_owned(), reason: e.to_string() },
     })?;
-    if mode & FOREIGN_BITS != 0 {
+    if mode & GROUP_OTHER_BITS != 0 {
         return Err(PemError::KeyMode { path: path.to_owned(), mode });
     }
     Ok(key)
@@ -112,7 +112,7 @@ fn read(path: &Path) -> Result<(Vec<u8>, u32), PemError> {
     let mut bytes = Vec::new();
     let read = file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     if u64::try_from(read).map_or(true, |read| read > FILE_BYTES_MAX) {
-        return Err(PemError::Large { path: path.to_owned() });
+        return Err(PemError::TooLarge { path: path.to_owned() });
     }
     Ok((bytes, mode))
 }
@@ -131,8 +131,8 @@ pub fn write_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<(), 
         create_directory(directory)?;
     }
     write_new(key.0, key.1, KEY_MODE)?;
-    write_new(certificate.0, certificate.1, CERTIFICATE_MODE).inspect_err(|_| discard(key.0))?;
-    sync_names(&[certificate.0, key.0])
+    write_new(certificate.0, certificate.1, CERTIFICATE_MODE).inspect_err(|_| remove_quietly(key.0))?;
+    sync_parent_dirs(&[certificate.0, key.0])
 }
 
 /// Writes a certificate and its key in place of what is there. A reader in between may see the new key beside the old
@@ -144,12 +144,12 @@ pub fn replace_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<()
     if let Some(directory) = key.0.parent() {
         create_directory(directory)?;
     }
-    let (fresh_key, fresh_certificate) = (fresh(key.0), fresh(certificate.0));
-    write_fresh(&fresh_key, key.1, KEY_MODE)?;
-    write_fresh(&fresh_certificate, certificate.1, CERTIFICATE_MODE).inspect_err(|_| discard(&fresh_key))?;
-    rename(&fresh_key, key.0)?;
-    rename(&fresh_certificate, certificate.0)?;
-    sync_names(&[certificate.0, key.0])
+    let (temp_key, temp_certificate) = (temp_path(key.0), temp_path(certificate.0));
+    write_temp(&temp_key, key.1, KEY_MODE)?;
+    write_temp(&temp_certificate, certificate.1, CERTIFICATE_MODE).inspect_err(|_| remove_quietly(&temp_key))?;
+    rename(&temp_key, key.0)?;
+    rename(&temp_certificate, certificate.0)?;
+    sync_parent_dirs(&[certificate.0, key.0])
 }
 
 /// Writes a file that everyone may read, in place of what is there.
@@ -157,34 +157,34 @@ pub fn replace_pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<()
 /// # Errors
 /// [`PemError::Unwritable`]; nothing has changed then, except when only the name could not be made durable.
 pub fn replace(path: &Path, text: &str) -> Result<(), PemError> {
-    let fresh = fresh(path);
-    write_fresh(&fresh, text, CERTIFICATE_MODE)?;
-    rename(&fresh, path)?;
-    sync_names(&[path])
+    let temp = temp_path(path);
+    write_temp(&temp, text, CERTIFICATE_MODE)?;
+    rename(&temp, path)?;
+    sync_parent_dirs(&[path])
 }
 
 /// Where a file's successor is written before it takes the name.
-fn fresh(path: &Path) -> PathBuf {
+fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
     name.into()
 }
 
 /// What an earlier attempt left under this name is of no use to anybody.
-fn write_fresh(path: &Path, text: &str, mode: u32) -> Result<(), PemError> {
-    discard(path);
+fn write_temp(path: &Path, text: &str, mode: u32) -> Result<(), PemError> {
+    remove_quietly(path);
     write_new(path, text, mode)
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), PemError> {
     fs::rename(from, to).map_err(|source| {
-        discard(from);
+        remove_quietly(from);
         PemError::Unwritable { path: to.to_owned(), source }
     })
 }
 
 /// The names too: a file without its name is as lost as one without its bytes.
-fn sync_names(paths: &[&Path]) -> Result<(), PemError> {
+fn sync_parent_dirs(paths: &[&Path]) -> Result<(), PemError> {
     for path in paths {
         let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let synced = File::open(directory).and_then(|directory| directory.sync_all());
@@ -207,12 +207,12 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), PemError> {
         Err(source) => return Err(PemError::Unwritable { path: path.to_owned(), source }),
     };
     file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(|source| {
-        discard(path);
+        remove_quietly(path);
         PemError::Unwritable { path: path.to_owned(), source }
     })
 }
 
 /// Removes a file that this call has just made, or is about to make anew. The error that led here is the one to report.
-fn discard(path: &Path) {
+fn remove_quietly(path: &Path) {
     drop(fs::remove_file(path));
 }

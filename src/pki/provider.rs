@@ -16,7 +16,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 /// Why a key and a certificate do not go together.
 pub(crate) enum KeyMismatch {
     /// They are of two different pairs.
-    Other,
+    DifferentPair,
     /// The key or the certificate is of a kind that cannot be used, and why.
     Unusable(String),
 }
@@ -28,7 +28,7 @@ pub(crate) fn certified_key(
 ) -> Result<CertifiedKey, KeyMismatch> {
     use rustls::{Error, InconsistentKeys};
     CertifiedKey::from_der(chain, key, &provider()).map_err(|e| match e {
-        Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => KeyMismatch::Other,
+        Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => KeyMismatch::DifferentPair,
         e => KeyMismatch::Unusable(e.to_string()),
     })
 }

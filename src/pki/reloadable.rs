@@ -17,11 +17,11 @@ use crate::credentials::Credentials;
 use crate::identity::Identity;
 
 /// Told of every renewal; holds the newest credentials.
-pub type Renewals = watch::Receiver<Arc<Credentials>>;
+pub type CredentialsWatch = watch::Receiver<Arc<Credentials>>;
 
 /// The credentials of one process. Clones are the same.
 #[derive(Debug, Clone)]
-pub struct CurrentCredentials(Arc<watch::Sender<Arc<Credentials>>>);
+pub struct ReloadableCredentials(Arc<watch::Sender<Arc<Credentials>>>);
 
 /// New credentials are of somebody else. Nothing changed; whose fault: whoever replaced the files.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,14 +29,14 @@ pub struct CurrentCredentials(Arc<watch::Sender<Arc<Credentials>>>);
     "the new certificate is of {found}, but this process is {present}; a process keeps its identity: put the files of \
      {present} back, or stop it first"
 )]
-pub struct OtherIdentity {
+pub struct IdentityChanged {
     /// Who this process is.
     pub present: Identity,
     /// Who the new files are of.
     pub found: Identity,
 }
 
-impl CurrentCredentials {
+impl ReloadableCredentials {
     /// The first ones.
     #[must_use]
     pub fn new(credentials: Credentials) -> Self {
@@ -45,24 +45,24 @@ impl CurrentCredentials {
 
     /// Those of now.
     #[must_use]
-    pub fn now(&self) -> Arc<Credentials> {
+    pub fn current(&self) -> Arc<Credentials> {
         self.0.borrow().clone()
     }
 
     /// Whoever keeps a connection is told of renewals by this.
     #[must_use]
-    pub fn renewals(&self) -> Renewals {
+    pub fn subscribe(&self) -> CredentialsWatch {
         self.0.subscribe()
     }
 
     /// Takes new ones of the same identity.
     ///
     /// # Errors
-    /// [`OtherIdentity`].
-    pub fn renew(&self, credentials: Credentials) -> Result<(), OtherIdentity> {
-        let present = self.now().identity().clone();
+    /// [`IdentityChanged`].
+    pub fn reload(&self, credentials: Credentials) -> Result<(), IdentityChanged> {
+        let present = self.current().identity().clone();
         if *credentials.identity() != present {
-            return Err(OtherIdentity { present, found: credentials.identity().clone() });
+            return Err(IdentityChanged { present, found: credentials.identity().clone() });
         }
         self.0.send_replace(Arc::new(credentials));
         Ok(())

@@ -26,81 +26,81 @@ use crate::authority::{Authority, AuthorityError};
 use crate::credentials_error::CredentialsError;
 use crate::identity::{Identity, IdentityError, parse_certificate};
 use crate::pem;
-use crate::time::Moment;
+use crate::time::CertTime;
 
 /// File name of an authority's list of revoked certificates.
-pub const LIST_FILE: &str = "ca.crl";
+pub const CRL_FILE: &str = "ca.crl";
 
 /// When a next list is promised. Nothing here waits for it; other programs may warn.
 const NEXT_UPDATE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// One entry of a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub(crate) struct CrlEntry {
     pub(crate) serial: Vec<u8>,
-    pub(crate) since: Moment,
+    pub(crate) revoked_at: CertTime,
 }
 
 /// What revoking came to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Revoked {
+pub struct RevokeOutcome {
     /// Whose certificate it was.
     pub identity: Identity,
     /// The list's file.
-    pub list: PathBuf,
+    pub crl_path: PathBuf,
     /// How many certificates are on it.
     pub count: usize,
     /// It was on it before.
-    pub already: bool,
+    pub already_revoked: bool,
 }
 
 /// Puts a certificate on the authority's list in this directory, which is made if there is none.
 ///
 /// # Errors
-/// [`AuthorityError::Foreign`] for a certificate of another authority; nothing changed.
+/// [`AuthorityError::WrongIssuer`] for a certificate of another authority; nothing changed.
 pub fn revoke(
     authority: &Authority,
     directory: &Path,
     certificate: &CertificateDer<'_>,
-    now: Moment,
-) -> Result<Revoked, AuthorityError> {
-    let path = directory.join(LIST_FILE);
+    now: CertTime,
+) -> Result<RevokeOutcome, AuthorityError> {
+    let path = directory.join(CRL_FILE);
     let identity = Identity::from_certificate(certificate)?;
     let parsed = parse_certificate(certificate)?;
     let root = parse_certificate(authority.certificate())?;
     if parsed.issuer().as_raw() != root.subject().as_raw() {
-        return Err(AuthorityError::Foreign { identity });
+        return Err(AuthorityError::WrongIssuer { identity });
     }
     let (mut entries, number) = match fs::exists(&path) {
         Ok(false) => (Vec::new(), 0),
         Ok(true) | Err(_) => read(&path, authority.certificate())?,
     };
     let serial = parsed.raw_serial().to_vec();
-    let already = entries.iter().any(|entry| entry.serial == serial);
-    if !already {
-        entries.push(Entry { serial, since: now });
+    let already_revoked = entries.iter().any(|entry| entry.serial == serial);
+    if !already_revoked {
+        entries.push(CrlEntry { serial, revoked_at: now });
         pem::replace(&path, &sign(authority, &entries, number + 1, now)?)?;
     }
-    Ok(Revoked { identity, list: path, count: entries.len(), already })
+    Ok(RevokeOutcome { identity, crl_path: path, count: entries.len(), already_revoked })
 }
 
 /// The entries of the newest list of this authority, and its number.
-fn read(path: &Path, root: &CertificateDer<'_>) -> Result<(Vec<Entry>, u64), AuthorityError> {
-    let lists = pem::read_revocation_lists(path)?;
-    let damaged = |reason: String| AuthorityError::List { path: path.to_owned(), reason };
+fn read(path: &Path, root: &CertificateDer<'_>) -> Result<(Vec<CrlEntry>, u64), AuthorityError> {
+    let crls = pem::read_revocation_lists(path)?;
+    let corrupt = |reason: String| AuthorityError::InvalidCrl { path: path.to_owned(), reason };
     let root = parse_certificate(root)?;
     let mut newest: Option<CertificateRevocationList<'_>> = None;
-    for list in &lists {
-        let list = parse(list).map_err(damaged)?;
-        if list.issuer().as_raw() == root.subject().as_raw() {
+    for crl in &crls {
+        let crl = parse(crl).map_err(corrupt)?;
+        if crl.issuer().as_raw() == root.subject().as_raw() {
             newest = Some(match newest {
-                Some(other) => newer(other, list).map_err(damaged)?,
-                None => list,
+                Some(other) => newer(other, crl).map_err(corrupt)?,
+                None => crl,
             });
         }
     }
-    let list = newest.ok_or_else(|| damaged("it is of another authority".to_owned()))?;
-    Ok((entries(&list), number(&list)))
+    let crl = newest.ok_or_else(|| corrupt("it is of another authority".to_owned()))?;
+    Ok((entries(&crl), crl_number(&crl)))
 }
 
 /// The newer of two lists of one authority: the one with the higher number (RFC 5280, 5.2.3), or the later one if they
@@ -109,9 +109,9 @@ fn newer<'a>(
     one: CertificateRevocationList<'a>,
     other: CertificateRevocationList<'a>,
 ) -> Result<CertificateRevocationList<'a>, String> {
-    let age = |list: &CertificateRevocationList<'_>| match list.crl_number() {
+    let age = |crl: &CertificateRevocationList<'_>| match crl.crl_number() {
         Some(number) => (Some(number.clone()), 0),
-        None => (None, list.last_update().timestamp()),
+        None => (None, crl.last_update().timestamp()),
     };
     match age(&one).cmp(&age(&other)) {
         Ordering::Less => Ok(other),
@@ -122,41 +122,41 @@ fn newer<'a>(
             "it has two lists of {} that differ and are both number {}, so neither is the newest; keep one of them, \
              and revoke again whom only the other one has",
             one.issuer(),
-            number(&one)
+            crl_number(&one)
         )),
     }
 }
 
-pub(crate) fn entries(list: &CertificateRevocationList<'_>) -> Vec<Entry> {
-    let entry = |revoked: &RevokedCertificate<'_>| Entry {
+pub(crate) fn entries(crl: &CertificateRevocationList<'_>) -> Vec<CrlEntry> {
+    let entry = |revoked: &RevokedCertificate<'_>| CrlEntry {
         serial: revoked.raw_serial().to_vec(),
-        since: Moment::from_unix(revoked.revocation_date.timestamp()),
+        revoked_at: CertTime::from_unix(revoked.revocation_date.timestamp()),
     };
-    list.iter_revoked_certificates().map(entry).collect()
+    crl.iter_revoked_certificates().map(entry).collect()
 }
 
 /// The list's number; of one that has none, or one beyond any of ours, 0.
-pub(crate) fn number(list: &CertificateRevocationList<'_>) -> u64 {
-    let digits = list.crl_number().map(x509_parser::num_bigint::BigUint::to_u64_digits);
+pub(crate) fn crl_number(crl: &CertificateRevocationList<'_>) -> u64 {
+    let digits = crl.crl_number().map(x509_parser::num_bigint::BigUint::to_u64_digits);
     match digits.as_deref() {
         Some([number]) => *number,
         _ => 0,
     }
 }
 
-pub(crate) fn parse<'a>(list: &'a CertificateRevocationListDer<'_>) -> Result<CertificateRevocationList<'a>, String> {
-    match CertificateRevocationList::from_der(list.as_ref()) {
-        Ok(([], list)) => Ok(list),
+pub(crate) fn parse<'a>(crl: &'a CertificateRevocationListDer<'_>) -> Result<CertificateRevocationList<'a>, String> {
+    match CertificateRevocationList::from_der(crl.as_ref()) {
+        Ok(([], crl)) => Ok(crl),
         Ok((rest, _)) => Err(format!("{} bytes follow it", rest.len())),
         Err(error) => Err(error.to_string()),
     }
 }
 
-fn sign(authority: &Authority, entries: &[Entry], number: u64, now: Moment) -> Result<String, AuthorityError> {
-    let at = |moment: Moment| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(moment.as_unix());
-    let revoked = |entry: &Entry| RevokedCertParams {
+fn sign(authority: &Authority, entries: &[CrlEntry], number: u64, now: CertTime) -> Result<String, AuthorityError> {
+    let at = |time: CertTime| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(time.as_unix());
+    let revoked = |entry: &CrlEntry| RevokedCertParams {
         serial_number: SerialNumber::from_slice(&entry.serial),
-        revocation_time: at(entry.since),
+        revocation_time: at(entry.revoked_at),
         reason_code: Some(RevocationReason::Unspecified),
         invalidity_date: None,
     };
@@ -172,32 +172,32 @@ fn sign(authority: &Authority, entries: &[Entry], number: u64, now: Moment) -> R
 }
 
 /// The lists that count: of each authority the newest. All have to be of authorities that are trusted.
-pub(crate) fn in_force(
-    lists: &[CertificateRevocationListDer<'static>],
+pub(crate) fn effective_crls(
+    crls: &[CertificateRevocationListDer<'static>],
     authorities: &[CertificateDer<'_>],
     path: &Path,
     ca: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, CredentialsError> {
-    let damaged = |reason: String| CredentialsError::List { path: path.to_owned(), reason };
+    let corrupt = |reason: String| CredentialsError::InvalidCrl { path: path.to_owned(), reason };
     let unusable = |source: IdentityError| CredentialsError::Authority { path: ca.to_owned(), source };
     let mut trusted = BTreeSet::new();
     for authority in authorities {
         trusted.insert(parse_certificate(authority).map_err(unusable)?.subject().as_raw().to_vec());
     }
     let mut newest = BTreeMap::new();
-    for list in lists {
-        let list = parse(list).map_err(damaged)?;
-        let issuer = list.issuer().as_raw().to_vec();
+    for crl in crls {
+        let crl = parse(crl).map_err(corrupt)?;
+        let issuer = crl.issuer().as_raw().to_vec();
         if !trusted.contains(&issuer) {
-            return Err(CredentialsError::OtherList { path: path.to_owned(), ca: ca.to_owned() });
+            return Err(CredentialsError::UntrustedCrl { path: path.to_owned(), ca: ca.to_owned() });
         }
-        let list = match newest.remove(&issuer) {
-            Some(other) => newer(other, list).map_err(damaged)?,
-            None => list,
+        let crl = match newest.remove(&issuer) {
+            Some(other) => newer(other, crl).map_err(corrupt)?,
+            None => crl,
         };
-        newest.insert(issuer, list);
+        newest.insert(issuer, crl);
     }
-    Ok(newest.into_values().map(|list| list.as_raw().to_vec().into()).collect())
+    Ok(newest.into_values().map(|crl| crl.as_raw().to_vec().into()).collect())
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 use crate::authority::hosts_of;
 use crate::identity::{IdentityError, parse_certificate, uri_of};
 use crate::revocation;
-use crate::time::{Moment, Validity};
+use crate::time::{CertTime, Validity};
 
 /// What a certificate says.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Described {
+pub struct CertificateSummary {
     /// `spiffe://..`
     pub uri: String,
     /// The common name of who signed it.
@@ -26,22 +26,22 @@ pub struct Described {
 
 /// A revocation list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DescribedList {
+pub struct CrlSummary {
     /// The common name of who signed it.
     pub issuer: String,
     /// When it was signed.
-    pub made: Moment,
+    pub issued_at: CertTime,
     /// Which in the order of its issuer's lists.
     pub number: u64,
     /// Serial numbers, and since when they are revoked.
-    pub revoked: Vec<(String, Moment)>,
+    pub revoked: Vec<(String, CertTime)>,
 }
 
 /// Describes a certificate of ours.
 ///
 /// # Errors
 /// It is none.
-pub fn describe(certificate: &CertificateDer<'_>) -> Result<Described, IdentityError> {
+pub fn summarize_certificate(certificate: &CertificateDer<'_>) -> Result<CertificateSummary, IdentityError> {
     let parsed = parse_certificate(certificate)?;
     let mut purposes = Vec::new();
     if parsed.is_ca() {
@@ -55,11 +55,11 @@ pub fn describe(certificate: &CertificateDer<'_>) -> Result<Described, IdentityE
             purposes.push("serve");
         }
     }
-    Ok(Described {
+    Ok(CertificateSummary {
         uri: uri_of(certificate)?,
         issuer: parsed.issuer().to_string(),
-        serial: digits(parsed.raw_serial()),
-        validity: Validity::of(certificate)?,
+        serial: to_hex(parsed.raw_serial()),
+        validity: Validity::from_certificate(certificate)?,
         purposes,
         hosts: hosts_of(certificate)?,
     })
@@ -69,20 +69,20 @@ pub fn describe(certificate: &CertificateDer<'_>) -> Result<Described, IdentityE
 ///
 /// # Errors
 /// It is none.
-pub fn describe_list(list: &CertificateRevocationListDer<'_>) -> Result<DescribedList, IdentityError> {
-    let parsed = revocation::parse(list).map_err(IdentityError::Certificate)?;
+pub fn summarize_crl(crl: &CertificateRevocationListDer<'_>) -> Result<CrlSummary, IdentityError> {
+    let parsed = revocation::parse(crl).map_err(IdentityError::Certificate)?;
     let entries = revocation::entries(&parsed);
-    Ok(DescribedList {
+    Ok(CrlSummary {
         issuer: parsed.issuer().to_string(),
-        made: Moment::from_unix(parsed.last_update().timestamp()),
-        number: revocation::number(&parsed),
-        revoked: entries.into_iter().map(|entry| (digits(&entry.serial), entry.since)).collect(),
+        issued_at: CertTime::from_unix(parsed.last_update().timestamp()),
+        number: revocation::crl_number(&parsed),
+        revoked: entries.into_iter().map(|entry| (to_hex(&entry.serial), entry.revoked_at)).collect(),
     })
 }
 
-fn digits(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut digits, byte| {
-        digits.extend([byte >> 4, byte & 15].map(|half| char::from_digit(u32::from(half), 16).unwrap_or('?')));
-        digits
+fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut hex, byte| {
+        hex.extend([byte >> 4, byte & 15].map(|nibble| char::from_digit(u32::from(nibble), 16).unwrap_or('?')));
+        hex
     })
 }

@@ -15,7 +15,7 @@
 //! `connect_with`): new connections use it, old ones keep what they have.
 //!
 //! *Caveat.* In TLS 1.3 a client has finished its handshake before the server has seen its certificate. So a refused
-//! client first sees a connection and then its end; [`explain`] words both forms.
+//! client first sees a connection and then its end; [`describe_close`] words both forms.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::credentials::Credentials;
 use crate::identity::{Identity, Role};
 use crate::pem::{PemError, read_certificates, read_key};
 use crate::provider::provider;
-use crate::verifier::{Expected, NodeVerifier, PeerError, RoleVerifier};
+use crate::verifier::{ExpectedNode, NodeVerifier, PeerError, RoleVerifier};
 
 /// The protocol name on QUIC. A new major version of the frames gets a new name.
 pub const ALPN_QUIC: &[u8] = b"quorate/1";
@@ -84,8 +84,8 @@ pub fn server_config(credentials: &Credentials, alpn: &[u8]) -> Result<ServerCon
 ///
 /// # Errors
 /// [`TlsError::Rustls`], which should not happen.
-pub fn open_server_config(credentials: &Credentials) -> Result<ServerConfig, TlsError> {
-    open(Arc::new(SingleCertAndKey::from(credentials.key().clone())))
+pub fn no_client_auth_server_config(credentials: &Credentials) -> Result<ServerConfig, TlsError> {
+    no_client_auth_config(Arc::new(SingleCertAndKey::from(credentials.key().clone())))
 }
 
 /// The same with a certificate that the world trusts.
@@ -95,10 +95,10 @@ pub fn open_server_config(credentials: &Credentials) -> Result<ServerConfig, Tls
 pub fn public_server_config(certificate: &Path, key: &Path) -> Result<ServerConfig, TlsError> {
     let (chain, key) = (read_certificates(certificate)?, read_key(key)?);
     let pair = CertifiedKey::from_der(chain, key, &provider())?;
-    open(Arc::new(SingleCertAndKey::from(pair)))
+    no_client_auth_config(Arc::new(SingleCertAndKey::from(pair)))
 }
 
-fn open(pair: Arc<SingleCertAndKey>) -> Result<ServerConfig, TlsError> {
+fn no_client_auth_config(pair: Arc<SingleCertAndKey>) -> Result<ServerConfig, TlsError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()
@@ -112,7 +112,7 @@ fn open(pair: Arc<SingleCertAndKey>) -> Result<ServerConfig, TlsError> {
 ///
 /// # Errors
 /// [`TlsError::Rustls`], which should not happen.
-pub fn client_config(credentials: &Credentials, alpn: &[u8], expected: Expected) -> Result<ClientConfig, TlsError> {
+pub fn client_config(credentials: &Credentials, alpn: &[u8], expected: ExpectedNode) -> Result<ClientConfig, TlsError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -137,7 +137,7 @@ pub fn quic_server_config(credentials: &Credentials) -> Result<QuicServerConfig,
 ///
 /// # Errors
 /// As [`client_config`].
-pub fn quic_client_config(credentials: &Credentials, expected: Expected) -> Result<QuicClientConfig, TlsError> {
+pub fn quic_client_config(credentials: &Credentials, expected: ExpectedNode) -> Result<QuicClientConfig, TlsError> {
     Ok(QuicClientConfig::try_from(client_config(credentials, ALPN_QUIC, expected)?)?)
 }
 
@@ -154,8 +154,8 @@ pub fn peer_identity(connection: &quinn::Connection) -> Result<Identity, PeerErr
 /// # Errors
 /// [`PeerError::NoCertificate`] before the handshake is over.
 pub fn peer_chain(connection: &quinn::Connection) -> Result<Vec<CertificateDer<'static>>, PeerError> {
-    let shown = connection.peer_identity().ok_or(PeerError::NoCertificate)?;
-    let chain = shown.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| PeerError::NoCertificate)?;
+    let presented = connection.peer_identity().ok_or(PeerError::NoCertificate)?;
+    let chain = presented.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| PeerError::NoCertificate)?;
     Ok(*chain)
 }
 
@@ -170,16 +170,16 @@ pub fn chain_identity(chain: Option<&[CertificateDer<'_>]>) -> Result<Identity, 
 
 /// Words the end of a connection for an operator: a refused certificate by its sentence alone, whichever end refused.
 #[must_use]
-pub fn explain(error: &quinn::ConnectionError) -> String {
+pub fn describe_close(error: &quinn::ConnectionError) -> String {
     match error {
-        quinn::ConnectionError::TransportError(e) => match sentence(&e.reason) {
-            Some(sentence) => sentence.to_owned(),
+        quinn::ConnectionError::TransportError(e) => match peer_error_message(&e.reason) {
+            Some(message) => message.to_owned(),
             None => e.to_string(),
         },
         quinn::ConnectionError::ConnectionClosed(close) => {
             let reason = String::from_utf8_lossy(&close.reason);
-            match sentence(&reason) {
-                Some(sentence) => format!("the peer refused this end: {sentence}"),
+            match peer_error_message(&reason) {
+                Some(message) => format!("the peer refused this end: {message}"),
                 None => error.to_string(),
             }
         }
@@ -188,8 +188,8 @@ pub fn explain(error: &quinn::ConnectionError) -> String {
 }
 
 /// What stands after rustls' prefix for errors that are not its own.
-fn sentence(reason: &str) -> Option<&str> {
-    reason.split_once("other error: ").map(|(_, sentence)| sentence)
+fn peer_error_message(reason: &str) -> Option<&str> {
+    reason.split_once("other error: ").map(|(_, message)| message)
 }
 
 #[cfg(test)]

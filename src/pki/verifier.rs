@@ -21,13 +21,13 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::chain::{Chains, Purpose};
+use crate::chain::{CertUsage, ChainVerifier};
 use crate::identity::{Identity, IdentityError, Role};
-use crate::time::Moment;
+use crate::time::CertTime;
 
 /// Whom a client expects at an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Expected {
+pub enum ExpectedNode {
     /// This node and no other.
     Node(NodeId),
     /// Any node of the cluster: the first contact, when the roster is not known yet.
@@ -58,10 +58,10 @@ pub enum PeerError {
     UnknownIssuer(Identity),
     /// Its time is over.
     #[error("the certificate of the peer {identity} expired at {not_after}, now is {now}; issue a new one there")]
-    Expired { identity: Identity, not_after: Moment, now: Moment },
+    Expired { identity: Identity, not_after: CertTime, now: CertTime },
     /// Its time has not come.
     #[error("the certificate of the peer {identity} is not valid before {not_before}, now is {now}; check both clocks")]
-    NotYetValid { identity: Identity, not_before: Moment, now: Moment },
+    NotYetValid { identity: Identity, not_before: CertTime, now: CertTime },
     /// Its authority took it back.
     #[error("the certificate of the peer {0} was revoked; issue a new one there, or keep it out")]
     Revoked(Identity),
@@ -70,7 +70,7 @@ pub enum PeerError {
     NotNode(Role),
     /// Two nodes changed places, or one stands in for another.
     #[error("the peer is node {found} but {expected} was expected at this address; check the roster and the addresses")]
-    OtherNode { found: NodeId, expected: NodeId },
+    UnexpectedNode { found: NodeId, expected: NodeId },
     /// Everything else that is wrong with a chain, in the library's words.
     #[error("the certificate of the peer, which says {identity}, is not acceptable: {reason}")]
     Chain { identity: Identity, reason: String },
@@ -86,18 +86,18 @@ impl From<PeerError> for Error {
 
 /// Our side of every judgement.
 #[derive(Debug)]
-pub(crate) struct Trust {
-    pub(crate) chains: Arc<Chains>,
+pub(crate) struct TrustStore {
+    pub(crate) verifier: Arc<ChainVerifier>,
     pub(crate) cluster: ClusterId,
 }
 
-impl Trust {
+impl TrustStore {
     /// The identity of a peer with a valid chain in our trust domain.
-    fn judge(
+    fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        purpose: Purpose,
+        purpose: CertUsage,
         now: UnixTime,
     ) -> Result<Identity, PeerError> {
         // Nothing is believed before the chain is checked; until then the identity only words the refusal.
@@ -105,26 +105,26 @@ impl Trust {
         if identity.cluster != self.cluster {
             return Err(PeerError::TrustDomain { found: identity.cluster, ours: self.cluster });
         }
-        match self.chains.check(leaf, intermediates, purpose, now) {
+        match self.verifier.verify(leaf, intermediates, purpose, now) {
             Ok(()) => Ok(identity),
-            Err(error) => Err(explain_chain(identity, purpose, error)),
+            Err(error) => Err(map_chain_error(identity, purpose, error)),
         }
     }
 }
 
 /// Who showed this chain, if it is believed.
-pub(crate) fn judge(
-    trust: &Trust,
+pub(crate) fn verify_chain(
+    trust: &TrustStore,
     chain: &[CertificateDer<'_>],
-    purpose: Purpose,
-    now: Moment,
+    purpose: CertUsage,
+    now: CertTime,
 ) -> Result<Identity, PeerError> {
     let (leaf, intermediates) = chain.split_first().ok_or(PeerError::NoCertificate)?;
-    trust.judge(leaf, intermediates, purpose, now.to_unix_time())
+    trust.verify(leaf, intermediates, purpose, now.to_unix_time())
 }
 
 /// Words a library's error for an operator.
-fn explain_chain(identity: Identity, purpose: Purpose, error: Error) -> PeerError {
+fn map_chain_error(identity: Identity, purpose: CertUsage, error: Error) -> PeerError {
     match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             PeerError::UnknownIssuer(identity)
@@ -132,19 +132,21 @@ fn explain_chain(identity: Identity, purpose: Purpose, error: Error) -> PeerErro
         Error::InvalidCertificate(CertificateError::Revoked) => PeerError::Revoked(identity),
         Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after }) => PeerError::Expired {
             identity,
-            not_after: Moment::from_unix_time(not_after),
-            now: Moment::from_unix_time(time),
+            not_after: CertTime::from_unix_time(not_after),
+            now: CertTime::from_unix_time(time),
         },
         Error::InvalidCertificate(CertificateError::NotValidYetContext { time, not_before }) => {
             PeerError::NotYetValid {
                 identity,
-                not_before: Moment::from_unix_time(not_before),
-                now: Moment::from_unix_time(time),
+                not_before: CertTime::from_unix_time(not_before),
+                now: CertTime::from_unix_time(time),
             }
         }
         Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
-        ) if purpose == Purpose::Server && !matches!(identity.role, Role::Node(_)) => PeerError::NotNode(identity.role),
+        ) if purpose == CertUsage::Server && !matches!(identity.role, Role::Node(_)) => {
+            PeerError::NotNode(identity.role)
+        }
         error => PeerError::Chain { identity, reason: error.to_string() },
     }
 }
@@ -152,12 +154,12 @@ fn explain_chain(identity: Identity, purpose: Purpose, error: Error) -> PeerErro
 /// The client's judge of a server.
 #[derive(Debug)]
 pub(crate) struct NodeVerifier {
-    trust: Trust,
-    expected: Expected,
+    trust: TrustStore,
+    expected: ExpectedNode,
 }
 
 impl NodeVerifier {
-    pub(crate) fn new(trust: Trust, expected: Expected) -> Self {
+    pub(crate) fn new(trust: TrustStore, expected: ExpectedNode) -> Self {
         Self { trust, expected }
     }
 }
@@ -171,13 +173,15 @@ impl ServerCertVerifier for NodeVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let identity = self.trust.judge(end_entity, intermediates, Purpose::Server, now)?;
+        let identity = self.trust.verify(end_entity, intermediates, CertUsage::Server, now)?;
         let Role::Node(found) = identity.role else {
             return Err(PeerError::NotNode(identity.role).into());
         };
         match self.expected {
-            Expected::Node(expected) if expected != found => Err(PeerError::OtherNode { found, expected }.into()),
-            Expected::Node(_) | Expected::AnyNode => Ok(ServerCertVerified::assertion()),
+            ExpectedNode::Node(expected) if expected != found => {
+                Err(PeerError::UnexpectedNode { found, expected }.into())
+            }
+            ExpectedNode::Node(_) | ExpectedNode::AnyNode => Ok(ServerCertVerified::assertion()),
         }
     }
 
@@ -196,22 +200,22 @@ impl ServerCertVerifier for NodeVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, self.trust.chains.algorithms())
+        verify_tls13_signature(message, certificate, signature, self.trust.verifier.algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.trust.chains.algorithms().supported_schemes()
+        self.trust.verifier.algorithms().supported_schemes()
     }
 }
 
 /// The server's judge of whoever connects.
 #[derive(Debug)]
 pub(crate) struct RoleVerifier {
-    trust: Trust,
+    trust: TrustStore,
 }
 
 impl RoleVerifier {
-    pub(crate) fn new(trust: Trust) -> Self {
+    pub(crate) fn new(trust: TrustStore) -> Self {
         Self { trust }
     }
 }
@@ -228,7 +232,7 @@ impl ClientCertVerifier for RoleVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.trust.judge(end_entity, intermediates, Purpose::Client, now)?;
+        self.trust.verify(end_entity, intermediates, CertUsage::Client, now)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -247,11 +251,11 @@ impl ClientCertVerifier for RoleVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, self.trust.chains.algorithms())
+        verify_tls13_signature(message, certificate, signature, self.trust.verifier.algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.trust.chains.algorithms().supported_schemes()
+        self.trust.verifier.algorithms().supported_schemes()
     }
 }
 

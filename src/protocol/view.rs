@@ -5,20 +5,20 @@
 
 use std::collections::BTreeMap;
 
-use crate::ring::{Charter, Layout, LayoutError, Register, Roster, TableSettings, Tables};
+use crate::ring::{ClusterMetadata, Layout, LayoutError, MemberRegistry, Roster, TableSettings, Tables};
 use crate::types::{ClusterId, Expiry, NodeId, TableName, WallTime};
 use crate::version::{ConflictPolicy, TokenKeys};
-use crate::wire::{Creation, ViewReply};
+use crate::wire::{ClusterSpec, ViewReply};
 
-/// A member's dense number, which this node gave it and which stays ([`View::going_by`]).
+/// A member's dense number, which this node gave it and which stays ([`View::with_new_layout`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerIndex(u16);
 
 impl PeerIndex {
     /// The peer with this number.
     #[must_use]
-    pub const fn new(at: u16) -> Self {
-        Self(at)
+    pub const fn new(index: u16) -> Self {
+        Self(index)
     }
 
     /// The number as an index.
@@ -44,7 +44,7 @@ pub struct View {
     /// Who is a member.
     pub roster: Roster,
     /// Who ever was, and who is gone.
-    pub register: Register,
+    pub registry: MemberRegistry,
     /// Who owns what.
     pub layout: Layout,
     /// The keys of context tokens.
@@ -54,12 +54,12 @@ pub struct View {
     /// Copies that a write needs when it names no number.
     pub write_quorum: u8,
     /// What tables did on the cluster's first day. The same with all members, for ever.
-    first_tables: Tables,
+    initial_tables: Tables,
     /// What they do now, as far as this node has heard.
     tables: Tables,
     /// The members by number. Only grows.
-    numbered: Vec<NodeId>,
-    numbers: BTreeMap<NodeId, PeerIndex>,
+    nodes: Vec<NodeId>,
+    indexes: BTreeMap<NodeId, PeerIndex>,
 }
 
 impl View {
@@ -67,44 +67,44 @@ impl View {
     ///
     /// # Errors
     /// The layout is not the one that the creation names.
-    pub fn of(me: NodeId, creation: &Creation, read_quorum: u8, write_quorum: u8) -> Result<Self, LayoutError> {
-        let layout = Layout::verified(&creation.roster, creation.parameters, creation.layout)?;
-        Ok(Self::with_layout(me, creation, layout, (read_quorum, write_quorum)))
+    pub fn from_spec(me: NodeId, spec: &ClusterSpec, read_quorum: u8, write_quorum: u8) -> Result<Self, LayoutError> {
+        let layout = Layout::verified(&spec.roster, spec.parameters, spec.layout)?;
+        Ok(Self::from_layout(me, spec, layout, (read_quorum, write_quorum)))
     }
 
     /// The view of a cluster whose layout is at hand. `quorums` are R and W.
     #[must_use]
-    pub fn with_layout(me: NodeId, creation: &Creation, layout: Layout, quorums: (u8, u8)) -> Self {
-        let n = creation.parameters.replicas;
-        let first_tables = Tables::first(creation.tables.iter().map(|table| (table.name.clone(), table.policy)));
+    pub fn from_layout(me: NodeId, spec: &ClusterSpec, layout: Layout, quorums: (u8, u8)) -> Self {
+        let n = spec.parameters.replicas;
+        let initial_tables = Tables::initial(spec.tables.iter().map(|table| (table.name.clone(), table.policy)));
         let view = Self {
             me,
-            cluster: creation.cluster,
-            roster: creation.roster.clone(),
-            register: Register::default().with(layout.id(), &creation.roster),
+            cluster: spec.cluster,
+            roster: spec.roster.clone(),
+            registry: MemberRegistry::default().with_roster(layout.id(), &spec.roster),
             layout: layout.clone(),
-            token_keys: creation.token_keys,
+            token_keys: spec.token_keys,
             read_quorum: quorums.0.clamp(1, n),
             write_quorum: quorums.1.clamp(1, n),
-            tables: first_tables.clone(),
-            first_tables,
-            numbered: Vec::new(),
-            numbers: BTreeMap::new(),
+            tables: initial_tables.clone(),
+            initial_tables,
+            nodes: Vec::new(),
+            indexes: BTreeMap::new(),
         };
-        view.going_by(layout)
+        view.with_new_layout(layout)
     }
 
     /// The same with another layout. Whoever had a number keeps it; nodes that are new get the next ones.
     #[must_use]
-    pub fn going_by(mut self, layout: Layout) -> Self {
+    pub fn with_new_layout(mut self, layout: Layout) -> Self {
         // Members who own nothing have numbers, too: they may keep hints. And so have those who are gone: a partition
         // that has not moved since is owned by them.
-        let members: Vec<NodeId> = self.register.everybody().map(|member| member.id).collect();
+        let members: Vec<NodeId> = self.registry.all_members().map(|member| member.id).collect();
         for node in layout.nodes().iter().copied().chain(members).chain([self.me]) {
-            if !self.numbers.contains_key(&node) {
-                let next = u16::try_from(self.numbered.len()).expect("a cluster has fewer nodes than numbers");
-                self.numbers.insert(node, PeerIndex::new(next));
-                self.numbered.push(node);
+            if !self.indexes.contains_key(&node) {
+                let next = u16::try_from(self.nodes.len()).expect("a cluster has fewer nodes than numbers");
+                self.indexes.insert(node, PeerIndex::new(next));
+                self.nodes.push(node);
             }
         }
         self.layout = layout;
@@ -113,10 +113,10 @@ impl View {
 
     /// The same after the cluster has changed.
     #[must_use]
-    pub fn following(&self, charter: &Charter) -> Self {
-        let (roster, register) = (charter.roster(), charter.register().clone());
-        let tables = self.tables.clone().join(charter.tables().clone());
-        Self { roster, register, tables, ..self.clone() }.going_by(charter.layout().clone())
+    pub fn with_metadata(&self, metadata: &ClusterMetadata) -> Self {
+        let (roster, registry) = (metadata.roster(), metadata.registry().clone());
+        let tables = self.tables.clone().join(metadata.tables().clone());
+        Self { roster, registry, tables, ..self.clone() }.with_new_layout(metadata.layout().clone())
     }
 
     /// Whether this node is to give away what it has, and go.
@@ -127,8 +127,8 @@ impl View {
 
     /// The numbers of all other members who are not gone.
     pub fn others(&self) -> impl Iterator<Item = PeerIndex> + '_ {
-        let is_here = |node: &&NodeId| **node != self.me && self.register.gone(**node).is_none();
-        self.numbered.iter().filter(is_here).filter_map(|node| self.peer_of(*node))
+        let is_active_peer = |node: &&NodeId| **node != self.me && self.registry.removal(**node).is_none();
+        self.nodes.iter().filter(is_active_peer).filter_map(|node| self.peer_of(*node))
     }
 
     /// The same with other keys of context tokens.
@@ -138,7 +138,7 @@ impl View {
     }
 
     /// What a table does with concurrent versions that are written now. Those that there are have the policy under
-    /// which they were written: whoever joins them asks for [`View::first_policy`].
+    /// which they were written: whoever joins them asks for [`View::initial_policy`].
     #[must_use]
     pub fn policy(&self, table: &TableName) -> ConflictPolicy {
         self.settings(table).conflicts
@@ -146,16 +146,16 @@ impl View {
 
     /// What the table did with concurrent versions on the cluster's first day, which is what versions refer to.
     #[must_use]
-    pub fn first_policy(&self, table: &TableName) -> ConflictPolicy {
-        match self.first_tables.is_empty() {
+    pub fn initial_policy(&self, table: &TableName) -> ConflictPolicy {
+        match self.initial_tables.is_empty() {
             true => ConflictPolicy::default(),
-            false => self.first_tables.settings(table.as_str()).conflicts,
+            false => self.initial_tables.settings(table.as_str()).conflicts,
         }
     }
 
     /// Whether somebody may have written to the table under the rule that the last write wins.
     #[must_use]
-    pub fn may_have_last_writes(&self, table: &TableName) -> bool {
+    pub fn may_have_lww_versions(&self, table: &TableName) -> bool {
         !self.tables.is_empty() && self.tables.entry(table.as_str()).is_some()
     }
 
@@ -174,8 +174,8 @@ impl View {
     /// Until when a value lives that is written now and whose client names no time: for as long as its table says. What
     /// data models keep is theirs to end: an object without some of its chunks is none.
     #[must_use]
-    pub fn expiry_of(&self, table: &TableName, now: WallTime) -> Expiry {
-        let ttl = self.settings(table).ttl().filter(|_| !table.is_of_model());
+    pub fn default_expiry(&self, table: &TableName, now: WallTime) -> Expiry {
+        let ttl = self.settings(table).ttl().filter(|_| !table.is_model_table());
         ttl.and_then(|ttl| Expiry::after(ttl, now).ok()).unwrap_or_default()
     }
 
@@ -187,25 +187,25 @@ impl View {
 
     /// Everybody who has a number, by number.
     #[must_use]
-    pub fn numbered(&self) -> &[NodeId] {
-        &self.numbered
+    pub fn nodes(&self) -> &[NodeId] {
+        &self.nodes
     }
 
     /// Who has this number.
     #[must_use]
     pub fn node_of(&self, peer: PeerIndex) -> Option<NodeId> {
-        self.numbered.get(peer.as_index()).copied()
+        self.nodes.get(peer.as_index()).copied()
     }
 
     /// A node's number.
     #[must_use]
     pub fn peer_of(&self, node: NodeId) -> Option<PeerIndex> {
-        self.numbers.get(&node).copied()
+        self.indexes.get(&node).copied()
     }
 
     /// This node's own number.
     #[must_use]
-    pub fn my_number(&self) -> PeerIndex {
+    pub fn my_index(&self) -> PeerIndex {
         self.peer_of(self.me).expect("a view numbers its own node")
     }
 
@@ -226,10 +226,10 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::{Gone, Member, Parameters, Seat, Word};
+    use crate::ring::{LayoutNode, Member, Removal, RemovedBy, RingParameters};
 
-    fn seat(id: u128) -> Seat {
-        Seat { node: NodeId::new(id), zone: String::new(), weight: 1 }
+    fn layout_node(id: u128) -> LayoutNode {
+        LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 }
     }
 
     /// What node 30 knows, of 20, 30 and 40.
@@ -242,9 +242,9 @@ mod tests {
             address: ([127, 0, 0, 1], 7_000 + id).into(),
         };
         let roster = Roster::new([20, 30, 40].map(member).to_vec()).unwrap();
-        let parameters = Parameters { partitions: 16, replicas: 3, hash_seed: 1 };
-        let creation = Creation::first(ClusterId::new(1), roster, parameters, [7; 16]).unwrap();
-        View::of(NodeId::new(30), &creation, 2, 2).unwrap()
+        let parameters = RingParameters { partitions: 16, replicas: 3, hash_seed: 1 };
+        let spec = ClusterSpec::initial(ClusterId::new(1), roster, parameters, [7; 16]).unwrap();
+        View::from_spec(NodeId::new(30), &spec, 2, 2).unwrap()
     }
 
     /// A node that joined after one had burned down could not follow who owned the partitions until then, and never got
@@ -252,19 +252,19 @@ mod tests {
     #[test]
     fn new_member_has_a_number_for_who_was_gone_before_it_came() {
         let view = view_of_three();
-        let gone = Gone { word: Word::Admin("ann".to_owned()), accept_loss: false };
-        let next = view.layout.next([20, 40].map(seat).to_vec(), Vec::new(), "ann").unwrap();
-        let charter = Charter::new(view.register.without(NodeId::new(30), gone), next).unwrap();
-        assert!(charter.roster().member(NodeId::new(30)).is_none());
-        let creation = Creation {
+        let gone = Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false };
+        let next = view.layout.next([20, 40].map(layout_node).to_vec(), Vec::new(), "ann").unwrap();
+        let metadata = ClusterMetadata::new(view.registry.with_removal(NodeId::new(30), gone), next).unwrap();
+        assert!(metadata.roster().member(NodeId::new(30)).is_none());
+        let spec = ClusterSpec {
             cluster: view.cluster,
-            roster: charter.roster(),
-            parameters: charter.layout().parameters(),
-            layout: charter.layout().id(),
+            roster: metadata.roster(),
+            parameters: metadata.layout().parameters(),
+            layout: metadata.layout().id(),
             token_keys: view.token_keys,
             tables: Vec::new(),
         };
-        let new = View::with_layout(NodeId::new(50), &creation, charter.layout().clone(), (2, 2)).following(&charter);
+        let new = View::from_layout(NodeId::new(50), &spec, metadata.layout().clone(), (2, 2)).with_metadata(&metadata);
         assert!([20, 30, 40, 50].into_iter().all(|node| new.peer_of(NodeId::new(node)).is_some()));
     }
 
@@ -279,19 +279,19 @@ mod tests {
             tables.join(next)
         });
         let view = View { tables, ..view_of_three() };
-        let ends = names.map(|name| view.expiry_of(&name, now).moment());
-        assert_eq!(ends, [Some(WallTime::from_millis(now.as_millis() + 3_600_000)), None]);
+        let expiries = names.map(|name| view.default_expiry(&name, now).time());
+        assert_eq!(expiries, [Some(WallTime::from_millis(now.as_millis() + 3_600_000)), None]);
     }
 
     #[test]
     fn members_keep_their_numbers_whatever_layouts_come() {
         let view = view_of_three();
-        assert_eq!(view.numbered(), [20, 30, 40].map(NodeId::new));
+        assert_eq!(view.nodes(), [20, 30, 40].map(NodeId::new));
 
         // One that sorts before all others comes, and one in the middle goes: every place in the layout changes.
-        let next = view.layout.next([10, 20, 40].map(seat).to_vec(), vec![NodeId::new(30)], "alice").unwrap();
-        let view = view.going_by(next);
-        assert_eq!(view.numbered(), [20, 30, 40, 10].map(NodeId::new));
-        assert_eq!((view.node_of(view.my_number()), view.my_number().as_u16()), (Some(NodeId::new(30)), 1));
+        let next = view.layout.next([10, 20, 40].map(layout_node).to_vec(), vec![NodeId::new(30)], "alice").unwrap();
+        let view = view.with_new_layout(next);
+        assert_eq!(view.nodes(), [20, 30, 40, 10].map(NodeId::new));
+        assert_eq!((view.node_of(view.my_index()), view.my_index().as_u16()), (Some(NodeId::new(30)), 1));
     }
 }

@@ -26,13 +26,13 @@ impl Clock {
     }
 
     pub(crate) fn now(&self) -> Now {
-        Now { instant: self.instant(), wall: wall() }
+        Now { instant: self.instant(), wall_time: wall_clock() }
     }
 }
 
 /// The wall alone.
-pub(crate) fn wall() -> WallTime {
+pub(crate) fn wall_clock() -> WallTime {
     // A wall clock before 1970 is broken; stamps then count from zero, and causality does not care.
-    let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    WallTime::from_millis(u64::try_from(wall.as_millis()).unwrap_or(u64::MAX))
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    WallTime::from_millis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }

@@ -18,6 +18,6 @@ pub(crate) fn seed_u64() -> u64 {
 }
 
 /// A name for a data directory.
-pub(crate) fn disk() -> DiskId {
+pub(crate) fn disk_id() -> DiskId {
     DiskId::new(u128::from_be_bytes(random()))
 }

@@ -33,22 +33,22 @@ pub enum NodeError {
     #[error(
         "the record of the cluster's creation cannot be used: {0}; this data directory needs another program version"
     )]
-    Creation(String),
+    InvalidMetadata(String),
     /// The node cannot serve what the cluster gave it.
     #[error("this node cannot take its place in the cluster: {0}")]
-    NoMember(String),
+    JoinFailed(String),
     /// The process may open too few files. Nothing was begun.
     #[error(
         "this process may open {limit} files, and needs {needed} at least: raise the limit (LimitNOFILE= in systemd's \
          unit, `ulimit -n {needed}` in a shell), then start it again"
     )]
-    OpenFilesLimit { limit: u64, needed: u64 },
+    FdLimitTooLow { limit: u64, needed: u64 },
     /// The process had all files open that it may. Nothing that was not safe was acknowledged.
     #[error(
         "this process has all the files open that it may, {limit}: {text}; nothing that was acknowledged as safe is \
          lost: raise the limit (LimitNOFILE= in systemd's unit, `ulimit -n` in a shell), then start this node again"
     )]
-    OpenFiles { limit: u64, text: String },
+    OutOfFds { limit: u64, text: String },
     /// A UDP port.
     #[error(transparent)]
     Bind(#[from] BindError),

@@ -8,30 +8,30 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_config::ServerConfig;
-use quorate_http::{HttpTally, Visitor};
+use quorate_http::{ClientIdentity, HttpCounters};
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::ring::{Charter, KeyHash, LayoutId, Part, partition_of};
+use quorate_protocol::ring::{ClusterMetadata, KeyHash, LayoutId, ReplicaRole, partition_of};
 use quorate_protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    AccessKeys, Failure, FailureCode, Frame, GetRequest, Header, Hello, Kind, NodeCounts, NodeMoves, NodeStatus,
+    AccessKeys, Failure, FailureCode, Frame, GetRequest, Header, Hello, Kind, NodeMoves, NodeStatsReply, NodeStatus,
     PROTOCOL_VERSION, PartitionCopy, PeerStatus, PutRequest, RangeRequest, ScanRequest,
 };
-use quorate_shard::Room;
-use quorate_storage::Published;
-use quorate_transport::{Link, Peer, Purse, Purses};
+use quorate_shard::DiskLevel;
+use quorate_storage::SharedStats;
+use quorate_transport::{Link, MemoryBudget, Peer, SessionBudgets};
 use tokio::sync::oneshot;
 
 use crate::clock::Clock;
-use crate::cluster::membership::{Gossip, name_of};
-use crate::cluster::peer_clocks::MemberWalls;
-use crate::limits::admission::{ANSWER_BYTES_MAX, Admission, BEGUN_BYTES_MAX, Ticket};
-use crate::metrics::objects::ObjectTally;
-use crate::metrics::process::ProcessSample;
-use crate::node::cert_reload::Renewal;
-use crate::node::disk_space::DiskSpace;
-use crate::shard::inbox::{Inbox, Input, ReplyTo};
-use crate::shard::reachability::Reach;
+use crate::cluster::membership::{Gossip, state_name};
+use crate::cluster::peer_clocks::PeerClocks;
+use crate::limits::admission::{Admission, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX, Ticket};
+use crate::metrics::objects::ObjectCounters;
+use crate::metrics::process::ProcessSampler;
+use crate::node::cert_reload::CertReloadHandle;
+use crate::node::disk_space::DiskSpaceMonitor;
+use crate::shard::inbox::{Inbox, ReplyTo, ShardInput};
+use crate::shard::reachability::Reachability;
 use crate::shard::status::ShardReport;
 
 /// Shared by the threads of one node.
@@ -45,34 +45,34 @@ pub(crate) struct NodeShared {
     pub(crate) generation: BootGeneration,
     pub(crate) disk: DiskId,
     /// Drawn by this process: nothing else tells it from one on a copy of its disk.
-    pub(crate) life: u64,
+    pub(crate) disk_epoch: u64,
     /// How often the life of its disk was renewed.
-    pub(crate) life_renewals: AtomicU32,
+    pub(crate) disk_epoch_updates: AtomicU32,
     pub(crate) clock: Clock,
     pub(crate) inboxes: Vec<Arc<Inbox>>,
     /// Which members the shards reach.
-    pub(crate) reach: Arc<Reach>,
+    pub(crate) reachability: Arc<Reachability>,
     /// Requests that were taken in and not answered.
     pub(crate) admission: Admission,
     /// What the members' wall clocks say.
-    pub(crate) walls: MemberWalls,
+    pub(crate) peer_clocks: PeerClocks,
     /// What the lanes of clients hold: answers that nobody reads, frames that are not whole.
-    pub(crate) purses: Purses,
+    pub(crate) budgets: SessionBudgets,
     /// Free space of the data directory's disk.
-    pub(crate) space: DiskSpace,
+    pub(crate) disk_space: DiskSpaceMonitor,
     /// How the certificate's renewals went.
-    pub(crate) renewal: Arc<Renewal>,
+    pub(crate) cert_reload: Arc<CertReloadHandle>,
     /// What the store tells operators.
-    pub(crate) disk_numbers: Arc<Published>,
+    pub(crate) storage_stats: Arc<SharedStats>,
     /// What the process does.
-    pub(crate) process: ProcessSample,
+    pub(crate) process: ProcessSampler,
     /// Requests to the HTTP door.
-    pub(crate) http: HttpTally,
+    pub(crate) http: HttpCounters,
     /// Objects that come and go, and what is left of them.
-    pub(crate) objects: ObjectTally,
+    pub(crate) objects: ObjectCounters,
     view: RwLock<Option<Arc<View>>>,
     /// What the view follows, whole.
-    charter: RwLock<Option<Arc<Charter>>>,
+    metadata: RwLock<Option<Arc<ClusterMetadata>>>,
     verification: Mutex<Verification>,
     /// Of the S3 door.
     access_keys: RwLock<Arc<AccessKeys>>,
@@ -85,12 +85,12 @@ impl NodeShared {
     pub(crate) fn new(
         config: ServerConfig,
         (node, cluster): (NodeId, ClusterId),
-        (generation, disk, life): (BootGeneration, DiskId, u64),
+        (generation, disk, disk_epoch): (BootGeneration, DiskId, u64),
         clock: Clock,
         commit: &'static str,
     ) -> Self {
         let inboxes = (0..config.shards).map(|_| Arc::new(Inbox::default())).collect();
-        let space = DiskSpace::new(&config.data_dir, config.storage.disk_reserve);
+        let space = DiskSpaceMonitor::new(&config.data_dir, config.storage.disk_reserve);
         Self {
             commit,
             config,
@@ -98,22 +98,25 @@ impl NodeShared {
             cluster,
             generation,
             disk,
-            life,
-            life_renewals: AtomicU32::new(0),
+            disk_epoch,
+            disk_epoch_updates: AtomicU32::new(0),
             clock,
             inboxes,
-            reach: Arc::default(),
+            reachability: Arc::default(),
             admission: Admission::default(),
-            walls: MemberWalls::default(),
-            purses: Purses { answers: Purse::new(ANSWER_BYTES_MAX), begun: Purse::new(BEGUN_BYTES_MAX) },
-            space,
-            renewal: Arc::default(),
-            disk_numbers: Arc::default(),
-            process: ProcessSample::default(),
-            http: HttpTally::default(),
-            objects: ObjectTally::default(),
+            peer_clocks: PeerClocks::default(),
+            budgets: SessionBudgets {
+                replies: MemoryBudget::new(REPLY_BYTES_MAX),
+                partial_frames: MemoryBudget::new(PARTIAL_FRAME_BYTES_MAX),
+            },
+            disk_space: space,
+            cert_reload: Arc::default(),
+            storage_stats: Arc::default(),
+            process: ProcessSampler::default(),
+            http: HttpCounters::default(),
+            objects: ObjectCounters::default(),
             view: RwLock::new(None),
-            charter: RwLock::new(None),
+            metadata: RwLock::new(None),
             verification: Mutex::new(Verification::Verified),
             access_keys: RwLock::default(),
             links: Mutex::default(),
@@ -126,18 +129,18 @@ impl NodeShared {
         self.view.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn adopt(&self, view: Arc<View>) {
+    pub(crate) fn set_view(&self, view: Arc<View>) {
         *self.view.write().unwrap_or_else(PoisonError::into_inner) = Some(view);
     }
 
     /// Who is a member and who is to own what; none while this node waits to be created.
-    pub(crate) fn charter(&self) -> Option<Arc<Charter>> {
-        self.charter.read().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
+        self.metadata.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The charter is on the disk: this node goes by it.
-    pub(crate) fn set_charter(&self, charter: Charter) {
-        *self.charter.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(charter));
+    pub(crate) fn set_metadata(&self, metadata: ClusterMetadata) {
+        *self.metadata.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(metadata));
     }
 
     /// Who may use the S3 door.
@@ -151,12 +154,12 @@ impl NodeShared {
     }
 
     /// Has all shards go by a view that follows the present one.
-    pub(crate) fn change_view(&self, change: impl FnOnce(&View) -> View) {
+    pub(crate) fn update_view(&self, change: impl FnOnce(&View) -> View) {
         let Some(view) = self.view() else { return };
         let next = Arc::new(change(&view));
-        self.adopt(next.clone());
+        self.set_view(next.clone());
         for inbox in &self.inboxes {
-            inbox.push(Input::View(next.clone()));
+            inbox.push(ShardInput::View(next.clone()));
         }
     }
 
@@ -168,27 +171,27 @@ impl NodeShared {
     pub(crate) fn set_verification(&self, verification: Verification) {
         *self.verification.lock().unwrap_or_else(PoisonError::into_inner) = verification;
         for inbox in &self.inboxes {
-            inbox.push(Input::Unverified(verification != Verification::Verified));
+            inbox.push(ShardInput::Unverified(verification != Verification::Verified));
         }
     }
 
     /// Has the shards account for requests that take this long.
-    pub(crate) fn account_for_slow(&self, threshold: Option<Duration>) {
+    pub(crate) fn set_slow_log_threshold(&self, threshold: Option<Duration>) {
         for inbox in &self.inboxes {
-            inbox.push(Input::SlowRequests(threshold));
+            inbox.push(ShardInput::SlowLogThreshold(threshold));
         }
     }
 
     /// Measures the disk, and tells the shards what they do not know: there are none before the node is a member, and
     /// with plenty of room they need no numbers.
-    pub(crate) fn look_at_disk(&self) {
-        let (before, _) = self.space.seen();
-        let (room, space) = self.space.look();
-        if self.view().is_none() || (room, before) == (Room::Plenty, Room::Plenty) {
+    pub(crate) fn poll_disk_space(&self) {
+        let (before, _) = self.disk_space.last();
+        let (level, space) = self.disk_space.measure();
+        if self.view().is_none() || (level, before) == (DiskLevel::Plenty, DiskLevel::Plenty) {
             return;
         }
         for inbox in &self.inboxes {
-            inbox.push(Input::Room(room, space));
+            inbox.push(ShardInput::DiskLevel(level, space));
         }
     }
 
@@ -208,28 +211,28 @@ impl NodeShared {
     }
 
     /// A node is no member any more: it is not looked for.
-    pub(crate) fn end_links(&self, is_member: impl Fn(NodeId) -> bool) {
+    pub(crate) fn retain_links(&self, is_member: impl Fn(NodeId) -> bool) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::make_mut(&mut links).retain(|node, link| {
-            let stays = is_member(*node);
-            if !stays {
+            let keep = is_member(*node);
+            if !keep {
                 link.stop();
             }
-            stays
+            keep
         });
     }
 
     /// A member greeted this node, so it can be greeted now: the way there need not wait for what it waits for, nor go
     /// on with a process that is gone.
-    pub(crate) fn greeted_by(&self, peer: &Peer) {
+    pub(crate) fn on_peer_connected(&self, peer: &Peer) {
         let link = peer.node().and_then(|node| self.links().get(&node).cloned());
         if let Some(link) = link {
-            link.greeted(peer.hello().process_id());
+            link.on_inbound_session(peer.hello().process_id());
         }
     }
 
     /// The members begin to talk about each other. Only the first call counts.
-    pub(crate) fn begin_gossip(&self, gossip: Gossip) {
+    pub(crate) fn set_gossip(&self, gossip: Gossip) {
         if self.gossip.set(gossip).is_err() {
             tracing::debug!("the members talk about each other already");
         }
@@ -256,7 +259,7 @@ impl NodeShared {
             node: Some(self.node),
             generation: self.generation,
             disk: self.disk,
-            process: self.life,
+            process: self.disk_epoch,
             shard_ports: (0..self.config.shards).map(port).collect(),
             layouts,
             features: Hello::LAYOUTS | Hello::MOVES | Hello::TABLES | Hello::ACCESS_KEYS,
@@ -264,27 +267,32 @@ impl NodeShared {
     }
 
     /// Asks a shard of this node, as a client would over QUIC.
-    pub(crate) async fn ask(&self, who: &Visitor, question: (Kind, Bytes), budget: Duration) -> Result<Frame, Failure> {
-        let ticket = self.admission.of_visitor(who).admit(question.1.len())?;
-        self.ask_with(ticket, question, budget, |header| header).await
+    pub(crate) async fn call(
+        &self,
+        client: &ClientIdentity,
+        request: (Kind, Bytes),
+        timeout: Duration,
+    ) -> Result<Frame, Failure> {
+        let ticket = self.admission.for_http_client(client).admit(request.1.len())?;
+        self.call_with(ticket, request, timeout, |header| header).await
     }
 
     /// The same for a data model that has its ticket. It may write to its own tables.
-    pub(crate) async fn ask_as_model(
+    pub(crate) async fn call_as_model(
         &self,
         ticket: Ticket,
-        question: (Kind, Bytes),
-        budget: Duration,
+        request: (Kind, Bytes),
+        timeout: Duration,
     ) -> Result<Frame, Failure> {
-        self.ask_with(ticket, question, budget, Header::as_by_model).await
+        self.call_with(ticket, request, timeout, Header::as_model_write).await
     }
 
-    async fn ask_with(
+    async fn call_with(
         &self,
         ticket: Ticket,
         (kind, body): (Kind, Bytes),
-        budget: Duration,
-        mark: fn(Header) -> Header,
+        timeout: Duration,
+        map_header: fn(Header) -> Header,
     ) -> Result<Frame, Failure> {
         let view = self.view().ok_or_else(|| {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
@@ -292,34 +300,34 @@ impl NodeShared {
         })?;
         let shard = shard_of(&view, kind, &body, self.inboxes.len());
         let inbox = self.inboxes.get(shard).or(self.inboxes.first()).expect("a node has at least one shard");
-        let budget_ms = u32::try_from(budget.as_millis()).unwrap_or(u32::MAX).max(1);
-        let frame = Frame::new(mark(Header::new(kind, 0, budget_ms, view.layout.id())), body);
-        let (answer, answered) = oneshot::channel();
-        let (reply_to, arrived) = (ReplyTo::Door(answer, ticket), self.clock.now().instant);
-        inbox.push(Input::Request { reply_to, frame, arrived });
-        match tokio::time::timeout(budget + SLACK, answered).await {
+        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
+        let frame = Frame::new(map_header(Header::new(kind, 0, timeout_ms, view.layout.id())), body);
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let (reply_to, arrived) = (ReplyTo::Local(reply_tx, ticket), self.clock.now().instant);
+        inbox.push(ShardInput::Request { reply_to, frame, arrived });
+        match tokio::time::timeout(timeout + TIMEOUT_SLACK, reply_rx).await {
             Ok(Ok(frame)) => Ok(frame),
             Ok(Err(_)) => Err(Failure::new(FailureCode::Stopping, "this node is stopping; ask another one")),
             Err(_) => Err(Failure::new(
                 FailureCode::TimedOut,
-                format!("the shard did not answer in {} ms; a write may still surface", budget.as_millis()),
+                format!("the shard did not answer in {} ms; a write may still surface", timeout.as_millis()),
             )),
         }
     }
 
     /// Requests, and answers to them, that there was no room for.
-    pub(crate) fn refused(&self) -> u64 {
-        let purses = self.purses.answers.refused() + self.purses.begun.refused();
-        self.admission.refused() + purses + self.http.refused().load(Ordering::Relaxed)
+    pub(crate) fn rejected(&self) -> u64 {
+        let budgets = self.budgets.replies.rejected() + self.budgets.partial_frames.rejected();
+        self.admission.rejected() + budgets + self.http.rejected().load(Ordering::Relaxed)
     }
 
     /// What the shards say about themselves now; one that does not answer within a second is left out.
     pub(crate) async fn reports(&self) -> Vec<ShardReport> {
         let mut reports = Vec::with_capacity(self.inboxes.len());
         for inbox in &self.inboxes {
-            let (tell, told) = oneshot::channel();
-            inbox.push(Input::Report(tell));
-            if let Ok(Ok(report)) = tokio::time::timeout(Duration::from_secs(1), told).await {
+            let (reply_tx, reply_rx) = oneshot::channel();
+            inbox.push(ShardInput::Report(reply_tx));
+            if let Ok(Ok(report)) = tokio::time::timeout(Duration::from_secs(1), reply_rx).await {
                 reports.push(report);
             }
         }
@@ -329,11 +337,11 @@ impl NodeShared {
     /// How this node sees itself.
     pub(crate) fn status(&self) -> NodeStatus {
         let view = self.view();
-        let (room, space) = self.space.seen();
-        let copies = self.copies();
+        let (level, space) = self.disk_space.last();
+        let summary = self.replica_summary();
         // Before the shards say anything, what the layout gives it.
         let planned = || view.as_ref().map_or(0, |view| view.layout.owned_by(self.node).count());
-        let partitions = copies.partitions.unwrap_or_else(planned);
+        let partitions = summary.partitions.unwrap_or_else(planned);
         NodeStatus {
             node: self.node,
             name: self.config.name.clone(),
@@ -346,15 +354,15 @@ impl NodeShared {
             shards: self.config.shards,
             durability: self.config.durability.as_str().to_owned(),
             unverified: self.verification() != Verification::Verified,
-            room: room.as_str().to_owned(),
+            disk_level: level.as_str().to_owned(),
             disk_free: space.free,
             disk_reserve: space.reserve,
-            stored_bytes: self.disk_numbers.item_bytes(),
-            hints: copies.hints,
-            hint_bytes: copies.hint_bytes,
-            in_sync_ms: copies.in_sync.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-            never_in_sync: copies.never_in_sync,
-            clock_error_ms: self.walls.error(self.clock.now()),
+            stored_bytes: self.storage_stats.item_bytes(),
+            hints: summary.hints,
+            hint_bytes: summary.hint_bytes,
+            in_sync_ms: summary.in_sync.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            never_in_sync: summary.never_in_sync,
+            clock_error_ms: self.peer_clocks.offset_ms(self.clock.now()),
             uptime_s: self.clock.uptime().as_secs(),
             generation: self.generation,
             peers: view.map(|view| self.peers(&view)).unwrap_or_default(),
@@ -362,58 +370,59 @@ impl NodeShared {
     }
 
     /// What the shards have pinned up: nobody is waited for.
-    fn pinned(&self) -> impl Iterator<Item = (u16, Arc<ShardReport>)> {
-        (0..).zip(&self.inboxes).filter_map(|(shard, inbox)| Some((shard, inbox.pinboard().newest()?)))
+    fn cached_reports(&self) -> impl Iterator<Item = (u16, Arc<ShardReport>)> {
+        (0..).zip(&self.inboxes).filter_map(|(shard, inbox)| Some((shard, inbox.status_cache().latest()?)))
     }
 
-    fn copies(&self) -> Copies {
+    fn replica_summary(&self) -> ReplicaSummary {
         let now = self.clock.instant();
-        let mut copies = Copies { in_sync: Some(Duration::ZERO), ..Copies::default() };
+        let mut summary = ReplicaSummary { in_sync: Some(Duration::ZERO), ..ReplicaSummary::default() };
         let (mut partitions, mut reports) = (0, 0);
-        for (_, report) in self.pinned() {
+        for (_, report) in self.cached_reports() {
             reports += 1;
             let (hints, hint_bytes) = report.hints;
-            copies.hints += hints;
-            copies.hint_bytes += hint_bytes;
+            summary.hints += hints;
+            summary.hint_bytes += hint_bytes;
             for (_, since) in &report.in_sync {
                 partitions += 1;
-                copies.never_in_sync += u32::from(since.is_none());
+                summary.never_in_sync += u32::from(since.is_none());
                 let age = since.map(|since| now.since(since));
-                copies.in_sync = copies.in_sync.zip(age).map(|(oldest, age)| oldest.max(age));
+                summary.in_sync = summary.in_sync.zip(age).map(|(oldest, age)| oldest.max(age));
             }
         }
-        copies.in_sync = copies.in_sync.filter(|_| partitions > 0);
-        copies.partitions = (reports == self.inboxes.len()).then_some(partitions);
-        copies
+        summary.in_sync = summary.in_sync.filter(|_| partitions > 0);
+        summary.partitions = (reports == self.inboxes.len()).then_some(partitions);
+        summary
     }
 
     /// What this node has of the partitions, and what moves here.
     pub(crate) fn moves(&self) -> NodeMoves {
         let layout = self.view().map(|view| view.layout.id()).unwrap_or_default();
-        let sizes: BTreeMap<_, _> = self.disk_numbers.numbers().partitions.into_iter().collect();
-        let mut copies = Vec::new();
-        for (_, report) in self.pinned() {
-            let mut moves: BTreeMap<_, _> = report.moves.iter().map(|of| (of.partition, of)).collect();
-            let held = report.in_sync.iter().map(|(partition, _)| *partition);
-            let all: std::collections::BTreeSet<_> = held.chain(moves.keys().copied()).collect();
-            copies.extend(all.into_iter().map(|partition| {
+        let sizes: BTreeMap<_, _> = self.storage_stats.snapshot().partitions.into_iter().collect();
+        let mut replicas = Vec::new();
+        for (_, report) in self.cached_reports() {
+            let mut moves: BTreeMap<_, _> =
+                report.moves.iter().map(|movement| (movement.partition, movement)).collect();
+            let local = report.in_sync.iter().map(|(partition, _)| *partition);
+            let all: std::collections::BTreeSet<_> = local.chain(moves.keys().copied()).collect();
+            replicas.extend(all.into_iter().map(|partition| {
                 let moving = moves.remove(&partition);
                 PartitionCopy {
                     partition,
                     bytes: sizes.get(&partition).copied().unwrap_or_default(),
-                    part: name_of_part(moving.map_or(Part::Owner, |of| of.part)).to_owned(),
-                    moves: moving.is_some(),
-                    waits_for: moving.map(|of| of.waits_for.clone()).unwrap_or_default(),
+                    role: role_name(moving.map_or(ReplicaRole::Owner, |movement| movement.role)).to_owned(),
+                    is_moving: moving.is_some(),
+                    waits_for: moving.map(|movement| movement.waits_for.clone()).unwrap_or_default(),
                 }
             }));
         }
-        copies.sort_by_key(|copy| copy.partition);
-        NodeMoves { layout, copies }
+        replicas.sort_by_key(|replica| replica.partition);
+        NodeMoves { layout, copies: replicas }
     }
 
     /// What the shards have counted.
-    pub(crate) fn counts(&self) -> NodeCounts {
-        NodeCounts { shards: self.pinned().map(|(shard, report)| report.counts(shard)).collect() }
+    pub(crate) fn counts(&self) -> NodeStatsReply {
+        NodeStatsReply { shards: self.cached_reports().map(|(shard, report)| report.counts(shard)).collect() }
     }
 
     fn peers(&self, view: &View) -> Vec<PeerStatus> {
@@ -421,9 +430,9 @@ impl NodeShared {
         let others = view.roster.members().iter().filter(|member| member.id != self.node);
         let status = |member: &quorate_protocol::ring::Member| {
             let link = links.get(&member.id).map(Link::status);
-            let controlled = link.as_ref().is_some_and(|link| link.up);
-            let connected = controlled && self.reach.is_whole(member.id, self.inboxes.len());
-            let error = match controlled {
+            let control_up = link.as_ref().is_some_and(|link| link.up);
+            let connected = control_up && self.reachability.is_fully_connected(member.id, self.inboxes.len());
+            let error = match control_up {
                 true => Some("the control link is up, the links of the shards are being made".to_owned()),
                 false => link.and_then(|link| link.last_error),
             };
@@ -433,10 +442,14 @@ impl NodeShared {
                 address: member.address,
                 connected,
                 error: match connected {
-                    true => self.gossip().and_then(|gossip| gossip.difference(member.id)),
+                    true => self.gossip().and_then(|gossip| gossip.describe_mismatch(member.id)),
                     false => error,
                 },
-                standing: self.gossip().and_then(|gossip| gossip.standing(member.id)).map_or("", name_of).to_owned(),
+                liveness: self
+                    .gossip()
+                    .and_then(|gossip| gossip.member_state(member.id))
+                    .map_or("", state_name)
+                    .to_owned(),
             }
         };
         others.map(status).collect()
@@ -445,7 +458,7 @@ impl NodeShared {
 
 /// How the copies of all shards are.
 #[derive(Debug, Default)]
-struct Copies {
+struct ReplicaSummary {
     hints: u64,
     hint_bytes: u64,
     /// How long ago all of them agreed with the other owners'; none while that is not known of all.
@@ -456,18 +469,18 @@ struct Copies {
 }
 
 /// What a node is to a partition, as people and scripts see it.
-pub(crate) const fn name_of_part(part: Part) -> &'static str {
-    match part {
-        Part::Owner => "owner",
-        Part::Joining => "joining",
-        Part::Guest => "guest",
-        Part::Leaving => "leaving",
-        Part::Stranger => "stranger",
+pub(crate) const fn role_name(role: ReplicaRole) -> &'static str {
+    match role {
+        ReplicaRole::Owner => "owner",
+        ReplicaRole::Joining => "joining",
+        ReplicaRole::Learner => "guest",
+        ReplicaRole::Leaving => "leaving",
+        ReplicaRole::NotOwner => "stranger",
     }
 }
 
 /// Beyond a request's own budget: the shard answers at its deadline, and this only catches one that does not.
-const SLACK: Duration = Duration::from_secs(1);
+const TIMEOUT_SLACK: Duration = Duration::from_secs(1);
 
 /// The shard that has the request's partition. A wrong guess is forwarded by the shard that gets it.
 fn shard_of(view: &View, kind: Kind, body: &Bytes, shards: usize) -> usize {

@@ -7,7 +7,7 @@
 //!   time, a peer that comes or goes -------+--> each machine in turn
 //! ```
 //!
-//! No machine knows another. All of them stand on the same [`Copies`], which knows none of them.
+//! No machine knows another. All of them stand on the same [`ShardContext`], which knows none of them.
 
 use bytes::Bytes;
 use quorate_protocol::replica::{HintPage, ItemKey, ItemPage, ReadError, ReadId};
@@ -15,145 +15,145 @@ use quorate_protocol::types::{Instant, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
 
-use crate::anti_entropy::Exchanges;
-use crate::env::{Correlation, Ground, Source, Ticket};
-use crate::expiry::Sweeping;
+use crate::anti_entropy::AntiEntropy;
+use crate::env::{Correlation, ShardEnv, Source, Ticket};
+use crate::expiry::Expirer;
 use crate::handoff::Handoff;
-use crate::local::{Copies, Holdings, LocalCopy, Note, Waiter};
-use crate::orphan_hints::Adoption;
+use crate::local::{LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
+use crate::orphan_hints::OrphanHintRecovery;
 use crate::reaping::{Confirms, Reaping};
-use crate::rebalance::Moving;
+use crate::rebalance::Rebalancer;
 use crate::repair;
-use crate::replica::{Comparing, Merging, Scans, Serving};
-use crate::requests::{Ranges, Renewal, Requests, Verb};
-use crate::transfer::Filling;
+use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans};
+use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter, Verb};
+use crate::transfer::PartitionTransfer;
 
 /// The machines.
 #[derive(Debug)]
-pub(crate) struct Machines {
-    pub(crate) requests: Requests,
-    pub(crate) ranges: Ranges,
-    serving: Serving,
-    merging: Merging,
+pub(crate) struct Dispatcher {
+    pub(crate) requests: RequestCoordinator,
+    pub(crate) ranges: RangeCoordinator,
+    replica_reads: ReplicaReader,
+    replica_writes: ReplicaWriter,
     pub(crate) scans: Scans,
-    comparing: Comparing,
-    pub(crate) exchanges: Exchanges,
-    filling: Filling,
+    anti_entropy_server: AntiEntropyServer,
+    pub(crate) anti_entropy: AntiEntropy,
+    transfer: PartitionTransfer,
     pub(crate) reaping: Reaping,
     confirms: Confirms,
-    pub(crate) sweeping: Sweeping,
+    pub(crate) expirer: Expirer,
     handoff: Handoff,
-    adoption: Adoption,
-    pub(crate) moving: Moving,
+    orphan_hints: OrphanHintRecovery,
+    pub(crate) rebalancer: Rebalancer,
 }
 
-impl Machines {
-    pub(crate) fn new(ground: &mut Ground, held: &mut Holdings) -> Self {
+impl Dispatcher {
+    pub(crate) fn new(env: &mut ShardEnv, local: &mut LocalState) -> Self {
         Self {
-            requests: Requests::new(ground.config.shards),
-            ranges: Ranges::default(),
-            serving: Serving::default(),
-            merging: Merging::default(),
+            requests: RequestCoordinator::new(env.config.shards),
+            ranges: RangeCoordinator::default(),
+            replica_reads: ReplicaReader::default(),
+            replica_writes: ReplicaWriter::default(),
             scans: Scans::default(),
-            comparing: Comparing::default(),
-            exchanges: Exchanges::plan(ground, held),
-            filling: Filling::default(),
+            anti_entropy_server: AntiEntropyServer::default(),
+            anti_entropy: AntiEntropy::new(env, local),
+            transfer: PartitionTransfer::default(),
             reaping: Reaping::default(),
             confirms: Confirms::default(),
-            sweeping: Sweeping::default(),
+            expirer: Expirer::default(),
             handoff: Handoff::default(),
-            adoption: Adoption::default(),
-            moving: Moving::default(),
+            orphan_hints: OrphanHintRecovery::default(),
+            rebalancer: Rebalancer::default(),
         }
     }
 
     /// Tells each machine what others have to tell it.
-    pub(crate) fn take_notes(&mut self, copies: &mut Copies<'_>) {
-        self.requests.stand_in_for_owners(copies);
-        while !copies.held.notes.is_empty() {
-            for note in std::mem::take(&mut copies.held.notes) {
-                self.take_note(copies, note);
+    pub(crate) fn process_events(&mut self, cx: &mut ShardContext<'_>) {
+        self.requests.coordinate_undelivered(cx);
+        while !cx.local.events.is_empty() {
+            for event in std::mem::take(&mut cx.local.events) {
+                self.handle_event(cx, event);
             }
-            self.requests.stand_in_for_owners(copies);
+            self.requests.coordinate_undelivered(cx);
         }
     }
 
-    fn take_note(&mut self, copies: &mut Copies<'_>, note: Note) {
-        match note {
-            Note::Disturbed(pair) => self.exchanges.disturb(copies.now, pair),
-            Note::Elsewhere { source, frame, partition } => {
+    fn handle_event(&mut self, cx: &mut ShardContext<'_>, event: ShardEvent) {
+        match event {
+            ShardEvent::ExchangeNeeded(pair) => self.anti_entropy.schedule_soon(cx.now, pair),
+            ShardEvent::ForwardToOwner { source, frame, partition } => {
                 let correlation = frame.header.correlation;
-                let begun = self.requests.begin_relay(copies, source, frame, (partition, Strictness::Strict));
-                if let Err(failure) = begun {
-                    copies.ground.reply_failure(source, correlation, &failure);
+                let forwarded = self.requests.forward(cx, source, frame, (partition, Strictness::Strict));
+                if let Err(failure) = forwarded {
+                    cx.env.reply_failure(source, correlation, &failure);
                 }
             }
-            Note::Moved(partition) => {
-                self.exchanges.handle_moved(copies, partition);
-                self.filling.handle_moved(copies.now.instant, partition);
-                self.reaping.handle_moved(copies, partition);
-                self.begin_again(copies, partition);
+            ShardEvent::OwnershipChanged(partition) => {
+                self.anti_entropy.handle_ownership_change(cx, partition);
+                self.transfer.handle_ownership_change(cx.now.instant, partition);
+                self.reaping.handle_ownership_change(cx, partition);
+                self.restart_requests(cx, partition);
             }
-            Note::Again(partition) => self.begin_again(copies, partition),
-            Note::Agreed { pair, outcome, with_doubtful } => {
+            ShardEvent::PeerConfigUpdated(partition) => self.restart_requests(cx, partition),
+            ShardEvent::ExchangeCompleted { pair, outcome, peer_unverified } => {
                 // What this node has and others call obsolete is looked at before anybody believes it again.
-                if !self.reaping.has_refused(copies.held, pair.partition) {
-                    self.exchanges.believe(copies, pair, outcome, with_doubtful);
+                if !self.reaping.has_refused(cx.local, pair.partition) {
+                    self.anti_entropy.handle_completed(cx, pair, outcome, peer_unverified);
                 }
             }
         }
     }
 
     /// Requests of a partition are asked under its present name.
-    fn begin_again(&mut self, copies: &mut Copies<'_>, partition: PartitionId) {
-        Renewal(&mut self.requests).begin_again(copies, partition);
-        self.ranges.begin_again(copies, partition);
-        self.scans.begin_again(copies, partition);
+    fn restart_requests(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
+        RequestRestarter(&mut self.requests).restart_partition(cx, partition);
+        self.ranges.restart_partition(cx, partition);
+        self.scans.restart(cx, partition);
     }
 
     /// Takes a frame in which somebody asks something of this node.
-    pub(crate) fn handle_request(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) {
+    pub(crate) fn handle_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) {
         let header = frame.header;
-        let outcome = match copies.ground.refuse_expired(copies.now, source, &header) {
-            Ok(()) => self.accept(copies, source, frame),
+        let outcome = match cx.env.check_deadline(cx.now, source, &header) {
+            Ok(()) => self.accept(cx, source, frame),
             Err(failure) => {
-                self.requests.ledger.slow.note_expired(copies, source, &frame, failure.code);
+                self.requests.replicator.slow_log.record_expired(cx, source, &frame, failure.code);
                 Err(failure)
             }
         };
         if let Err(failure) = outcome {
-            if let Some(verb) = Kind::from_u8(header.kind).and_then(Verb::of) {
-                self.requests.ledger.measures.failed(verb, failure.code);
+            if let Some(verb) = Kind::from_u8(header.kind).and_then(Verb::from_kind) {
+                self.requests.replicator.stats.record_failure(verb, failure.code);
             }
-            copies.ground.reply_failure(source, header.correlation, &failure);
+            cx.env.reply_failure(source, header.correlation, &failure);
         }
     }
 
-    fn accept(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
+    fn accept(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
         match frame.kind() {
             Some(Kind::Ping) => {
-                let pong = copies.ground.answer(Kind::Pong, frame.header.correlation);
-                copies.ground.reply(source, Frame::new(pong, Bytes::new()).to_bytes());
+                let pong = cx.env.response_header(Kind::Pong, frame.header.correlation);
+                cx.env.reply(source, Frame::new(pong, Bytes::new()).to_bytes());
                 Ok(())
             }
-            Some(Kind::Get) => self.requests.accept_get(copies, source, frame),
-            Some(Kind::Put) => self.requests.accept_put(copies, source, frame),
-            Some(Kind::Range) => self.ranges.accept(copies, source, frame),
-            Some(Kind::Stretch) => self.ranges.accept_stretch(copies, source, frame),
-            Some(Kind::Scan) => self.scans.accept(copies, source, frame),
-            Some(Kind::Inspect) => self.serving.accept_inspect(copies, source, frame),
-            Some(Kind::Read) => self.serving.accept_read(copies, source, frame),
-            Some(Kind::Consult) => self.serving.accept_consult(copies, source, frame),
-            Some(Kind::Merge | Kind::Repeat) => self.merging.accept_merge(copies, source, frame),
-            Some(Kind::Hint) => self.merging.accept_hint(copies, source, frame),
-            Some(Kind::Compare) => Comparing::accept_compare(copies, source, frame),
-            Some(Kind::Keys) => self.comparing.accept_keys(copies, source, frame),
-            Some(Kind::Page) => self.comparing.accept_page(copies, source, frame),
-            Some(Kind::Settle) => Comparing::accept_settle(copies, source, frame),
-            Some(Kind::Confirm) => self.confirms.accept_confirm(copies, source, frame),
-            Some(Kind::Reap) => self.confirms.accept_reap(copies, source, frame),
-            Some(Kind::Hold) => self.moving.accept_hold(copies, source, frame),
-            Some(Kind::Log) => Moving::accept_log(copies, source, frame),
+            Some(Kind::Get) => self.requests.handle_get(cx, source, frame),
+            Some(Kind::Put) => self.requests.handle_put(cx, source, frame),
+            Some(Kind::Range) => self.ranges.handle_range(cx, source, frame),
+            Some(Kind::Stretch) => self.ranges.handle_digest_request(cx, source, frame),
+            Some(Kind::Scan) => self.scans.accept(cx, source, frame),
+            Some(Kind::Inspect) => self.replica_reads.accept_inspect(cx, source, frame),
+            Some(Kind::Read) => self.replica_reads.accept_read(cx, source, frame),
+            Some(Kind::Consult) => self.replica_reads.accept_pre_read(cx, source, frame),
+            Some(Kind::Merge | Kind::Repeat) => self.replica_writes.accept_merge(cx, source, frame),
+            Some(Kind::Hint) => self.replica_writes.accept_hint(cx, source, frame),
+            Some(Kind::Compare) => AntiEntropyServer::accept_compare(cx, source, frame),
+            Some(Kind::Keys) => self.anti_entropy_server.accept_keys(cx, source, frame),
+            Some(Kind::Page) => self.anti_entropy_server.accept_page(cx, source, frame),
+            Some(Kind::Settle) => AntiEntropyServer::accept_settle(cx, source, frame),
+            Some(Kind::Confirm) => self.confirms.accept_confirm(cx, source, frame),
+            Some(Kind::Reap) => self.confirms.accept_reap(cx, source, frame),
+            Some(Kind::Hold) => self.rebalancer.accept_config(cx, source, frame),
+            Some(Kind::Log) => Rebalancer::accept_log(cx, source, frame),
             _ => Err(Failure::new(
                 FailureCode::Unsupported,
                 format!("a frame of kind {} is no request to a shard", frame.header.kind),
@@ -162,164 +162,170 @@ impl Machines {
     }
 
     /// Takes a peer's answer to something that this shard asked.
-    pub(crate) fn handle_answer(&mut self, copies: &mut Copies<'_>, peer: PeerIndex, frame: Frame) {
-        copies.ground.peers.heard(peer, copies.now.instant);
+    pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
+        cx.env.peers.record_response(peer, cx.now.instant);
         if frame.kind() == Some(Kind::Held) {
-            self.moving.handle_held(copies, peer, &frame);
+            self.rebalancer.handle_config_reply(cx, peer, &frame);
         }
-        match Correlation::of(frame.header.correlation) {
-            Correlation::Operation(_) | Correlation::Relay(_) => self.requests.handle_answer(copies, peer, frame),
-            Correlation::Range(number) => self.ranges.handle_answer(copies, peer, number, Some(&frame)),
-            Correlation::Scan(number) => self.scans.handle_answer(copies.ground, peer, number, Some(&frame)),
-            Correlation::Question(question) => self.handle_question(copies, peer, question, Some(&frame)),
-            Correlation::Errand(errand) => self.handoff.handle_answer(copies, peer, errand, &frame),
+        match Correlation::decode(frame.header.correlation) {
+            Correlation::Operation(_) | Correlation::Forward(_) => self.requests.handle_reply(cx, peer, frame),
+            Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, Some(&frame)),
+            Correlation::Scan(id) => self.scans.handle_response(cx.env, peer, id, Some(&frame)),
+            Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, Some(&frame)),
+            Correlation::Handoff(delivery_id) => self.handoff.handle_response(cx, peer, delivery_id, &frame),
         }
     }
 
     /// A frame to a peer could not be handed over: unknown, at once.
-    pub(crate) fn handle_send_failed(&mut self, copies: &mut Copies<'_>, peer: PeerIndex, correlation: u64) {
-        match Correlation::of(correlation) {
-            Correlation::Operation(id) | Correlation::Relay(id) => self.requests.handle_failure(copies, peer, id),
-            Correlation::Range(number) => self.ranges.handle_answer(copies, peer, number, None),
-            Correlation::Scan(number) => self.scans.handle_answer(copies.ground, peer, number, None),
-            Correlation::Question(question) => self.handle_question(copies, peer, question, None),
-            Correlation::Errand(_) => Handoff::handle_failure(copies, peer),
+    pub(crate) fn handle_send_failed(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, correlation: u64) {
+        match Correlation::decode(correlation) {
+            Correlation::Operation(id) | Correlation::Forward(id) => self.requests.handle_peer_failure(cx, peer, id),
+            Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, None),
+            Correlation::Scan(id) => self.scans.handle_response(cx.env, peer, id, None),
+            Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, None),
+            Correlation::Handoff(_) => Handoff::handle_failure(cx, peer),
         }
     }
 
     /// Another owner said what was asked of it in the background, or cannot be asked.
-    fn handle_question(&mut self, copies: &mut Copies<'_>, peer: PeerIndex, question: u64, frame: Option<&Frame>) {
-        if copies.held.damages.has_asked(question) {
-            repair::handle_answer(copies, peer, question, frame);
-        } else if self.reaping.has_asked(question) {
-            self.reaping.handle_answer(copies, peer, question, frame);
-        } else if self.moving.has_asked(question) {
-            self.moving.handle_log(copies, question, frame);
-        } else if self.filling.has_asked(question) {
-            self.filling.handle_answer(copies, question, frame);
+    fn handle_rpc_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
+        if cx.local.corrupt.has_rpc(rpc_id) {
+            repair::handle_response(cx, peer, rpc_id, frame);
+        } else if self.reaping.has_rpc(rpc_id) {
+            self.reaping.handle_response(cx, peer, rpc_id, frame);
+        } else if self.rebalancer.has_rpc(rpc_id) {
+            self.rebalancer.handle_log_reply(cx, rpc_id, frame);
+        } else if self.transfer.has_rpc(rpc_id) {
+            self.transfer.handle_response(cx, rpc_id, frame);
         } else {
-            self.exchanges.handle_answer(copies, question, frame);
+            self.anti_entropy.handle_response(cx, rpc_id, frame);
         }
     }
 
     /// A peer can be reached again, or not any more.
-    pub(crate) fn handle_peer(&mut self, copies: &mut Copies<'_>, peer: PeerIndex) {
-        let up = copies.ground.peers.is_up(peer);
-        Handoff::handle_peer(copies, peer, up);
-        self.moving.handle_peer(copies, peer, up);
-        self.exchanges.handle_peer(copies, peer, up);
-        self.take_notes(copies);
-        self.reaping.handle_peer(copies, peer, up);
+    pub(crate) fn handle_peer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
+        let up = cx.env.peers.is_up(peer);
+        Handoff::handle_peer(cx, peer, up);
+        self.rebalancer.handle_peer(cx, peer, up);
+        self.anti_entropy.handle_peer(cx, peer, up);
+        self.process_events(cx);
+        self.reaping.handle_peer(cx, peer, up);
         if !up {
-            self.filling.handle_loss(copies.now.instant, peer);
-            self.requests.handle_loss(copies, peer);
+            self.transfer.handle_peer_down(cx.now.instant, peer);
+            self.requests.handle_peer_down(cx, peer);
         }
     }
 
     /// When some machine wants to act.
-    pub(crate) fn next_wake(&mut self, ground: &Ground, held: &Holdings) -> Option<Instant> {
-        let requests = self.requests.ledger.operations.next_timer().into_iter().chain(self.ranges.next_wake());
-        let hints = Handoff::next_wake(ground, held).into_iter().chain(self.adoption.next_wake(held));
-        let background = self.exchanges.next_wake().into_iter().chain(self.reaping.next_wake(ground, held));
-        let background = background.chain(Sweeping::next_wake(ground, held));
-        let moves = self.moving.next_wake().into_iter().chain(self.filling.next_wake(held));
-        let moves = moves.chain(self.comparing.next_wake());
+    pub(crate) fn next_wake(&mut self, env: &ShardEnv, local: &LocalState) -> Option<Instant> {
+        let requests = self.requests.replicator.in_flight.next_timer().into_iter().chain(self.ranges.next_wake());
+        let hints = Handoff::next_wake(env, local).into_iter().chain(self.orphan_hints.next_wake(local));
+        let background = self.anti_entropy.next_wake().into_iter().chain(self.reaping.next_wake(env, local));
+        let background = background.chain(Expirer::next_wake(env, local));
+        let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
+        let moves = moves.chain(self.anti_entropy_server.next_wake());
         requests.chain(self.scans.next_wake()).chain(hints).chain(background).chain(moves).min()
     }
 
     /// Lets every machine do what is due.
-    pub(crate) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
-        self.requests.handle_tick(copies);
-        self.ranges.handle_tick(copies);
-        self.scans.handle_tick(copies.ground, copies.now.instant);
-        self.adoption.handle_tick(copies);
-        self.handoff.handle_tick(copies);
-        self.moving.handle_tick(copies);
-        self.filling.handle_tick(copies);
-        self.comparing.handle_tick(copies);
-        self.take_notes(copies);
-        if self.exchanges.is_due(copies.now) {
-            copies.held.damages.expire(copies.now);
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        self.requests.handle_tick(cx);
+        self.ranges.handle_tick(cx);
+        self.scans.handle_tick(cx.env, cx.now.instant);
+        self.orphan_hints.handle_tick(cx);
+        self.handoff.handle_tick(cx);
+        self.rebalancer.handle_tick(cx);
+        self.transfer.handle_tick(cx);
+        self.anti_entropy_server.handle_tick(cx);
+        self.process_events(cx);
+        if self.anti_entropy.is_due(cx.now) {
+            cx.local.corrupt.expire(cx.now);
             self.reaping.forget_asked();
-            self.exchanges.handle_tick(copies);
-            self.take_notes(copies);
+            self.anti_entropy.handle_tick(cx);
+            self.process_events(cx);
         }
-        self.reaping.handle_tick(copies);
-        self.sweeping.handle_tick(copies);
-        self.take_notes(copies);
+        self.reaping.handle_tick(cx);
+        self.expirer.handle_tick(cx);
+        self.process_events(cx);
     }
 
-    /// Takes the result of a read that was `Pending`, and lets everything that waited for it go on, in order.
+    /// Takes the result of a read that was `PendingTransfer`, and lets everything that waited for it go on, in order.
     pub(crate) fn handle_read(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         id: ReadId,
         result: Result<Option<Bytes>, ReadError>,
     ) {
-        let Some(mut late) = copies.finish_read(id, result) else { return };
-        for ticket in std::mem::take(&mut late.tickets) {
-            if let Some(copy) = copies.renew(&late, ticket) {
-                self.handle_copy(copies, (late.partition, &late.key), ticket, copy);
-                self.take_notes(copies);
+        let Some(mut read) = cx.finish_read(id, result) else { return };
+        for ticket in std::mem::take(&mut read.tickets) {
+            if let Some(copy) = cx.copy_for_waiter(&read, ticket) {
+                self.handle_local_read(cx, (read.partition, &read.key), ticket, copy);
+                self.process_events(cx);
             }
         }
     }
 
     /// Gives a copy that was read late to the one who asked for it.
-    fn handle_copy(&mut self, copies: &mut Copies<'_>, at: (PartitionId, &ItemKey), ticket: Ticket, copy: LocalCopy) {
+    fn handle_local_read(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        item: (PartitionId, &ItemKey),
+        ticket: Ticket,
+        copy: LocalCopy,
+    ) {
         match ticket {
-            Ticket::Operation(_) | Ticket::Moving(_) => {}
-            Ticket::Request(number) => self.requests.handle_copy(copies, at, number, copy),
-            Ticket::RequestHint(number) => self.requests.handle_hint(copies, number, copy),
-            Ticket::Serving(number) => self.serving.handle_copy(copies, at, number, copy),
-            Ticket::Merging(number) => self.merging.handle_copy(copies, at, number, copy),
-            Ticket::ServingHint(number) => self.serving.handle_hint(copies, number, copy),
-            Ticket::Exchange(number) => self.exchanges.handle_copy(copies, at, number, copy),
-            Ticket::Filling(number) => self.filling.handle_copy(copies, at, number, copy),
-            Ticket::Reaping(number) => self.reaping.handle_copy(copies, at, number, copy),
-            Ticket::Confirming(number) => self.confirms.handle_copy(copies, at, number, copy),
-            Ticket::Adoption(number) => self.adoption.handle_copy(copies, at, number, copy),
-            Ticket::Sweeping => Sweeping::handle_copy(copies, at, copy),
-            Ticket::Restoring => repair::handle_copy(copies, at.1, &copy),
+            Ticket::Operation(_) | Ticket::Rebalance(_) => {}
+            Ticket::Request(id) => self.requests.handle_local_read(cx, item, id, copy),
+            Ticket::RequestHint(id) => self.requests.handle_hint_read(cx, id, copy),
+            Ticket::ReplicaRead(id) => self.replica_reads.handle_local_read(cx, item, id, copy),
+            Ticket::ReplicaWrite(id) => self.replica_writes.handle_local_read(cx, item, id, copy),
+            Ticket::ReplicaHint(id) => self.replica_reads.handle_hint_read(cx, id, copy),
+            Ticket::Exchange(id) => self.anti_entropy.handle_local_read(cx, item, id, copy),
+            Ticket::Transfer(id) => self.transfer.handle_local_read(cx, item, id, copy),
+            Ticket::Reaping(id) => self.reaping.handle_local_read(cx, item, id, copy),
+            Ticket::Confirming(id) => self.confirms.handle_local_read(cx, item, id, copy),
+            Ticket::OrphanHint(id) => self.orphan_hints.handle_local_read(cx, item, id, copy),
+            Ticket::Expiry => Expirer::handle_local_read(cx, item, copy),
+            Ticket::Repair => repair::handle_local_read(cx, item.1, &copy),
         }
     }
 
     /// Lets those go on who waited until something is committed, or fsynced.
-    pub(crate) fn release(&mut self, copies: &mut Copies<'_>, waiters: Vec<Waiter>) {
+    pub(crate) fn wake_waiters(&mut self, cx: &mut ShardContext<'_>, waiters: Vec<Waiter>) {
         for waiter in waiters {
             match waiter {
-                Waiter::Ticket(Ticket::Operation(id)) => self.requests.ledger.local_copy_stored(copies, id),
-                Waiter::Ticket(Ticket::Request(number)) => self.requests.handle_safe(copies, number),
-                Waiter::Ticket(Ticket::Reaping(round)) => self.reaping.handle_safe(copies, round),
-                Waiter::Ticket(Ticket::Moving(number)) => self.moving.handle_safe(copies, number),
+                Waiter::Ticket(Ticket::Operation(id)) => self.requests.replicator.on_local_write_stored(cx, id),
+                Waiter::Ticket(Ticket::Request(id)) => self.requests.handle_durable(cx, id),
+                Waiter::Ticket(Ticket::Reaping(round)) => self.reaping.handle_durable(cx, round),
+                Waiter::Ticket(Ticket::Rebalance(id)) => self.rebalancer.handle_durable(cx, id),
                 // Nobody else waits for that.
                 Waiter::Ticket(_) => {}
-                Waiter::Frame(output) => copies.ground.said.push(output),
-                Waiter::Compared(pair, name) => {
-                    copies.compared(pair);
-                    self.moving.handle_compared(copies, pair, name);
+                Waiter::Frame(output) => cx.env.outbox.push(output),
+                Waiter::Exchange(pair, config_id) => {
+                    cx.mark_compared(pair);
+                    self.rebalancer.handle_compared(cx, pair, config_id);
                 }
             }
-            self.take_notes(copies);
+            self.process_events(cx);
         }
     }
 
     /// Gives a page of hints to the one who asked for it.
-    pub(crate) fn handle_hints(&mut self, copies: &mut Copies<'_>, id: ReadId, page: Result<HintPage, ReadError>) {
-        match self.adoption.awaits_page(id) {
-            true => self.adoption.handle_page(copies, page),
-            false => self.handoff.handle_page(copies, id, page),
+    pub(crate) fn handle_hints(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<HintPage, ReadError>) {
+        match self.orphan_hints.awaits_page(id) {
+            true => self.orphan_hints.handle_page(cx, page),
+            false => self.handoff.handle_page(cx, id, page),
         }
     }
 
     /// Gives a page of items to the one who asked for it.
-    pub(crate) fn handle_items(&mut self, copies: &mut Copies<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
+    pub(crate) fn handle_items(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
         if self.reaping.scan.awaits_page(id) {
-            self.reaping.scan.handle_page(copies, page.ok());
-        } else if self.comparing.awaits_page(id) {
-            self.comparing.handle_page(copies, id, page);
+            self.reaping.scan.handle_page(cx, page.ok());
+        } else if self.anti_entropy_server.awaits_page(id) {
+            self.anti_entropy_server.handle_page(cx, id, page);
         } else {
-            self.exchanges.handle_page(copies, id, page);
+            self.anti_entropy.handle_page(cx, id, page);
         }
     }
 }

@@ -28,16 +28,16 @@
 use core::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::Pair;
-use quorate_protocol::membership::WallBounds;
+use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Address, Instant, PartitionId, WallTime};
-use quorate_protocol::version::{Context, Siblings, Version};
+use quorate_protocol::version::{CausalContext, Siblings, Version};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Kind, MergeRequest};
 
-use crate::env::{Broken, Correlation, Ground, Output, Ticket};
-use crate::local::{Copies, Held, Holdings, LocalCopy, Looked, Note};
+use crate::env::{Correlation, InjectedBug, Output, ShardEnv, Ticket};
+use crate::local::{LocalCopy, LocalRead, LocalState, ShardContext, ShardEvent, StoredItem};
 
 /// Items of one look: with their frames below a millisecond.
 const ITEMS_MAX: usize = 64;
@@ -50,104 +50,109 @@ const BUDGET_MS: u32 = 5_000;
 
 /// What is over, and not a tombstone yet.
 #[derive(Debug, Default)]
-pub(crate) struct Sweeping {
+pub(crate) struct Expirer {
     /// Where this node's wall clock has to be.
-    pub(crate) walls: WallBounds,
+    pub(crate) clock_bounds: ClockBounds,
 }
 
-impl Sweeping {
+impl Expirer {
     /// When something may be due.
-    pub(crate) fn next_wake(ground: &Ground, held: &Holdings) -> Option<Instant> {
-        held.lifetimes.next_wake().filter(|_| !ground.stopping)
+    pub(crate) fn next_wake(env: &ShardEnv, local: &LocalState) -> Option<Instant> {
+        local.expiry_queue.next_wake().filter(|_| !env.stopping)
     }
 
     /// Whether this node knows what time it is. By a clock that is ahead everything is over. Of one other member nobody
     /// can say which of the two clocks is wrong; where there are more, two have to have said what theirs show.
-    fn is_sure(&self, copies: &Copies<'_>) -> bool {
-        let error = Duration::from_millis(self.walls.error(copies.now.instant, copies.now.wall).unsigned_abs());
-        let told = self.walls != WallBounds::NONE || copies.ground.view.others().nth(1).is_none();
-        told && error <= copies.ground.config.skew_max
+    fn is_clock_trusted(&self, cx: &ShardContext<'_>) -> bool {
+        let error = Duration::from_millis(self.clock_bounds.error(cx.now.instant, cx.now.wall_time).unsigned_abs());
+        let has_bounds = self.clock_bounds != ClockBounds::NONE || cx.env.view.others().nth(1).is_none();
+        has_bounds && error <= cx.env.config.skew_max
     }
 
-    pub(crate) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
-        let now = copies.now;
-        let is_due = copies.held.lifetimes.next_wake().is_some_and(|wake| wake <= now.instant);
-        if copies.ground.stopping || !is_due {
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        let now = cx.now;
+        let is_due = cx.local.expiry_queue.next_wake().is_some_and(|wake| wake <= now.instant);
+        if cx.env.stopping || !is_due {
             return;
         }
-        if !self.is_sure(copies) {
-            return copies.held.lifetimes.rest(now, Duration::from_millis(AGAIN_MS));
+        if !self.is_clock_trusted(cx) {
+            return cx.local.expiry_queue.rest(now, Duration::from_millis(AGAIN_MS));
         }
-        while let Some(partition) = copies.held.lifetimes.take_missed(now.wall) {
-            copies.held.reapable.miss(partition);
+        while let Some(partition) = cx.local.expiry_queue.take_missed(now.wall_time) {
+            cx.local.reapable.miss(partition);
         }
-        for (partition, key) in copies.held.lifetimes.take(now.wall, ITEMS_MAX) {
-            let Some((_, address)) = key.parts().filter(|_| copies.held.partitions.contains_key(&partition)) else {
+        for (partition, key) in cx.local.expiry_queue.take(now.wall_time, ITEMS_MAX) {
+            let Some((_, address)) = key.parts().filter(|_| cx.local.partitions.contains_key(&partition)) else {
                 continue;
             };
             // Of what may be out of date here others know more.
-            if copies.doubts(partition) || copies.ground.has_to_catch_up(partition) || !copies.ground.owns(partition) {
-                Self::look_again(copies, partition, &key);
+            if cx.is_unverified(partition) || cx.env.is_catching_up(partition) || !cx.env.owns(partition) {
+                Self::retry_later(cx, partition, &key);
                 continue;
             }
-            match copies.look((partition, &key, &address), Ticket::Sweeping) {
-                Looked::Now(copy) => Self::handle_copy(copies, (partition, &key), copy),
-                Looked::Later => {}
-                Looked::Full => Self::look_again(copies, partition, &key),
+            match cx.read_local((partition, &key, &address), Ticket::Expiry) {
+                LocalRead::Ready(copy) => Self::handle_local_read(cx, (partition, &key), copy),
+                LocalRead::Pending => {}
+                LocalRead::QueueFull => Self::retry_later(cx, partition, &key),
             }
         }
-        let pause = copies.ground.throttle.pause(PAUSE);
-        copies.held.lifetimes.rest(now, pause);
+        let pause = cx.env.throttle.pause(PAUSE);
+        cx.local.expiry_queue.rest(now, pause);
     }
 
-    fn look_again(copies: &mut Copies<'_>, partition: PartitionId, key: &ItemKey) {
-        let at = WallTime::from_millis(copies.now.wall.as_millis().saturating_add(AGAIN_MS));
-        copies.held.lifetimes.note(copies.now, partition, key, Some(at));
+    fn retry_later(cx: &mut ShardContext<'_>, partition: PartitionId, key: &ItemKey) {
+        let at = WallTime::from_millis(cx.now.wall_time.as_millis().saturating_add(AGAIN_MS));
+        cx.local.expiry_queue.note(cx.now, partition, key, Some(at));
     }
 
     /// This node's copy of an item is at hand that has something to sweep.
-    pub(crate) fn handle_copy(copies: &mut Copies<'_>, (partition, key): (PartitionId, &ItemKey), copy: LocalCopy) {
+    pub(crate) fn handle_local_read(
+        cx: &mut ShardContext<'_>,
+        (partition, key): (PartitionId, &ItemKey),
+        copy: LocalCopy,
+    ) {
         let Some((_, address)) = key.parts() else { return };
-        let held = match copy {
-            Ok(Some(held)) => held,
+        let stored = match copy {
+            Ok(Some(stored)) => stored,
             Ok(None) => return,
-            Err(_) => return Self::look_again(copies, partition, key),
+            Err(_) => return Self::retry_later(cx, partition, key),
         };
-        let sure = copies.surely_past();
-        let over = held.item.versions().iter().filter(|version| !version.tombstone && version.expires_at.is_over(sure));
-        let over: Vec<Version> = over.cloned().collect();
-        if over.is_empty() {
-            return copies.note_lifetime(partition, key, &held.item);
+        let cutoff = cx.expiry_cutoff();
+        let expired =
+            stored.item.versions().iter().filter(|version| !version.tombstone && version.expires_at.is_expired(cutoff));
+        let expired: Vec<Version> = expired.cloned().collect();
+        if expired.is_empty() {
+            return cx.schedule_item_expiry(partition, key, &stored.item);
         }
-        let mut item = held.item.clone();
-        item.retire(|dot| over.iter().any(|version| version.dot == dot));
-        copies.ground.counters.swept += over.len() as u64;
-        if copies.ground.breaks(Broken::ExpireLocally) {
+        let mut item = stored.item.clone();
+        item.retire(|dot| expired.iter().any(|version| version.dot == dot));
+        cx.env.counters.values_expired += expired.len() as u64;
+        if cx.env.has_bug(InjectedBug::ExpireLocally) {
             let record = item.to_record();
-            return copies.store(partition, key, Some(&held), Held::new(item, record));
+            return cx.store(partition, key, Some(&stored), StoredItem::new(item, record));
         }
-        let policy = copies.ground.view.first_policy(address.table());
-        for version in over {
-            let dot = copies.mint(partition, &item);
-            item.put(&Context::default(), version.ended(dot, &address), policy);
+        let policy = cx.env.view.initial_policy(address.table());
+        for version in expired {
+            let dot = cx.mint(partition, &item);
+            item.put(&CausalContext::default(), version.ended(dot, &address), policy);
         }
-        let record = Self::send(copies, partition, &address, &item);
-        copies.store(partition, key, Some(&held), Held::new(item, record));
+        let record = Self::send(cx, partition, &address, &item);
+        cx.store(partition, key, Some(&stored), StoredItem::new(item, record));
     }
 
     /// Gives an item to the other owners. Returns its record.
-    fn send(copies: &mut Copies<'_>, partition: PartitionId, address: &Address, item: &Siblings) -> Bytes {
+    fn send(cx: &mut ShardContext<'_>, partition: PartitionId, address: &Address, item: &Siblings) -> Bytes {
         // Number 0: nobody waits for the answer.
-        let correlation = Correlation::errand(0);
-        let header = copies.ground.question(Kind::Merge, correlation, BUDGET_MS, partition);
-        let bytes = MergeRequest::frame_of(header, address, item);
-        for peer in copies.ground.other_owners(partition) {
-            match copies.ground.peers.is_up(PeerIndex::new(peer)) {
+        let correlation = Correlation::handoff(0);
+        let header = cx.env.request_header(Kind::Merge, correlation, BUDGET_MS, partition);
+        let bytes = MergeRequest::encode_frame(header, address, item);
+        for peer in cx.env.other_owners(partition) {
+            match cx.env.peers.is_up(PeerIndex::new(peer)) {
                 true => {
                     let (peer, bytes) = (PeerIndex::new(peer), bytes.clone());
-                    copies.ground.said.push(Output::Send { peer, partition, correlation, bytes });
+                    cx.env.outbox.push(Output::Send { peer, partition, correlation, bytes });
                 }
-                false => copies.held.notes.push(Note::Disturbed(Pair { partition, peer })),
+                false => cx.local.events.push(ShardEvent::ExchangeNeeded(ExchangePair { partition, peer })),
             }
         }
         bytes.slice(bytes.len() - item.record_bytes()..)

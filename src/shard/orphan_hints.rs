@@ -25,29 +25,32 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::replica::{HintPage, HintRange, ItemKey, ReadError, ReadId, open_copy};
+use quorate_protocol::replica::{HintPage, HintRange, ItemKey, ReadError, ReadId, decode_verified};
 use quorate_protocol::types::{Address, Instant, NodeId, PartitionId};
 
-use crate::env::{Questions, Ticket};
-use crate::local::{Copies, Held, Holdings, LocalCopy, Looked, PAGE_BYTES, PAGE_HINTS, Strays, Why, too_many};
+use crate::env::{Ticket, TicketTable};
+use crate::local::{
+    LocalCopy, LocalRead, LocalState, OrphanHints, OrphanReason, PAGE_BYTES, PAGE_HINTS, ShardContext, StoredItem,
+    latch_full_error,
+};
 
 /// Between two pages of hints that have no home.
-const PAUSE: Duration = Duration::from_millis(500);
+const PAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A hint whose home owns its partition no more, on its way to those who do.
 #[derive(Debug)]
-struct Orphan {
+struct HintRedirect {
     address: Address,
-    held: Held,
+    stored: StoredItem,
     /// Owners for whom it is not kept yet.
-    heirs: usize,
+    remaining: usize,
     /// For one of them it could not be: it stays, and is found again.
-    is_kept: bool,
+    failed: bool,
 }
 
 /// Where the search for hints without a home is.
 #[derive(Debug, Default)]
-struct Search {
+struct OrphanScan {
     cursor: Option<(NodeId, PartitionId, Option<ItemKey>)>,
     /// The page that is being read.
     page: Option<ReadId>,
@@ -56,67 +59,67 @@ struct Search {
     not_before: Instant,
 }
 
-impl Search {
+impl OrphanScan {
     /// When to look for more of them.
-    fn next_look(&self, strays: &Strays) -> Option<Instant> {
-        (!strays.is_empty() && self.page.is_none()).then_some(self.not_before)
+    fn next_wake(&self, orphans: &OrphanHints) -> Option<Instant> {
+        (!orphans.is_empty() && self.page.is_none()).then_some(self.not_before)
     }
 
     /// The stock that the search is at, or the next one; after the last comes the first.
-    fn next_stock(&mut self, strays: &Strays) -> Option<(NodeId, PartitionId, Option<ItemKey>)> {
-        let (home, partition, after) = self.cursor.take().unwrap_or((NodeId::new(0), PartitionId::new(0), None));
-        let found = strays.next_from(home, partition)?;
-        let after = after.filter(|_| found == (home, partition));
+    fn next_position(&mut self, orphans: &OrphanHints) -> Option<(NodeId, PartitionId, Option<ItemKey>)> {
+        let (target, partition, after) = self.cursor.take().unwrap_or((NodeId::new(0), PartitionId::new(0), None));
+        let found = orphans.next_from(target, partition)?;
+        let after = after.filter(|_| found == (target, partition));
         Some((found.0, found.1, after))
     }
 }
 
 /// Finds new homes for hints whose home is no member.
 #[derive(Debug, Default)]
-pub(crate) struct Adoption {
+pub(crate) struct OrphanHintRecovery {
     /// By their keys.
-    orphans: BTreeMap<ItemKey, Orphan>,
+    redirects: BTreeMap<ItemKey, HintRedirect>,
     /// Whose heir's copy is being read.
-    looks: Questions<ItemKey>,
-    search: Search,
+    reads: TicketTable<ItemKey>,
+    scan: OrphanScan,
 }
 
-impl Adoption {
+impl OrphanHintRecovery {
     /// When to look for more of them.
-    pub(crate) fn next_wake(&self, held: &Holdings) -> Option<Instant> {
-        self.search.next_look(&held.hints.strays)
+    pub(crate) fn next_wake(&self, local: &LocalState) -> Option<Instant> {
+        self.scan.next_wake(&local.hints.orphans)
     }
 
     /// Whether this is the page that is being read.
     pub(crate) fn awaits_page(&self, id: ReadId) -> bool {
-        self.search.page == Some(id)
+        self.scan.page == Some(id)
     }
 
     /// Has the next hints read whose home is no member.
-    pub(crate) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
-        if self.search.next_look(&copies.held.hints.strays).is_none_or(|at| at > copies.now.instant) {
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        if self.scan.next_wake(&cx.local.hints.orphans).is_none_or(|at| at > cx.now.instant) {
             return;
         }
-        let Some((home, partition, after)) = self.search.next_stock(&copies.held.hints.strays) else { return };
-        let id = copies.held.items.next_read();
+        let Some((target, partition, after)) = self.scan.next_position(&cx.local.hints.orphans) else { return };
+        let id = cx.local.items.next_read_id();
         // What this turn removes may be read as it was before.
-        self.search.removed = copies.held.items.unsettled_hints();
-        if self.orphans.is_empty() {
-            copies.held.hints.strays.forget_changes();
+        self.scan.removed = cx.local.items.uncommitted_hints();
+        if self.redirects.is_empty() {
+            cx.local.hints.orphans.clear_changes();
         }
-        self.search.page = Some(id);
-        self.search.cursor = Some((home, partition, after.clone()));
-        copies.storage.hints(id, HintRange { home, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES });
+        self.scan.page = Some(id);
+        self.scan.cursor = Some((target, partition, after.clone()));
+        cx.storage.list_hints(id, HintRange { target, partition, after, limit: PAGE_HINTS, bytes: PAGE_BYTES });
     }
 
     /// A page of them was read.
-    pub(crate) fn handle_page(&mut self, copies: &mut Copies<'_>, page: Result<HintPage, ReadError>) {
-        let search = &mut self.search;
-        search.page = None;
-        search.not_before = copies.now.instant.after(PAUSE);
-        copies.ground.counters.unreadable += u64::from(page.is_err());
+    pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, page: Result<HintPage, ReadError>) {
+        let scan = &mut self.scan;
+        scan.page = None;
+        scan.not_before = cx.now.instant.after(PAGE_INTERVAL);
+        cx.env.counters.unreadable += u64::from(page.is_err());
         let page = page.unwrap_or_default();
-        if let Some((_, partition, after)) = &mut search.cursor {
+        if let Some((_, partition, after)) = &mut scan.cursor {
             if let Some((last, _)) = page.hints.last().filter(|_| page.more) {
                 *after = Some(last.clone());
             } else {
@@ -126,103 +129,104 @@ impl Adoption {
         for (key, record) in page.hints {
             let Some((_, partition, item_key)) = key.hint_parts() else { continue };
             let Some((_, address)) = item_key.parts() else { continue };
-            if self.search.removed.contains(&key) || copies.held.hints.strays.has_changed(&key) {
+            if self.scan.removed.contains(&key) || cx.local.hints.orphans.has_changed(&key) {
                 continue;
             }
-            let Ok(item) = open_copy(&address, &record) else {
-                copies.set_hint_aside(&key, &record);
+            let Ok(item) = decode_verified(&address, &record) else {
+                cx.quarantine_hint(&key, &record);
                 continue;
             };
             // One that is on its way is seen to; and since the page was asked for its home may own the partition again.
-            if self.orphans.contains_key(&key) || !is_homeless(copies, &key) {
+            if self.redirects.contains_key(&key) || !is_orphaned(cx, &key) {
                 continue;
             }
-            let heirs = Self::heirs_of(copies, partition, &item_key);
-            if heirs.is_empty() {
+            let destinations = Self::destination_keys(cx, partition, &item_key);
+            if destinations.is_empty() {
                 continue;
             }
-            let held = Held::new(item, record);
-            let orphan = Orphan { address: address.clone(), held, heirs: heirs.len(), is_kept: false };
-            self.orphans.insert(key.clone(), orphan);
-            for heir in heirs {
-                match copies.look((partition, &heir, &address), Ticket::Adoption(self.looks.next())) {
-                    Looked::Now(copy) => self.adopt(copies, (partition, &heir), &key, copy),
-                    Looked::Later => self.looks.keep(key.clone()),
-                    Looked::Full => self.adopt(copies, (partition, &heir), &key, Err(too_many())),
+            let stored = StoredItem::new(item, record);
+            let redirect =
+                HintRedirect { address: address.clone(), stored, remaining: destinations.len(), failed: false };
+            self.redirects.insert(key.clone(), redirect);
+            for destination in destinations {
+                match cx.read_local((partition, &destination, &address), Ticket::OrphanHint(self.reads.next_id())) {
+                    LocalRead::Ready(copy) => self.redirect(cx, (partition, &destination), &key, copy),
+                    LocalRead::Pending => self.reads.insert(key.clone()),
+                    LocalRead::QueueFull => self.redirect(cx, (partition, &destination), &key, Err(latch_full_error())),
                 }
             }
         }
     }
 
     /// The copy was read that a hint without a home waits for.
-    pub(crate) fn handle_copy(
+    pub(crate) fn handle_local_read(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         (partition, key): (PartitionId, &ItemKey),
-        number: u64,
+        id: u64,
         copy: LocalCopy,
     ) {
-        if let Some(stray) = self.looks.take(number) {
-            self.adopt(copies, (partition, key), &stray, copy);
+        if let Some(orphan_key) = self.reads.remove(id) {
+            self.redirect(cx, (partition, key), &orphan_key, copy);
         }
     }
 
     /// Where a hint without a home goes: into this node's own copy, and to every other owner.
-    fn heirs_of(copies: &Copies<'_>, partition: PartitionId, item: &ItemKey) -> Vec<ItemKey> {
-        let me = copies.ground.view.me;
-        let heir = |owner: NodeId| if owner == me { item.clone() } else { item.hinted(owner, partition) };
-        copies.ground.owning_nodes(partition).map(heir).collect()
+    fn destination_keys(cx: &ShardContext<'_>, partition: PartitionId, item: &ItemKey) -> Vec<ItemKey> {
+        let me = cx.env.view.me;
+        let destination = |owner: NodeId| if owner == me { item.clone() } else { item.hint_key(owner, partition) };
+        cx.env.owner_nodes(partition).map(destination).collect()
     }
 
     /// What an heir has is at hand: the hint is joined into that. Kept for all of them it goes, in the same batch as
     /// the last of these or a later one. The bound of hints is not asked: they are here already.
-    fn adopt(
+    fn redirect(
         &mut self,
-        copies: &mut Copies<'_>,
-        (partition, heir): (PartitionId, &ItemKey),
-        stray: &ItemKey,
+        cx: &mut ShardContext<'_>,
+        (partition, destination): (PartitionId, &ItemKey),
+        orphan_key: &ItemKey,
         copy: LocalCopy,
     ) {
-        let Some(orphan) = self.orphans.get_mut(stray) else { return };
-        let is_given = give(copies, (partition, heir, &orphan.address), orphan.held.clone(), copy);
-        orphan.heirs -= 1;
-        orphan.is_kept |= !is_given;
-        if orphan.heirs > 0 {
+        let Some(redirect) = self.redirects.get_mut(orphan_key) else { return };
+        let merged = merge_into(cx, (partition, destination, &redirect.address), redirect.stored.clone(), copy);
+        redirect.remaining -= 1;
+        redirect.failed |= !merged;
+        if redirect.remaining > 0 {
             return;
         }
-        let Some(Orphan { held, is_kept, .. }) = self.orphans.remove(stray) else { return };
+        let Some(HintRedirect { stored, failed, .. }) = self.redirects.remove(orphan_key) else { return };
         // A write that began before others owned the partition may have been joined to it since: it is read again.
-        let has_changed = copies.held.hints.strays.has_changed(stray);
-        let is_over = !is_kept && !has_changed && is_homeless(copies, stray);
-        if is_over && self.search.removed.insert(stray.clone()) {
-            copies.ground.counters.hints_adopted += 1;
-            copies.held.hints.strays.tell(stray, Why::Homeless);
-            copies.remove_hint(stray, held.record.len());
+        let has_changed = cx.local.hints.orphans.has_changed(orphan_key);
+        let is_done = !failed && !has_changed && is_orphaned(cx, orphan_key);
+        if is_done && self.scan.removed.insert(orphan_key.clone()) {
+            cx.env.counters.hints_redirected += 1;
+            cx.local.hints.orphans.report(orphan_key, OrphanReason::TargetNotOwner);
+            cx.remove_hint(orphan_key, stored.record.len());
         }
     }
 }
 
 /// Whether a hint's home does not own its partition.
-fn is_homeless(copies: &Copies<'_>, hint: &ItemKey) -> bool {
-    hint.hint_parts().is_some_and(|(home, partition, _)| copies.ground.home_of(home, partition).is_none())
+fn is_orphaned(cx: &ShardContext<'_>, hint: &ItemKey) -> bool {
+    hint.hint_parts().is_some_and(|(target, partition, _)| cx.env.hint_target(target, partition).is_none())
 }
 
 /// Joins an item into what is here of it. False when there is no room, or that cannot be read, or the partition is
 /// not here any more.
-fn give(
-    copies: &mut Copies<'_>,
+fn merge_into(
+    cx: &mut ShardContext<'_>,
     (partition, key, address): (PartitionId, &ItemKey, &Address),
-    theirs: Held,
+    theirs: StoredItem,
     copy: LocalCopy,
 ) -> bool {
-    let is_here = key.is_hint() || copies.held.partitions.contains_key(&partition);
+    let is_here = key.is_hint() || cx.local.partitions.contains_key(&partition);
     let Some(ours) = copy.ok().filter(|_| is_here) else { return false };
-    let (theirs, _) = copies.without_obsolete((partition, key), ours.as_ref(), theirs);
-    let Some(joined) = copies.joined((partition, key, address), ours.as_ref(), theirs) else { return true };
-    let before = ours.as_ref().map_or(0, |held| held.record.len());
-    let has_room = copies.check_room_for_merge(before, joined.record.len()).is_ok();
-    if has_room {
-        copies.store(partition, key, ours.as_ref(), joined);
+    let (theirs, _) = cx.without_obsolete((partition, key), ours.as_ref(), theirs);
+    let Some(joined) = cx.joined((partition, key, address), ours.as_ref(), theirs) else { return true };
+    let before = ours.as_ref().map_or(0, |stored| stored.record.len());
+    let has_space = cx.check_space_for_merge(before, joined.record.len()).is_ok();
+    if has_space {
+        cx.store(partition, key, ours.as_ref(), joined);
     }
-    has_room
+    has_space
 }

@@ -17,32 +17,32 @@
 //! have been the only ones to have a write.
 
 use quorate_protocol::merkle::leaf_of;
-use quorate_protocol::replica::{ItemKey, Mutation, open_copy};
+use quorate_protocol::replica::{ItemKey, Mutation, decode_verified};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, ReadReply, ReadResult};
 
 use crate::env::Ticket;
-use crate::local::{Copies, Held, LocalCopy, Looked};
+use crate::local::{LocalCopy, LocalRead, ShardContext, StoredItem};
 
 /// An owner said what it has of a damaged item.
-pub(crate) fn handle_answer(copies: &mut Copies<'_>, peer: PeerIndex, question: u64, frame: Option<&Frame>) {
-    let Some(key) = copies.held.damages.take_asked(question) else { return };
+pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
+    let Some(key) = cx.local.corrupt.take_rpc(rpc_id) else { return };
     let reply = frame.filter(|frame| frame.kind() == Some(Kind::ReadReply));
     let reply = reply.and_then(|frame| ReadReply::decode(frame.body.clone()).ok());
     let peer = u16::try_from(peer.as_index()).unwrap_or(u16::MAX);
-    let items = &mut copies.held.damages.items;
-    let Some(damaged) = items.get_mut(&key) else { return };
-    let first = copies.ground.first_policy(damaged.address.table());
+    let items = &mut cx.local.corrupt.items;
+    let Some(corrupt) = items.get_mut(&key) else { return };
+    let initial_policy = cx.env.initial_policy(corrupt.address.table());
     let item = match reply {
         Some(ReadReply { result: ReadResult::Absent, unverified: false }) => Some(Siblings::default()),
         Some(ReadReply { result: ReadResult::Found(record), unverified: false }) => {
-            open_copy(&damaged.address, &record).ok()
+            decode_verified(&corrupt.address, &record).ok()
         }
         Some(ReadReply { result: ReadResult::Unreadable, .. }) => {
-            damaged.unreadable += 1;
+            corrupt.unreadable += 1;
             // It is given up when its time is over: until then nobody is asked again, who would ask back.
-            if damaged.unreadable + 1 >= copies.ground.view.write_quorum {
+            if corrupt.unreadable + 1 >= cx.env.view.write_quorum {
                 return;
             }
             Some(Siblings::default())
@@ -51,39 +51,39 @@ pub(crate) fn handle_answer(copies: &mut Copies<'_>, peer: PeerIndex, question: 
     };
     // Unknown is not absent: the item stays as it is, and is found again.
     let Some(item) = item else { return drop(items.remove(&key)) };
-    damaged.merged.join(&item, first);
-    damaged.waiting.remove(&peer);
-    if !damaged.waiting.is_empty() {
+    corrupt.merged.join(&item, initial_policy);
+    corrupt.waiting.remove(&peer);
+    if !corrupt.waiting.is_empty() {
         return;
     }
-    let (partition, address) = (damaged.partition, damaged.address.clone());
-    match copies.look((partition, &key, &address), Ticket::Restoring) {
-        Looked::Now(copy) => handle_copy(copies, &key, &copy),
-        Looked::Later => {}
-        Looked::Full => drop(copies.held.damages.items.remove(&key)),
+    let (partition, address) = (corrupt.partition, corrupt.address.clone());
+    match cx.read_local((partition, &key, &address), Ticket::Repair) {
+        LocalRead::Ready(copy) => handle_local_read(cx, &key, &copy),
+        LocalRead::Pending => {}
+        LocalRead::QueueFull => drop(cx.local.corrupt.items.remove(&key)),
     }
 }
 
 /// All owners have answered, and this node's own copy was looked at once more.
-pub(crate) fn handle_copy(copies: &mut Copies<'_>, key: &ItemKey, copy: &LocalCopy) {
-    let Some(damaged) = copies.held.damages.items.remove(key) else { return };
+pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: &LocalCopy) {
+    let Some(corrupt) = cx.local.corrupt.items.remove(key) else { return };
     // It is readable after all, or the disk cannot say now.
-    if copy.is_ok() || !damaged.confirmed {
+    if copy.is_ok() || !corrupt.confirmed {
         return;
     }
-    let partition = damaged.partition;
-    let leaf = leaf_of(key.as_bytes(), copies.ground.view.layout.partition_bits());
-    copies.forget_past(partition, Some(&[leaf]));
-    copies.ground.counters.restored += 1;
-    let aside = Mutation { partition, key: key.quarantined(), value: Some(damaged.record) };
-    copies.held.batch.mutations.push(aside);
-    if damaged.merged.is_empty() {
-        copies.held.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
-        copies.held.items.note_removed(key);
+    let partition = corrupt.partition;
+    let leaf = leaf_of(key.as_bytes(), cx.env.view.layout.partition_bits());
+    cx.handle_lost_records(partition, Some(&[leaf]));
+    cx.env.counters.corrupt_items_repaired += 1;
+    let quarantined = Mutation { partition, key: key.quarantine_key(), value: Some(corrupt.record) };
+    cx.local.batch.mutations.push(quarantined);
+    if corrupt.merged.is_empty() {
+        cx.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
+        cx.local.items.record_removal(key);
     } else {
-        let record = damaged.merged.to_record();
-        copies.store(partition, key, None, Held::new(damaged.merged, record));
+        let record = corrupt.merged.to_record();
+        cx.store(partition, key, None, StoredItem::new(corrupt.merged, record));
     }
     // What the sums have of the damaged record is not known.
-    copies.held.trees.rebuild_for(partition, leaf);
+    cx.local.trees.rebuild_for(partition, leaf);
 }

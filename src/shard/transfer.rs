@@ -13,267 +13,292 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::Pair;
-use quorate_protocol::replica::{FILLED_UNSURE, FILLED_WHOLE, ItemKey, open_copy};
-use quorate_protocol::ring::{Part, partition_of};
+use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::replica::{ItemKey, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED, decode_verified};
+use quorate_protocol::ring::{ReplicaRole, partition_of};
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, PageReply, PageRequest};
 
-use crate::env::{Ground, Questions, Ticket};
-use crate::local::{Copies, Held, Holdings, LocalCopy, Looked, Note, filled, pairs_of};
+use crate::env::{ShardEnv, Ticket, TicketTable};
+use crate::local::{
+    LocalCopy, LocalRead, LocalState, ShardContext, ShardEvent, StoredItem, pairs_of, transfer_cursor_mutation,
+};
 
 /// Partitions that are filled at once, by each shard.
-const FILLS_MAX: usize = 2;
+const TRANSFERS_MAX: usize = 2;
 /// Between two pages, when background work has less than all of its share.
-const PACE: Duration = Duration::from_millis(2);
+const PAGE_INTERVAL: Duration = Duration::from_millis(2);
 /// An owner that does not answer within so long is not waited for.
-const PATIENCE: Duration = Duration::from_secs(3);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Owners that are asked in vain for one page before the rest is left to exchanges.
-const TRIES_MAX: usize = 4;
+const ATTEMPTS_MAX: usize = 4;
 /// How soon to look again whether somebody can be asked.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A partition that is being filled.
 #[derive(Debug)]
-struct Fill {
+struct TransferState {
     /// Everything up to this key was taken.
     after: Bytes,
     /// The last page was the end.
-    ended: bool,
+    finished: bool,
     /// The owner that is asked, by its place among the others.
-    whom: usize,
+    source_index: usize,
     /// How often an owner was asked in vain.
-    tries: usize,
+    attempts: usize,
     /// Items of the page whose copies here are being read.
-    looks: usize,
+    pending_reads: usize,
     /// Who owes an answer.
-    asked: Option<PeerIndex>,
+    pending_peer: Option<PeerIndex>,
     /// The next page waits so long; or the answer is given up then.
-    until: Instant,
+    wake_at: Instant,
 }
 
 /// An item that came, and waits for what is here.
 #[derive(Debug)]
-struct Incoming {
+struct IncomingItem {
     address: Address,
-    theirs: Held,
+    theirs: StoredItem,
 }
 
 /// The partitions that are being filled.
 #[derive(Debug, Default)]
-pub(crate) struct Filling {
-    fills: BTreeMap<PartitionId, Fill>,
-    asked: BTreeMap<u64, PartitionId>,
-    incoming: Questions<Incoming>,
-    look_at: Option<Instant>,
+pub(crate) struct PartitionTransfer {
+    transfers: BTreeMap<PartitionId, TransferState>,
+    rpcs: BTreeMap<u64, PartitionId>,
+    incoming: TicketTable<IncomingItem>,
+    wake_at: Option<Instant>,
 }
 
-impl Filling {
+impl PartitionTransfer {
     /// When to look at them.
-    pub(crate) fn next_wake(&self, held: &Holdings) -> Option<Instant> {
-        (!held.unfilled.is_empty()).then(|| self.look_at.unwrap_or_default())
+    pub(crate) fn next_wake(&self, local: &LocalState) -> Option<Instant> {
+        (!local.transfer_cursors.is_empty()).then(|| self.wake_at.unwrap_or_default())
     }
 
     /// Others own a partition, or this node has heard who does: those are asked.
-    pub(crate) fn handle_moved(&mut self, now: Instant, partition: PartitionId) {
-        if let Some(fill) = self.fills.get_mut(&partition) {
-            (fill.asked, fill.tries, fill.until) = (None, 0, now);
+    pub(crate) fn handle_ownership_change(&mut self, now: Instant, partition: PartitionId) {
+        if let Some(transfer) = self.transfers.get_mut(&partition) {
+            (transfer.pending_peer, transfer.attempts, transfer.wake_at) = (None, 0, now);
         }
-        self.look_at = Some(now);
+        self.wake_at = Some(now);
     }
 
     /// Whether an answer is to a question of these.
-    pub(crate) fn has_asked(&self, question: u64) -> bool {
-        self.asked.contains_key(&question)
+    pub(crate) fn has_rpc(&self, rpc_id: u64) -> bool {
+        self.rpcs.contains_key(&rpc_id)
     }
 
     /// A peer's link broke: what was asked of it is not answered any more.
-    pub(crate) fn handle_loss(&mut self, now: Instant, peer: PeerIndex) {
-        for fill in self.fills.values_mut().filter(|fill| fill.asked == Some(peer)) {
-            (fill.asked, fill.whom, fill.until) = (None, fill.whom + 1, now);
-            self.look_at = Some(now);
+    pub(crate) fn handle_peer_down(&mut self, now: Instant, peer: PeerIndex) {
+        for transfer in self.transfers.values_mut().filter(|transfer| transfer.pending_peer == Some(peer)) {
+            (transfer.pending_peer, transfer.source_index, transfer.wake_at) = (None, transfer.source_index + 1, now);
+            self.wake_at = Some(now);
         }
     }
 
-    fn look_by(&mut self, at: Instant) {
-        self.look_at = Some(self.look_at.map_or(at, |look_at| look_at.min(at)));
+    fn wake_by(&mut self, at: Instant) {
+        self.wake_at = Some(self.wake_at.map_or(at, |wake_at| wake_at.min(at)));
     }
 
     /// Begins what there is room for, and goes on with what has rested.
-    pub(crate) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
-        let now = copies.now.instant;
-        if copies.held.unfilled.is_empty() || self.look_at.is_some_and(|at| at > now) {
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        let now = cx.now.instant;
+        if cx.local.transfer_cursors.is_empty() || self.wake_at.is_some_and(|at| at > now) {
             return;
         }
-        self.look_at = None;
-        let wanted: Vec<(PartitionId, Bytes)> =
-            copies.held.unfilled.iter().map(|(partition, after)| (*partition, after.clone())).collect();
-        for (partition, after) in wanted {
-            if copies.ground.stopping || self.fills.len() >= copies.ground.throttle.of(FILLS_MAX) {
+        self.wake_at = None;
+        let cursors: Vec<(PartitionId, Bytes)> =
+            cx.local.transfer_cursors.iter().map(|(partition, after)| (*partition, after.clone())).collect();
+        for (partition, after) in cursors {
+            if cx.env.stopping || self.transfers.len() >= cx.env.throttle.concurrency(TRANSFERS_MAX) {
                 break;
             }
-            if has_to_wait(copies.ground, partition) {
+            if is_blocked(cx.env, partition) {
                 continue;
             }
             // Each partition begins with another owner, so that all of them give.
-            let whom = partition.as_index();
-            self.fills.entry(partition).or_insert_with(|| Fill {
+            let source_index = partition.as_index();
+            self.transfers.entry(partition).or_insert_with(|| TransferState {
                 after,
-                ended: false,
-                whom,
-                tries: 0,
-                looks: 0,
-                asked: None,
-                until: now,
+                finished: false,
+                source_index,
+                attempts: 0,
+                pending_reads: 0,
+                pending_peer: None,
+                wake_at: now,
             });
         }
-        let due: Vec<PartitionId> =
-            self.fills.iter().filter(|(_, fill)| fill.until <= now).map(|(partition, _)| *partition).collect();
+        let due: Vec<PartitionId> = self
+            .transfers
+            .iter()
+            .filter(|(_, transfer)| transfer.wake_at <= now)
+            .map(|(partition, _)| *partition)
+            .collect();
         for partition in due {
-            if let Some(fill) = self.fills.get_mut(&partition).filter(|fill| fill.asked.is_some()) {
+            if let Some(transfer) =
+                self.transfers.get_mut(&partition).filter(|transfer| transfer.pending_peer.is_some())
+            {
                 // It has not answered.
-                (fill.asked, fill.whom, fill.tries) = (None, fill.whom + 1, fill.tries + 1);
+                (transfer.pending_peer, transfer.source_index, transfer.attempts) =
+                    (None, transfer.source_index + 1, transfer.attempts + 1);
             }
-            self.go_on(copies, partition);
+            self.request_next_page(cx, partition);
         }
-        let next = self.fills.values().filter(|fill| fill.looks == 0).map(|fill| fill.until).min();
-        self.look_by(next.unwrap_or_else(|| now.after(AGAIN)));
+        let next = self
+            .transfers
+            .values()
+            .filter(|transfer| transfer.pending_reads == 0)
+            .map(|transfer| transfer.wake_at)
+            .min();
+        self.wake_by(next.unwrap_or_else(|| now.after(RETRY_DELAY)));
     }
 
     /// Asks for the next page, or ends when there is none.
-    fn go_on(&mut self, copies: &mut Copies<'_>, partition: PartitionId) {
-        let Some(fill) = self.fills.get_mut(&partition).filter(|fill| fill.looks == 0 && fill.asked.is_none()) else {
+    fn request_next_page(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
+        let Some(transfer) = self
+            .transfers
+            .get_mut(&partition)
+            .filter(|transfer| transfer.pending_reads == 0 && transfer.pending_peer.is_none())
+        else {
             return;
         };
-        let others: Vec<u16> = copies.ground.witnesses(partition).collect();
-        let is_over = fill.ended || fill.tries >= TRIES_MAX || others.is_empty();
-        if is_over || !copies.held.partitions.contains_key(&partition) {
-            return self.end(copies, partition);
+        let others: Vec<u16> = cx.env.remaining_owners(partition).collect();
+        let is_done = transfer.finished || transfer.attempts >= ATTEMPTS_MAX || others.is_empty();
+        if is_done || !cx.local.partitions.contains_key(&partition) {
+            return self.finish(cx, partition);
         }
-        let up = |peer: &&u16| copies.ground.peers.is_up(PeerIndex::new(**peer));
-        let next = others.iter().cycle().skip(fill.whom % others.len()).take(others.len()).find(up);
-        let Some(peer) = next.filter(|_| !has_to_wait(copies.ground, partition)) else {
+        let up = |peer: &&u16| cx.env.peers.is_up(PeerIndex::new(**peer));
+        let next = others.iter().cycle().skip(transfer.source_index % others.len()).take(others.len()).find(up);
+        let Some(peer) = next.filter(|_| !is_blocked(cx.env, partition)) else {
             // Its place is for one that can go on.
-            copies.held.unfilled.insert(partition, fill.after.clone());
-            self.fills.remove(&partition);
-            return self.look_by(copies.now.instant);
+            cx.local.transfer_cursors.insert(partition, transfer.after.clone());
+            self.transfers.remove(&partition);
+            return self.wake_by(cx.now.instant);
         };
-        let (pair, request) = (Pair { partition, peer: *peer }, PageRequest { partition, after: fill.after.clone() });
-        let question = copies.ground.ask(copies.now, pair, Kind::Page, &request);
+        let (pair, request) =
+            (ExchangePair { partition, peer: *peer }, PageRequest { partition, after: transfer.after.clone() });
+        let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Page, &request);
         // A late answer to an earlier question would bring one page twice, and the second would be taken for the end.
-        self.asked.retain(|_, of| *of != partition);
-        self.asked.insert(question, partition);
-        (fill.asked, fill.until) = (Some(PeerIndex::new(*peer)), copies.now.instant.after(PATIENCE));
+        self.rpcs.retain(|_, rpc_partition| *rpc_partition != partition);
+        self.rpcs.insert(rpc_id, partition);
+        (transfer.pending_peer, transfer.wake_at) = (Some(PeerIndex::new(*peer)), cx.now.instant.after(PAGE_TIMEOUT));
     }
 
     /// An owner answered, or could not be asked.
-    pub(crate) fn handle_answer(&mut self, copies: &mut Copies<'_>, question: u64, frame: Option<&Frame>) {
-        let Some(partition) = self.asked.remove(&question) else { return };
-        let Some(fill) = self.fills.get_mut(&partition).filter(|fill| fill.asked.is_some()) else { return };
-        fill.asked = None;
+    pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
+        let Some(partition) = self.rpcs.remove(&rpc_id) else { return };
+        let Some(transfer) = self.transfers.get_mut(&partition).filter(|transfer| transfer.pending_peer.is_some())
+        else {
+            return;
+        };
+        transfer.pending_peer = None;
         // It was given back since: there is no place for what comes late.
-        if !copies.held.partitions.contains_key(&partition) {
-            return self.end(copies, partition);
+        if !cx.local.partitions.contains_key(&partition) {
+            return self.finish(cx, partition);
         }
-        let now = copies.now.instant;
+        let now = cx.now.instant;
         let reply = frame.filter(|frame| frame.kind() == Some(Kind::PageReply));
         let Some(reply) = reply.and_then(|frame| PageReply::decode(frame.body.clone()).ok()) else {
-            (fill.whom, fill.tries, fill.until) = (fill.whom + 1, fill.tries + 1, now.after(AGAIN));
-            return self.look_by(now.after(AGAIN));
+            (transfer.source_index, transfer.attempts, transfer.wake_at) =
+                (transfer.source_index + 1, transfer.attempts + 1, now.after(RETRY_DELAY));
+            return self.wake_by(now.after(RETRY_DELAY));
         };
-        fill.tries = 0;
+        transfer.attempts = 0;
         // A page that does not rise would never end.
-        let rises = reply.items.first().is_none_or(|(key, _)| *key > fill.after)
+        let is_ascending = reply.items.first().is_none_or(|(key, _)| *key > transfer.after)
             && reply.items.windows(2).all(|pair| matches!(pair, [a, b] if a.0 < b.0));
-        fill.ended = !reply.more || reply.items.is_empty() || !rises;
-        if let Some((last, _)) = reply.items.last().filter(|_| rises) {
-            fill.after = last.clone();
+        transfer.finished = !reply.more || reply.items.is_empty() || !is_ascending;
+        if let Some((last, _)) = reply.items.last().filter(|_| is_ascending) {
+            transfer.after = last.clone();
         }
-        fill.until = now.after(if copies.ground.throttle.is_narrow() {
-            copies.ground.throttle.pause(PACE)
+        transfer.wake_at = now.after(if cx.env.throttle.is_throttled() {
+            cx.env.throttle.pause(PAGE_INTERVAL)
         } else {
             Duration::ZERO
         });
-        let items = if rises { reply.items } else { Vec::new() };
+        let items = if is_ascending { reply.items } else { Vec::new() };
         for (key, record) in items {
-            self.take(copies, partition, key, record);
+            self.apply_item(cx, partition, key, record);
         }
-        self.page_taken(copies, partition);
+        self.finish_page(cx, partition);
     }
 
     /// Joins an item into what is here. One that is damaged, or of another partition, is left to the exchange.
-    fn take(&mut self, copies: &mut Copies<'_>, partition: PartitionId, key: Bytes, record: Bytes) {
+    fn apply_item(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, key: Bytes, record: Bytes) {
         let key = ItemKey::from_bytes(key);
         let Some((key, (hash, address))) = key.and_then(|key| Some((key.clone(), key.parts()?))) else { return };
-        if partition_of(hash, copies.ground.view.layout.partition_bits()) != partition {
+        if partition_of(hash, cx.env.view.layout.partition_bits()) != partition {
             return;
         }
-        let Ok(item) = open_copy(&address, &record) else { return };
-        copies.ground.counters.items_filled += 1;
-        copies.ground.counters.bytes_filled += record.len() as u64;
-        let (theirs, ticket) = (Held::new(item, record), Ticket::Filling(self.incoming.next()));
-        match copies.look((partition, &key, &address), ticket) {
-            Looked::Now(copy) => copies.repair(&address, partition, &key, theirs, copy),
-            Looked::Later => {
-                self.incoming.keep(Incoming { address, theirs });
-                if let Some(fill) = self.fills.get_mut(&partition) {
-                    fill.looks += 1;
+        let Ok(item) = decode_verified(&address, &record) else { return };
+        cx.env.counters.transfer_received_items += 1;
+        cx.env.counters.transfer_received_bytes += record.len() as u64;
+        let (theirs, ticket) = (StoredItem::new(item, record), Ticket::Transfer(self.incoming.next_id()));
+        match cx.read_local((partition, &key, &address), ticket) {
+            LocalRead::Ready(copy) => cx.repair(&address, partition, &key, theirs, copy),
+            LocalRead::Pending => {
+                self.incoming.insert(IncomingItem { address, theirs });
+                if let Some(transfer) = self.transfers.get_mut(&partition) {
+                    transfer.pending_reads += 1;
                 }
             }
-            Looked::Full => {}
+            LocalRead::QueueFull => {}
         }
     }
 
     /// What is here of an item that came was read.
-    pub(crate) fn handle_copy(
+    pub(crate) fn handle_local_read(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         (partition, key): (PartitionId, &ItemKey),
-        number: u64,
+        id: u64,
         copy: LocalCopy,
     ) {
-        let Some(Incoming { address, theirs }) = self.incoming.take(number) else { return };
-        if copies.held.partitions.contains_key(&partition) {
-            copies.repair(&address, partition, key, theirs, copy);
+        let Some(IncomingItem { address, theirs }) = self.incoming.remove(id) else { return };
+        if cx.local.partitions.contains_key(&partition) {
+            cx.repair(&address, partition, key, theirs, copy);
         }
-        if let Some(fill) = self.fills.get_mut(&partition) {
-            fill.looks -= 1;
+        if let Some(transfer) = self.transfers.get_mut(&partition) {
+            transfer.pending_reads -= 1;
         }
-        self.page_taken(copies, partition);
+        self.finish_page(cx, partition);
     }
 
     /// All that came is here, or is being written: the next page, now or after a rest.
-    fn page_taken(&mut self, copies: &mut Copies<'_>, partition: PartitionId) {
-        let Some(fill) = self.fills.get(&partition).filter(|fill| fill.looks == 0) else { return };
-        let until = fill.until;
-        if !fill.ended {
+    fn finish_page(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
+        let Some(transfer) = self.transfers.get(&partition).filter(|transfer| transfer.pending_reads == 0) else {
+            return;
+        };
+        let wake_at = transfer.wake_at;
+        if !transfer.finished {
             // With all that it speaks of, or after it.
-            copies.held.batch.mutations.push(filled(partition, fill.after.clone()));
+            cx.local.batch.mutations.push(transfer_cursor_mutation(partition, transfer.after.clone()));
         }
-        match fill.ended || until <= copies.now.instant {
-            true => self.go_on(copies, partition),
-            false => self.look_by(until),
+        match transfer.finished || wake_at <= cx.now.instant {
+            true => self.request_next_page(cx, partition),
+            false => self.wake_by(wake_at),
         }
     }
 
     /// The rest is for exchanges.
-    fn end(&mut self, copies: &mut Copies<'_>, partition: PartitionId) {
-        self.fills.remove(&partition);
-        copies.held.unfilled.remove(&partition);
-        if copies.held.partitions.contains_key(&partition) {
-            let is_unsure = copies.held.forgotten.contains(&partition) || copies.held.to_doubt.contains(&partition);
-            let whole = if is_unsure { FILLED_UNSURE } else { FILLED_WHOLE };
-            copies.held.batch.mutations.push(filled(partition, Bytes::from_static(whole)));
+    fn finish(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
+        self.transfers.remove(&partition);
+        cx.local.transfer_cursors.remove(&partition);
+        if cx.local.partitions.contains_key(&partition) {
+            let is_unverified = cx.local.lost.contains(&partition) || cx.local.pending_lost.contains(&partition);
+            let marker = if is_unverified { TRANSFER_UNVERIFIED } else { TRANSFER_COMPLETE };
+            cx.local.batch.mutations.push(transfer_cursor_mutation(partition, Bytes::from_static(marker)));
         }
-        copies.held.notes.extend(pairs_of(copies.ground, partition).map(Note::Disturbed));
-        self.look_by(copies.now.instant);
+        cx.local.events.extend(pairs_of(cx.env, partition).map(ShardEvent::ExchangeNeeded));
+        self.wake_by(cx.now.instant);
     }
 }
 
 /// Whether all who could give a partition are away, or an administrator has paused its move.
-fn has_to_wait(ground: &Ground, partition: PartitionId) -> bool {
-    let mut givers = ground.witnesses(partition).peekable();
-    let are_away = givers.peek().is_some() && !givers.any(|peer| ground.peers.is_up(PeerIndex::new(peer)));
-    are_away || ground.view.layout.is_paused() && ground.part(partition) == Part::Guest
+fn is_blocked(env: &ShardEnv, partition: PartitionId) -> bool {
+    let mut sources = env.remaining_owners(partition).peekable();
+    let all_down = sources.peek().is_some() && !sources.any(|peer| env.peers.is_up(PeerIndex::new(peer)));
+    all_down || env.view.layout.is_paused() && env.role(partition) == ReplicaRole::Learner
 }

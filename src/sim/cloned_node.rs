@@ -18,43 +18,47 @@
 //! so it says nothing about the answers of the other. For items of such a node the checkers count the other owners'
 //! copies only, and expect neither monotonic reads nor few siblings.
 
-use crate::cluster::World;
-use crate::event::{Event, MS, Undo};
-use crate::node::Node;
+use crate::cluster::SimCluster;
+use crate::event::{FaultRevert, MS, SimEvent};
+use crate::node::SimNode;
 use crate::process;
 
 /// Clones a node's disk, and starts a second process on the copy.
-pub(crate) fn begin(world: &mut World, of: u16, lasts: u64) {
-    if world.twin_of.is_some() || !world.may_damage(of) {
+pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
+    if sim.cloned_node.is_some() || !sim.may_lose_data(original_idx) {
         return;
     }
-    let place = world.twin_place();
-    let keep = world.nemesis.chance(500_000);
-    world.log(|| format!("n{} is the second process of n{}, on a copy of its disk", place + 1, of + 1));
-    let original = &mut world.nodes[usize::from(of)];
-    original.damaged = true;
-    original.split = true;
-    let (known, image, kernel) =
-        ((original.view.clone(), original.charter.clone()), original.disk.committed_image(), original.kernel);
-    let shards = u16::try_from(original.seats.len()).expect("at most 4 shards");
-    let mut twin = Node::new(known, shards, &mut world.nemesis, world.options.nemesis.wall_ms_max);
+    let clone_idx = sim.clone_index();
+    let keep_clone = sim.nemesis_rng.chance(500_000);
+    sim.log(|| format!("n{} is the second process of n{}, on a copy of its disk", clone_idx + 1, original_idx + 1));
+    let original = &mut sim.nodes[usize::from(original_idx)];
+    original.lost_data = true;
+    original.cloned = true;
+    let (cluster_state, image, kernel_boot) =
+        ((original.view.clone(), original.metadata.clone()), original.disk.committed_image(), original.kernel_boot);
+    let shards = u16::try_from(original.shards.len()).expect("at most 4 shards");
+    let mut clone = SimNode::new(cluster_state, shards, &mut sim.nemesis_rng, sim.options.nemesis.clock_skew_ms_max);
     // Whole machines are cloned, too: nothing on the disk tells which is the first, but what could be told of the
     // first one, as that it is a copy, can be told of both.
-    let papers = original.disk.papers.clone();
-    drop(twin.disk.replace(image));
-    twin.disk.papers = papers;
-    twin.kernel = kernel;
-    twin.damaged = true;
-    twin.split = true;
-    twin.rotten = original.rotten;
-    twin.forgetful = original.forgetful;
-    twin.life = world.twin_lives;
-    world.nodes.push(twin);
-    world.twin_of = Some(of);
-    world.tally.twins += 1;
-    world.oracle.items.iter_mut().filter(|item| item.owners.contains(&of)).for_each(|item| item.modifiers = None);
-    process::start(world, place);
-    world.heap.push(world.now + lasts, Event::Undo(Undo::Twin { keep }));
+    let boot_record = original.disk.boot_record.clone();
+    drop(clone.disk.replace(image));
+    clone.disk.boot_record = boot_record;
+    clone.kernel_boot = kernel_boot;
+    clone.lost_data = true;
+    clone.cloned = true;
+    clone.corrupt = original.corrupt;
+    clone.forgot_clock = original.forgot_clock;
+    clone.incarnation = sim.clone_incarnation;
+    sim.nodes.push(clone);
+    sim.cloned_node = Some(original_idx);
+    sim.stats.clones += 1;
+    sim.oracle
+        .items
+        .iter_mut()
+        .filter(|item| item.owners.contains(&original_idx))
+        .for_each(|item| item.rmw_sessions = None);
+    process::start(sim, clone_idx);
+    sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::ClonedNode { keep_clone }));
 }
 
 /// Whether a read at a process may be answered by a disk that reaping has not asked, and by nothing else.
@@ -64,27 +68,27 @@ pub(crate) fn begin(world: &mut World, of: u16, lasts: u64) {
 /// while all others are off: that one has to serve R = 1 (`protocol::lives`), so no rule can have this one refuse.
 ///
 /// So with a node that was given up while it lives (seed 9860005140): nobody asks it before reaping, or tells it.
-pub(crate) fn reads_alone(world: &World, number: u16) -> bool {
+pub(crate) fn may_read_reaped(sim: &SimCluster, node_idx: u16) -> bool {
     // A twin that has ended since is no node any more.
-    let is_split = world.nodes.get(usize::from(number)).is_none_or(|node| node.split);
-    world.options.r == 1 && (is_split || world.given_up == Some(number))
+    let is_cloned = sim.nodes.get(usize::from(node_idx)).is_none_or(|node| node.cloned);
+    sim.options.r == 1 && (is_cloned || sim.declared_dead == Some(node_idx))
 }
 
-/// One of the two processes ends for good. With `keep` it is the original: the node goes on with the copy.
-pub(crate) fn end(world: &mut World, keep: bool) {
-    let Some(of) = world.twin_of else { return };
-    let place = world.twin_place();
-    process::stop(world, place, "one process of the node is enough");
-    let twin = world.nodes.pop().expect("the twin is the last of the nodes while there is one");
-    world.twin_lives = twin.life + 1;
-    world.twin_of = None;
-    if !keep {
+/// One of the two processes ends for good. With `keep_clone` it is the original: the node goes on with the copy.
+pub(crate) fn stop(sim: &mut SimCluster, keep_clone: bool) {
+    let Some(original_idx) = sim.cloned_node else { return };
+    let clone_idx = sim.clone_index();
+    process::stop(sim, clone_idx, "one process of the node is enough");
+    let clone = sim.nodes.pop().expect("the twin is the last of the nodes while there is one");
+    sim.clone_incarnation = clone.incarnation + 1;
+    sim.cloned_node = None;
+    if !keep_clone {
         return;
     }
-    process::stop(world, of, "its second process takes its place");
-    let original = &mut world.nodes[usize::from(of)];
-    drop(original.disk.replace(twin.disk.committed_image()));
-    original.rotten |= twin.rotten;
-    original.forgetful |= twin.forgetful;
-    world.heap.push(world.now + MS, Event::Start { node: of });
+    process::stop(sim, original_idx, "its second process takes its place");
+    let original = &mut sim.nodes[usize::from(original_idx)];
+    drop(original.disk.replace(clone.disk.committed_image()));
+    original.corrupt |= clone.corrupt;
+    original.forgot_clock |= clone.forgot_clock;
+    sim.events.push(sim.now + MS, SimEvent::Start { node: original_idx });
 }

@@ -18,56 +18,56 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{Listed, Tree, TreeStamp, item_hash, leaf_of};
+use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, item_hash, leaf_of};
 use quorate_protocol::replica::{
-    Batch, Digest, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation,
-    PartitionImage, RANGE_ROWS_MAX, RangePage, ReadError, ReadId, ScanPage, ScanRange, Storage, change_sequence,
-    hint_prefix, holding_key, intact_head, lies_with_hints,
+    Batch, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage,
+    RANGE_ROWS_MAX, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage, change_sequence,
+    hint_prefix, is_in_hints_family, replica_config_key, verified_header,
 };
-use quorate_protocol::ring::{Crew, Holding, Layout};
+use quorate_protocol::ring::{Layout, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::{BootGeneration, NodeId, PartitionId};
-use quorate_protocol::version::{Siblings, Version, checksum, first_expiry, is_reapable, shows_nothing};
+use quorate_protocol::version::{Siblings, Version, checksum, first_expiry, has_no_live_value, is_reapable};
 
-use crate::boot_record::Papers;
-use crate::input::Input;
-use crate::mutation::Mutation as Broken;
-use crate::rng::Draw;
+use crate::boot_record::BootRecord;
+use crate::input::ShardInput;
+use crate::mutation::SimBug as Broken;
+use crate::rng::SimRng;
 
 /// Entries of a change log that are deleted together.
-const TRIMMED_TOGETHER: u64 = 16;
+const LOG_TRIM_BATCH: u64 = 16;
 
 /// What the partitions of a disk hold.
-type Partitions = BTreeMap<PartitionId, BTreeMap<Bytes, Bytes>>;
+type PartitionData = BTreeMap<PartitionId, BTreeMap<Bytes, Bytes>>;
 
 /// A copy of all that a disk holds.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Image {
-    partitions: Partitions,
-    places: BTreeSet<PartitionId>,
-    boot: u64,
-    papers: Papers,
+pub(crate) struct DiskImage {
+    partitions: PartitionData,
+    created_partitions: BTreeSet<PartitionId>,
+    boot_generation: u64,
+    boot_record: BootRecord,
 }
 
 /// The disk of one node, shared by its shards.
 #[derive(Debug, Default)]
-pub(crate) struct Disk {
-    committed: Partitions,
-    durable: Partitions,
+pub(crate) struct SimDisk {
+    committed: PartitionData,
+    durable: PartitionData,
     /// The partitions that have a place here. Made and given back at once, and durably.
-    places: BTreeSet<PartitionId>,
+    created_partitions: BTreeSet<PartitionId>,
     /// How often a process was started on it. It is raised, and fsynced, before that process says a word.
-    boot: u64,
+    boot_generation: u64,
     /// What lies beside the data, for the next process to judge by.
-    pub(crate) papers: Papers,
+    pub(crate) boot_record: BootRecord,
     pending: VecDeque<(u64, Vec<Mutation>)>,
     /// What the running process may have in memory of items that the disk holds otherwise.
-    remembered: BTreeMap<Bytes, Bytes>,
+    cached: BTreeMap<Bytes, Bytes>,
     /// The newest committed batch.
     pub(crate) sequence: u64,
     /// Said to be committed, and not committed yet: a mutation's.
-    pub(crate) limbo: Option<Batch>,
+    pub(crate) delayed_batch: Option<Batch>,
     /// The newest batch that somebody wants to be durable.
-    pub(crate) asked: u64,
+    pub(crate) sync_requested: u64,
     /// Everything up to this batch is durable.
     pub(crate) durable_to: u64,
     /// An fsync is under way.
@@ -79,31 +79,31 @@ pub(crate) struct Disk {
     /// Chance that a lookup fails, in a million.
     pub(crate) read_errors: u32,
     /// Lookups and fsyncs take so many times as long.
-    pub(crate) slowness: u64,
+    pub(crate) slowdown: u64,
     /// What a backup holds, once one was taken.
-    pub(crate) backup: Option<Image>,
+    pub(crate) backup: Option<DiskImage>,
     /// The other copy of a cloned disk.
-    pub(crate) shelf: Option<Image>,
+    pub(crate) clone_image: Option<DiskImage>,
 }
 
 /// Chance that an answer that comes later tells what the disk held when it was asked, in a million. The others tell
 /// what it holds in the end: a thread that reads may do so at any time in between.
-const EARLY: u32 = 500_000;
+const EARLY_READ_CHANCE: u32 = 500_000;
 
 /// Chance that an item's head is in memory, in a million.
-const HEAD_AT_HAND: u32 = 400_000;
+const HEADER_CACHED_CHANCE: u32 = 400_000;
 
 /// A lookup or a scan that is answered later.
 #[derive(Debug)]
-pub(crate) struct Asked {
-    what: Ask,
+pub(crate) struct PendingRead {
+    request: DiskRead,
     /// What the disk said at once.
-    seen: Option<Input>,
+    early_result: Option<ShardInput>,
 }
 
 /// What a shard wants to know of the disk.
 #[derive(Debug)]
-enum Ask {
+enum DiskRead {
     /// A lookup.
     Read(ReadId, PartitionId, ItemKey),
     /// A page of keys.
@@ -116,30 +116,30 @@ enum Ask {
     Range(ReadId, KeyRange),
 }
 
-impl Asked {
+impl PendingRead {
     /// The answer, now that it is due.
-    pub(crate) fn answer(self, disk: &Disk, draw: &mut Draw, broken: Option<Broken>) -> Input {
-        self.seen.unwrap_or_else(|| self.what.look(disk, draw, broken))
+    pub(crate) fn complete(self, disk: &SimDisk, rng: &mut SimRng, bug: Option<Broken>) -> ShardInput {
+        self.early_result.unwrap_or_else(|| self.request.execute(disk, rng, bug))
     }
 }
 
-impl Ask {
-    fn look(&self, disk: &Disk, draw: &mut Draw, broken: Option<Broken>) -> Input {
+impl DiskRead {
+    fn execute(&self, disk: &SimDisk, rng: &mut SimRng, bug: Option<Broken>) -> ShardInput {
         match self {
             Self::Read(id, partition, key) => {
-                Input::Read { id: *id, result: disk.lookup(draw, broken, *partition, key) }
+                ShardInput::Read { id: *id, result: disk.lookup(rng, bug, *partition, key) }
             }
-            Self::Scan(id, partition, range) => Input::Scan { id: *id, page: disk.scan(*partition, range) },
-            Self::Hints(id, range) => Input::Hints { id: *id, page: disk.hints(range) },
-            Self::Items(id, range) => Input::Items { id: *id, page: disk.items(broken, range) },
-            Self::Range(id, range) => Input::Range { id: *id, page: disk.range(range) },
+            Self::Scan(id, partition, range) => ShardInput::Scan { id: *id, page: disk.scan(*partition, range) },
+            Self::Hints(id, range) => ShardInput::Hints { id: *id, page: disk.hints(range) },
+            Self::Items(id, range) => ShardInput::Items { id: *id, page: disk.items(bug, range) },
+            Self::Range(id, range) => ShardInput::Range { id: *id, page: disk.range(range) },
         }
     }
 }
 
-impl Disk {
+impl SimDisk {
     pub(crate) fn new() -> Self {
-        Self { slowness: 1, ..Self::default() }
+        Self { slowdown: 1, ..Self::default() }
     }
 
     /// Commits a batch as one. `None` when the disk is full.
@@ -154,8 +154,9 @@ impl Disk {
         for Mutation { partition, key, value } in batch.mutations {
             match change_sequence(&key).filter(|_| value.is_none() && partition.as_u16() % 2 == 1) {
                 None => mutations.push(Mutation { partition, key, value: value.as_ref().map(copy) }),
-                Some(trimmed) if trimmed % TRIMMED_TOGETHER == 0 => {
-                    let log = self.committed.get(&partition).into_iter().flat_map(|map| of_kind(map, KeyKind::Change));
+                Some(trimmed) if trimmed % LOG_TRIM_BATCH == 0 => {
+                    let log =
+                        self.committed.get(&partition).into_iter().flat_map(|map| rows_of_kind(map, KeyKind::Change));
                     let old = log.map(|(old, _)| old).take_while(|old| **old <= key);
                     mutations.extend(old.map(|old| Mutation { partition, key: old.clone(), value: None }));
                 }
@@ -163,7 +164,7 @@ impl Disk {
             }
         }
         for mutation in &mutations {
-            self.remembered.remove(&mutation.key);
+            self.cached.remove(&mutation.key);
         }
         apply(&mut self.committed, &mutations);
         self.pending.push_back((self.sequence, mutations));
@@ -171,13 +172,13 @@ impl Disk {
     }
 
     /// The memory goes on having a record, whatever the disk holds.
-    pub(crate) fn remember(&mut self, key: Bytes, record: Bytes) {
-        self.remembered.entry(key).or_insert(record);
+    pub(crate) fn cache_record(&mut self, key: Bytes, record: Bytes) {
+        self.cached.entry(key).or_insert(record);
     }
 
     /// The newest batch that a shard was told of.
-    pub(crate) fn promised(&self) -> u64 {
-        self.sequence + u64::from(self.limbo.is_some())
+    pub(crate) fn reported_sequence(&self) -> u64 {
+        self.sequence + u64::from(self.delayed_batch.is_some())
     }
 
     /// Everything committed up to a batch is durable now.
@@ -190,14 +191,14 @@ impl Disk {
     }
 
     /// An fsync failed, and the system marked its pages clean: they never reach the platter.
-    pub(crate) fn forget_pending(&mut self, to: u64) {
+    pub(crate) fn drop_pending(&mut self, to: u64) {
         self.pending.retain(|(at, _)| *at > to);
         self.durable_to = to;
     }
 
     /// The power goes: of the pending batches at most so many survive, from the oldest on.
-    pub(crate) fn lose_power(&mut self, survive: usize) {
-        for (_, mutations) in self.pending.drain(..).take(survive) {
+    pub(crate) fn lose_power(&mut self, survivors: usize) {
+        for (_, mutations) in self.pending.drain(..).take(survivors) {
             apply(&mut self.durable, &mutations);
         }
         self.committed = self.durable.clone();
@@ -211,103 +212,113 @@ impl Disk {
 
     /// A process opens the store: what its log holds is made durable. Says which boot it is.
     pub(crate) fn open(&mut self) -> BootGeneration {
-        self.boot += 1;
-        self.remembered.clear();
+        self.boot_generation += 1;
+        self.cached.clear();
         self.make_durable(self.sequence);
-        self.asked = self.sequence;
+        self.sync_requested = self.sequence;
         self.syncing = false;
         self.fail_sync = false;
-        BootGeneration::new(self.boot)
+        BootGeneration::new(self.boot_generation)
     }
 
     /// What the disk holds, to be put aside.
-    pub(crate) fn image(&self) -> Image {
-        let (partitions, places) = (self.durable.clone(), self.places.clone());
-        Image { partitions, places, boot: self.boot, papers: self.papers.clone() }
+    pub(crate) fn image(&self) -> DiskImage {
+        let (partitions, created_partitions) = (self.durable.clone(), self.created_partitions.clone());
+        DiskImage {
+            partitions,
+            created_partitions,
+            boot_generation: self.boot_generation,
+            boot_record: self.boot_record.clone(),
+        }
     }
 
     /// What the operating system would show of the disk now, to be cloned.
-    pub(crate) fn committed_image(&self) -> Image {
-        Image { partitions: self.committed.clone(), ..self.image() }
+    pub(crate) fn committed_image(&self) -> DiskImage {
+        DiskImage { partitions: self.committed.clone(), ..self.image() }
     }
 
     /// Replaces what the disk holds, and hands back what it held.
-    pub(crate) fn replace(&mut self, image: Image) -> Image {
+    pub(crate) fn replace(&mut self, image: DiskImage) -> DiskImage {
         self.pending.clear();
-        self.remembered.clear();
+        self.cached.clear();
         self.committed = image.partitions.clone();
         let partitions = std::mem::replace(&mut self.durable, image.partitions);
-        let places = std::mem::replace(&mut self.places, image.places);
-        let papers = image.papers.copied_over(&self.papers);
-        let papers = std::mem::replace(&mut self.papers, papers);
-        Image { partitions, places, boot: std::mem::replace(&mut self.boot, image.boot), papers }
+        let created_partitions = std::mem::replace(&mut self.created_partitions, image.created_partitions);
+        let boot_record = image.boot_record.copied_over(&self.boot_record);
+        let boot_record = std::mem::replace(&mut self.boot_record, boot_record);
+        DiskImage {
+            partitions,
+            created_partitions,
+            boot_generation: std::mem::replace(&mut self.boot_generation, image.boot_generation),
+            boot_record,
+        }
     }
 
     /// What a founding member writes down before it says a word: who owns what, with places for what it owns itself.
-    pub(crate) fn found(&mut self, layout: &Layout, me: NodeId) {
-        self.places = layout.owned_by(me).collect();
+    pub(crate) fn bootstrap(&mut self, layout: &Layout, me: NodeId) {
+        self.created_partitions = layout.owned_by(me).collect();
         for partition in layout.partitions() {
-            let record: Bytes = Holding::new(Crew::of(layout, partition)).to_record().into();
+            let record: Bytes = ReplicaConfig::new(ReplicaSet::of(layout, partition)).to_record().into();
             for image in [&mut self.committed, &mut self.durable] {
-                image.entry(partition).or_default().insert(holding_key(partition), record.clone());
+                image.entry(partition).or_default().insert(replica_config_key(partition), record.clone());
             }
         }
     }
 
     /// Makes places for partitions that have none.
-    pub(crate) fn make_places(&mut self, partitions: impl IntoIterator<Item = PartitionId>) {
-        self.places.extend(partitions);
+    pub(crate) fn create_partitions(&mut self, partitions: impl IntoIterator<Item = PartitionId>) {
+        self.created_partitions.extend(partitions);
     }
 
     /// Whether a partition has a place here.
-    pub(crate) fn has_place(&self, partition: PartitionId) -> bool {
-        self.places.contains(&partition)
+    pub(crate) fn has_partition(&self, partition: PartitionId) -> bool {
+        self.created_partitions.contains(&partition)
     }
 
     /// Gives the place of a partition back, with all that lies there.
-    pub(crate) fn give_back(&mut self, partition: PartitionId) {
-        self.places.remove(&partition);
-        self.remembered.clear();
-        self.keep_only(partition, |key| lies_with_hints(key));
+    pub(crate) fn drop_partition(&mut self, partition: PartitionId) {
+        self.created_partitions.remove(&partition);
+        self.cached.clear();
+        self.retain(partition, |key| is_in_hints_family(key));
     }
 
     /// Throws the other rows of a partition away for good: neither an fsync nor a power loss brings one back.
-    fn keep_only(&mut self, partition: PartitionId, stays: impl Fn(&Bytes) -> bool) {
+    fn retain(&mut self, partition: PartitionId, keep: impl Fn(&Bytes) -> bool) {
         for image in [&mut self.committed, &mut self.durable] {
             if let Some(map) = image.get_mut(&partition) {
-                map.retain(|key, _| stays(key));
+                map.retain(|key, _| keep(key));
             }
         }
         for (_, mutations) in &mut self.pending {
-            mutations.retain(|mutation| mutation.partition != partition || stays(&mutation.key));
+            mutations.retain(|mutation| mutation.partition != partition || keep(&mutation.key));
         }
     }
 
     /// The stored copy of an item, without faults: for checkers.
-    pub(crate) fn held(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
+    pub(crate) fn stored(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
         self.committed.get(&partition)?.get(key)
     }
 
     /// The copy that would survive a power loss now: for checkers.
-    pub(crate) fn held_durably(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
+    pub(crate) fn stored_durably(&self, partition: PartitionId, key: &Bytes) -> Option<&Bytes> {
         self.durable.get(&partition)?.get(key)
     }
 
     /// Looks an item up for a shard.
     pub(crate) fn lookup(
         &self,
-        draw: &mut Draw,
-        broken: Option<Broken>,
+        rng: &mut SimRng,
+        bug: Option<Broken>,
         partition: PartitionId,
         key: &ItemKey,
     ) -> Result<Option<Bytes>, ReadError> {
-        if draw.chance(self.read_errors) {
-            return match broken {
+        if rng.chance(self.read_errors) {
+            return match bug {
                 Some(Broken::ErrorAsAbsent) => Ok(None),
                 _ => Err(ReadError("the simulated disk failed the lookup".to_owned())),
             };
         }
-        Ok(self.held(partition, key.as_bytes()).cloned())
+        Ok(self.stored(partition, key.as_bytes()).cloned())
     }
 
     /// Lists keys for a shard.
@@ -333,7 +344,7 @@ impl Disk {
     /// Lists hints for a shard. Here they lie among the items of their partition.
     pub(crate) fn hints(&self, range: &HintRange) -> HintPage {
         let Some(map) = self.committed.get(&range.partition) else { return HintPage::default() };
-        let prefix: Bytes = hint_prefix(range.home, range.partition).into();
+        let prefix: Bytes = hint_prefix(range.target, range.partition).into();
         let from = range.after.as_ref().map_or_else(|| prefix.clone(), |key| key.as_bytes().clone());
         let after = |key: &Bytes| range.after.as_ref().is_none_or(|after| key > after.as_bytes());
         let mut rows = map.range(from..).take_while(|(key, _)| key.starts_with(&prefix)).filter(|(key, _)| after(key));
@@ -343,7 +354,7 @@ impl Disk {
     }
 
     /// Lists items and their hashes for a shard.
-    pub(crate) fn items(&self, broken: Option<Broken>, range: &ItemRange) -> ItemPage {
+    pub(crate) fn items(&self, bug: Option<Broken>, range: &ItemRange) -> ItemPage {
         let Some(map) = self.committed.get(&range.partition) else { return ItemPage::default() };
         let end = Bytes::from_static(&[KeyKind::Item as u8 + 1]);
         let until = range.until.clone().map_or(end.clone(), |until| until.min(end));
@@ -352,9 +363,9 @@ impl Disk {
             return ItemPage::default();
         }
         // Partition bits do not matter here: any share of the items that is the same on all nodes will do.
-        let skipped = |key: &Bytes| broken == Some(Broken::SkipTreeLeaf) && leaf_of(key, 0).is_multiple_of(4);
+        let skipped = |key: &Bytes| bug == Some(Broken::SkipTreeLeaf) && leaf_of(key, 0).is_multiple_of(4);
         let rows = map.range(from..until).filter(|(key, _)| **key > range.after && !skipped(key));
-        let listed = |(key, record): (&Bytes, &Bytes)| Listed {
+        let listed = |(key, record): (&Bytes, &Bytes)| ListedItem {
             key: key.clone(),
             hash: item_hash(key, record),
             reapable: is_reapable(record),
@@ -383,13 +394,13 @@ impl Disk {
         };
         let mut rows = map.range(range.from.clone()..range.until.clone());
         let mut page = RangePage::default();
-        let (mut shown, mut bytes) = (0, 0);
+        let (mut visible, mut bytes) = (0, 0);
         while let Some((key, record)) = if range.reverse { rows.next_back() } else { rows.next() } {
-            if shown == range.limit || page.len() == RANGE_ROWS_MAX || bytes > 0 && bytes >= range.bytes {
+            if visible == range.limit || page.len() == RANGE_ROWS_MAX || bytes > 0 && bytes >= range.bytes {
                 page.more = true;
                 break;
             }
-            shown += usize::from(!shows_nothing(record, range.now));
+            visible += usize::from(!has_no_live_value(record, range.now));
             bytes += if range.only_hashes { 0 } else { record.len() };
             page.push(key, record, range.only_hashes);
         }
@@ -398,67 +409,68 @@ impl Disk {
 
     /// The hints that are stored: for checkers.
     pub(crate) fn stored_hints(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        self.committed.values().flat_map(|map| of_kind(map, KeyKind::Hint))
+        self.committed.values().flat_map(|map| rows_of_kind(map, KeyKind::Hint))
     }
 
     /// Damages one stored item below the checksums' eyes: a value changes, or the record is cut short.
-    pub(crate) fn rot(&mut self, draw: &mut Draw, broken: Option<Broken>) -> Option<(PartitionId, Bytes)> {
-        let (partition, key) = self.any_item(draw)?;
-        let record = self.held(partition, &key)?.clone();
-        let damaged = damage(draw, &key, &record, broken)?;
-        self.overwrite(partition, &key, &damaged);
+    pub(crate) fn corrupt_item(&mut self, rng: &mut SimRng, bug: Option<Broken>) -> Option<(PartitionId, Bytes)> {
+        let (partition, key) = self.random_item(rng)?;
+        let record = self.stored(partition, &key)?.clone();
+        let corrupt = corrupt_record(rng, &key, &record, bug)?;
+        self.overwrite(partition, &key, &corrupt);
         Some((partition, key))
     }
 
     /// Flips a bit of one stored item's causal header: of a vector, a dot, a stamp, a length, or of a checksum.
-    pub(crate) fn rot_header(&mut self, draw: &mut Draw) -> bool {
-        let Some((partition, key)) = self.any_item(draw) else { return false };
-        let Some(record) = self.held(partition, &key).cloned() else { return false };
+    pub(crate) fn corrupt_header(&mut self, rng: &mut SimRng) -> bool {
+        let Some((partition, key)) = self.random_item(rng) else { return false };
+        let Some(record) = self.stored(partition, &key).cloned() else { return false };
         let Ok(item) = Siblings::decode(&record) else { return false };
         // The values lie behind the header.
         let values: usize = item.versions().iter().map(|version| version.value.len()).sum();
-        let mut damaged = record.to_vec();
-        damaged[draw.index(record.len() - values)] ^= 1 << draw.below(8);
-        self.overwrite(partition, &key, &damaged.into());
+        let mut corrupt = record.to_vec();
+        corrupt[rng.index(record.len() - values)] ^= 1 << rng.below(8);
+        self.overwrite(partition, &key, &corrupt.into());
         true
     }
 
     /// Damages what a partition has besides items, or a hint. Of a clock or a log that cannot be read the next process
     /// has neither, nor a tree: the store rebuilds the column family from its items before a shard sees it.
-    pub(crate) fn rot_state(&mut self, draw: &mut Draw) -> bool {
+    pub(crate) fn corrupt_state(&mut self, rng: &mut SimRng) -> bool {
         let kinds = [KeyKind::Clock, KeyKind::Change, KeyKind::Tree, KeyKind::Hint].map(|kind| kind as u8);
-        let of = |key: &&Bytes| key.first().is_some_and(|kind| kinds.contains(kind));
-        let rows = self.committed.iter().flat_map(|(at, map)| map.keys().filter(of).map(|key| (*at, key.clone())));
+        let has_kind = |key: &&Bytes| key.first().is_some_and(|kind| kinds.contains(kind));
+        let rows =
+            self.committed.iter().flat_map(|(at, map)| map.keys().filter(has_kind).map(|key| (*at, key.clone())));
         let rows: Vec<(PartitionId, Bytes)> = rows.collect();
         if rows.is_empty() {
             return false;
         }
-        let (partition, key) = rows[draw.index(rows.len())].clone();
+        let (partition, key) = rows[rng.index(rows.len())].clone();
         if [KeyKind::Clock as u8, KeyKind::Change as u8].contains(&key[0]) {
-            self.keep_only(partition, |key| key[0] == KeyKind::Hint as u8 || !kinds.contains(&key[0]));
-            self.papers.lacks_state = true;
+            self.retain(partition, |key| key[0] == KeyKind::Hint as u8 || !kinds.contains(&key[0]));
+            self.boot_record.lacks_state = true;
             return true;
         }
-        let Some(record) = self.held(partition, &key) else { return false };
-        let mut damaged = record.to_vec();
-        let byte = draw.index(damaged.len());
-        damaged[byte] ^= 1 << draw.below(8);
-        self.overwrite(partition, &key, &damaged.into());
+        let Some(record) = self.stored(partition, &key) else { return false };
+        let mut corrupt = record.to_vec();
+        let byte = rng.index(corrupt.len());
+        corrupt[byte] ^= 1 << rng.below(8);
+        self.overwrite(partition, &key, &corrupt.into());
         true
     }
 
-    fn any_item(&self, draw: &mut Draw) -> Option<(PartitionId, Bytes)> {
+    fn random_item(&self, rng: &mut SimRng) -> Option<(PartitionId, Bytes)> {
         let items = self
             .committed
             .iter()
-            .flat_map(|(partition, map)| of_kind(map, KeyKind::Item).map(|(key, _)| (*partition, key.clone())));
+            .flat_map(|(partition, map)| rows_of_kind(map, KeyKind::Item).map(|(key, _)| (*partition, key.clone())));
         let items: Vec<(PartitionId, Bytes)> = items.collect();
-        if items.is_empty() { None } else { Some(items[draw.index(items.len())].clone()) }
+        if items.is_empty() { None } else { Some(items[rng.index(items.len())].clone()) }
     }
 
     fn overwrite(&mut self, partition: PartitionId, key: &Bytes, record: &Bytes) {
-        if let Some(before) = self.held(partition, key).cloned() {
-            self.remember(key.clone(), before);
+        if let Some(before) = self.stored(partition, key).cloned() {
+            self.cache_record(key.clone(), before);
         }
         for image in [&mut self.committed, &mut self.durable] {
             if let Some(value) = image.get_mut(&partition).and_then(|map| map.get_mut(key)) {
@@ -468,19 +480,19 @@ impl Disk {
     }
 }
 
-fn damage(draw: &mut Draw, key: &Bytes, record: &Bytes, broken: Option<Broken>) -> Option<Bytes> {
+fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<Broken>) -> Option<Bytes> {
     let item = Siblings::decode(record).ok()?;
     let with_value = item.versions().iter().position(|version| !version.value.is_empty());
-    let Some(at) = with_value.filter(|_| broken == Some(Broken::BlessRot) || draw.chance(700_000)) else {
+    let Some(at) = with_value.filter(|_| bug == Some(Broken::BlessRot) || rng.chance(700_000)) else {
         return Some(record.slice(..record.len() / 2));
     };
     let mut versions: Vec<Version> = item.versions().to_vec();
     let version = versions.get_mut(at)?;
     let mut value = version.value.to_vec();
-    let byte = draw.index(value.len());
-    value[byte] ^= 1 << draw.below(8);
+    let byte = rng.index(value.len());
+    value[byte] ^= 1 << rng.below(8);
     version.value = value.into();
-    if broken == Some(Broken::BlessRot) {
+    if bug == Some(Broken::BlessRot) {
         let (_, address) = ItemKey::from_bytes(key.clone())?.parts()?;
         version.checksum = checksum(&address, version.write_id, false, &version.value);
     }
@@ -488,7 +500,7 @@ fn damage(draw: &mut Draw, key: &Bytes, record: &Bytes, broken: Option<Broken>) 
 }
 
 /// The rows of one kind.
-fn of_kind(map: &BTreeMap<Bytes, Bytes>, kind: KeyKind) -> btree_map::Range<'_, Bytes, Bytes> {
+fn rows_of_kind(map: &BTreeMap<Bytes, Bytes>, kind: KeyKind) -> btree_map::Range<'_, Bytes, Bytes> {
     map.range::<[u8], _>((Bound::Included(&[kind as u8][..]), Bound::Excluded(&[kind as u8 + 1][..])))
 }
 
@@ -498,7 +510,7 @@ fn table_of(key: &Bytes) -> Option<Vec<u8>> {
     rest.get(..end).map(<[u8]>::to_vec)
 }
 
-fn apply(image: &mut Partitions, mutations: &[Mutation]) {
+fn apply(image: &mut PartitionData, mutations: &[Mutation]) {
     for mutation in mutations {
         let map = image.entry(mutation.partition).or_default();
         match &mutation.value {
@@ -509,67 +521,67 @@ fn apply(image: &mut Partitions, mutations: &[Mutation]) {
 }
 
 /// A node's disk as one of its shards sees it during a turn.
-pub(crate) struct Desk<'a> {
-    pub(crate) disk: &'a mut Disk,
-    pub(crate) draw: &'a mut Draw,
+pub(crate) struct ShardDisk<'a> {
+    pub(crate) disk: &'a mut SimDisk,
+    pub(crate) rng: &'a mut SimRng,
     /// What is to be answered later.
-    pub(crate) asks: &'a mut Vec<Asked>,
+    pub(crate) reads: &'a mut Vec<PendingRead>,
     /// Chance that a lookup is answered later, in a million.
-    pub(crate) pending: u32,
-    pub(crate) broken: Option<Broken>,
+    pub(crate) async_read_chance: u32,
+    pub(crate) bug: Option<Broken>,
 }
 
-impl Desk<'_> {
-    fn ask(&mut self, what: Ask) {
-        let seen = self.draw.chance(EARLY).then(|| what.look(self.disk, self.draw, self.broken));
-        self.asks.push(Asked { what, seen });
+impl ShardDisk<'_> {
+    fn queue_read(&mut self, request: DiskRead) {
+        let early_result = self.rng.chance(EARLY_READ_CHANCE).then(|| request.execute(self.disk, self.rng, self.bug));
+        self.reads.push(PendingRead { request, early_result });
     }
 
     /// The stored tree. Broken, it claims to be of the newest write, whichever it is of.
-    fn shown_tree(&self, record: &Bytes, map: &BTreeMap<Bytes, Bytes>) -> Bytes {
-        let stamped = Tree::from_record(record).filter(|_| self.broken == Some(Broken::BelieveStaleTree));
+    fn stored_tree(&self, record: &Bytes, map: &BTreeMap<Bytes, Bytes>) -> Bytes {
+        let stamped = MerkleTree::from_record(record).filter(|_| self.bug == Some(Broken::BelieveStaleTree));
         let Some((tree, stamp)) = stamped else { return record.clone() };
-        let newest = of_kind(map, KeyKind::Change).next_back().and_then(|(key, _)| change_sequence(key));
+        let newest = rows_of_kind(map, KeyKind::Change).next_back().and_then(|(key, _)| change_sequence(key));
         let sequence = newest.unwrap_or(stamp.sequence);
-        tree.to_record(TreeStamp { sequence, ..stamp }).expect("a stored tree is ready")
+        tree.to_record(TreeMetadata { sequence, ..stamp }).expect("a stored tree is ready")
     }
 }
 
-impl Storage for Desk<'_> {
+impl Storage for ShardDisk<'_> {
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup {
-        self.disk.remembered.remove(key.as_bytes());
-        if self.draw.chance(self.pending) {
-            self.ask(Ask::Read(id, partition, key.clone()));
+        self.disk.cached.remove(key.as_bytes());
+        if self.rng.chance(self.async_read_chance) {
+            self.queue_read(DiskRead::Read(id, partition, key.clone()));
             return Lookup::Pending;
         }
-        Lookup::Ready(self.disk.lookup(self.draw, self.broken, partition, key))
+        Lookup::Ready(self.disk.lookup(self.rng, self.bug, partition, key))
     }
 
-    fn head(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, Digest)> {
+    fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)> {
         let key = key.as_bytes();
-        self.draw.chance(HEAD_AT_HAND).then_some(())?;
-        let record = self.disk.remembered.get(key).or_else(|| self.disk.held(partition, key))?;
-        Some((intact_head(key, record)?, Digest::of(key, record)))
+        self.rng.chance(HEADER_CACHED_CHANCE).then_some(())?;
+        let record = self.disk.cached.get(key).or_else(|| self.disk.stored(partition, key))?;
+        Some((verified_header(key, record)?, RecordDigest::of(key, record)))
     }
 
-    fn distrust_memory(&mut self) {
-        self.disk.remembered.clear();
+    fn invalidate_cache(&mut self) {
+        self.disk.cached.clear();
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
-        self.ask(Ask::Scan(id, partition, range));
+        self.queue_read(DiskRead::Scan(id, partition, range));
     }
 
-    fn items(&mut self, id: ReadId, range: ItemRange) {
-        self.ask(Ask::Items(id, range));
+    fn list_items(&mut self, id: ReadId, range: ItemRange) {
+        self.queue_read(DiskRead::Items(id, range));
     }
 
-    fn range(&mut self, id: ReadId, range: KeyRange) {
-        self.ask(Ask::Range(id, range));
+    fn read_range(&mut self, id: ReadId, range: KeyRange) {
+        self.queue_read(DiskRead::Range(id, range));
     }
 
-    fn hints(&mut self, id: ReadId, range: HintRange) {
-        self.ask(Ask::Hints(id, range));
+    fn list_hints(&mut self, id: ReadId, range: HintRange) {
+        self.queue_read(DiskRead::Hints(id, range));
     }
 
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {
@@ -580,13 +592,13 @@ impl Storage for Desk<'_> {
         Ok(())
     }
 
-    fn has(&mut self, partition: PartitionId) -> bool {
-        self.disk.has_place(partition)
+    fn has_partition(&mut self, partition: PartitionId) -> bool {
+        self.disk.has_partition(partition)
     }
 
-    fn load_holdings(&mut self, visit: &mut dyn FnMut(PartitionId, &Bytes)) -> Result<(), ReadError> {
+    fn load_replica_configs(&mut self, visit: &mut dyn FnMut(PartitionId, &Bytes)) -> Result<(), ReadError> {
         for (partition, map) in &self.disk.committed {
-            if let Some(record) = map.get(&holding_key(*partition)) {
+            if let Some(record) = map.get(&replica_config_key(*partition)) {
                 visit(*partition, record);
             }
         }
@@ -602,9 +614,9 @@ impl Storage for Desk<'_> {
         };
         Ok(PartitionImage {
             clock: map.get([KeyKind::Clock as u8].as_slice()).cloned(),
-            log: of_kind(map, KeyKind::Change).map(entry).collect::<Result<_, ReadError>>()?,
-            tree: map.get([KeyKind::Tree as u8].as_slice()).map(|record| self.shown_tree(record, map)),
-            filled: map.get([KeyKind::Filled as u8].as_slice()).cloned(),
+            log: rows_of_kind(map, KeyKind::Change).map(entry).collect::<Result<_, ReadError>>()?,
+            tree: map.get([KeyKind::Tree as u8].as_slice()).map(|record| self.stored_tree(record, map)),
+            transfer_progress: map.get([KeyKind::TransferProgress as u8].as_slice()).cloned(),
         })
     }
 }
@@ -616,15 +628,15 @@ mod tests {
     /// A hash tree that no process had seen, and so none had deleted, came back long after it was true.
     #[test]
     fn state_that_was_thrown_away_does_not_come_back_with_a_power_loss() {
-        let (mut disk, partition) = (Disk::new(), PartitionId::new(0));
+        let (mut disk, partition) = (SimDisk::new(), PartitionId::new(0));
         let keys = [KeyKind::Clock, KeyKind::Tree].map(|kind| Bytes::from(vec![kind as u8]));
         let write = |key: &Bytes| Mutation { partition, key: key.clone(), value: Some(Bytes::from_static(b"state")) };
         disk.commit(Batch { mutations: keys.iter().map(write).collect(), coordinated: Vec::new() });
-        let mut draw = Draw::new(0, "rot");
-        while !disk.papers.lacks_state {
-            disk.rot_state(&mut draw);
+        let mut rng = SimRng::new(0, "rot");
+        while !disk.boot_record.lacks_state {
+            disk.corrupt_state(&mut rng);
         }
         disk.lose_power(disk.pending());
-        assert!(keys.iter().all(|key| disk.held(partition, key).is_none()));
+        assert!(keys.iter().all(|key| disk.stored(partition, key).is_none()));
     }
 }

@@ -1,5 +1,5 @@
 //! Lives: whether a node's answers count, decided by the machine that the server runs. The counterpart of
-//! `server::lives`.
+//! `server::epoch_tracker`.
 //!
 //! ```text
 //!   a process starts: what the disk and the kernel show of the one before --> protocol::lives --> count, or do not
@@ -15,146 +15,156 @@
 //! twin's disk is such a snapshot.
 
 use bytes::Bytes;
-use quorate_protocol::epoch::{Found, Lives, LivesOutput, Record, Verification};
+use quorate_protocol::epoch::{DiskStatus, EpochOutput, EpochRecordKind, EpochTracker, Verification};
 use quorate_protocol::types::{Durability, Instant, NodeId};
 use quorate_protocol::wire::{Frame, Header, Kind, decode_control, encode_control};
 use quorate_shard::Shard;
 
-use crate::boot_record::Traces;
+use crate::boot_record::BootState;
 use crate::checkers::disk_state;
-use crate::cluster::World;
-use crate::input::Input;
-use crate::mutation::Mutation;
-use crate::network::{Letter, Route};
-use crate::node::{Node, id_of};
+use crate::cluster::SimCluster;
+use crate::input::ShardInput;
+use crate::mutation::SimBug;
+use crate::network::{ControlMessage, LinkId};
+use crate::node::{SimNode, node_id};
 
 /// Something that the machine hears on control connections.
 #[derive(Debug)]
-pub(crate) enum Heard {
+pub(crate) enum EpochInput {
     /// A connection came up or broke.
     Link { peer: u16, up: bool },
     /// A member asks, or answers.
-    Frame(Letter, Frame),
+    Frame(ControlMessage, Frame),
 }
 
 /// A process takes a disk over, before it says a word.
-pub(crate) fn begin(world: &mut World, number: u16) {
-    let now = Instant::from_nanos(world.now);
-    let (me, broken, durability) = (world.identity(number), world.options.mutation, world.options.durability);
-    let node = &mut world.nodes[usize::from(number)];
-    let members = node.charter.roster();
-    let others = members.members().iter().map(|member| member.id).filter(|other| *other != id_of(me));
-    let (kernel, papers) = (node.kernel, &mut node.disk.papers);
-    let before = papers.traces;
-    if std::mem::take(&mut papers.lacks_state) {
+pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
+    let now = Instant::from_nanos(sim.now);
+    let (me, bug, durability) = (sim.identity(node_idx), sim.options.bug, sim.options.durability);
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    let members = node.metadata.roster();
+    let others = members.members().iter().map(|member| member.id).filter(|other| *other != node_id(me));
+    let (kernel_boot, boot_record) = (node.kernel_boot, &mut node.disk.boot_record);
+    let before = boot_record.boot_state;
+    if std::mem::take(&mut boot_record.lacks_state) {
         let lost = Bytes::from_static(Verification::Lost.as_str().as_bytes());
-        papers.records.put(Record::Verification, lost);
+        boot_record.records.put(EpochRecordKind::Verification, lost);
     }
-    let found = Found {
+    let status = DiskStatus {
         // No two processes of a run have the same.
-        process: u64::from(number) << 32 | u64::from(node.life),
-        clean: std::mem::take(&mut papers.clean) || !papers.created,
-        same_kernel_boot: before.is_some_and(|before| before.kernel == kernel),
-        unsynced: std::mem::take(&mut papers.unsynced),
-        moved: before.is_some_and(|before| before.place != papers.place) && broken != Some(Mutation::OverlookCopies),
+        process: u64::from(node_idx) << 32 | u64::from(node.incarnation),
+        clean_shutdown: std::mem::take(&mut boot_record.clean) || !boot_record.created,
+        same_kernel_boot: before.is_some_and(|before| before.kernel_boot == kernel_boot),
+        fsync_failed: std::mem::take(&mut boot_record.unsynced),
+        moved: before.is_some_and(|before| before.dir_identity != boot_record.dir_identity)
+            && bug != Some(SimBug::OverlookCopies),
         durability: match before {
-            Some(before) if broken != Some(Mutation::JudgeByNewDurability) => before.durability,
+            Some(before) if bug != Some(SimBug::JudgeByNewDurability) => before.durability,
             _ => Durability::Sync,
         },
         accept_loss: false,
     };
-    let created = !std::mem::replace(&mut papers.created, true);
-    let mut lives = Lives::begin(now, &found, &papers.records).expect("the records are this version's own");
-    lives.join(now, others, created);
-    node.lives = Some(lives);
-    carry_out(world, number);
-    let papers = &mut world.nodes[usize::from(number)].disk.papers;
-    papers.traces = Some(Traces { kernel, durability, place: papers.place });
+    let created = !std::mem::replace(&mut boot_record.created, true);
+    let mut epoch_tracker =
+        EpochTracker::new(now, &status, &boot_record.records).expect("the records are this version's own");
+    epoch_tracker.join(now, others, created);
+    node.epoch_tracker = Some(epoch_tracker);
+    drain_outputs(sim, node_idx);
+    let boot_record = &mut sim.nodes[usize::from(node_idx)].disk.boot_record;
+    boot_record.boot_state = Some(BootState { kernel_boot, durability, dir_identity: boot_record.dir_identity });
 }
 
 /// The control thread's turn, as far as lives go.
-pub(crate) fn take_turn(world: &mut World, number: u16, heard: Vec<Heard>) {
-    let now = Instant::from_nanos(world.now);
-    let mut answers = Vec::new();
-    for news in heard {
-        let from = match &news {
-            Heard::Link { peer, .. } => id_of(*peer),
-            Heard::Frame(letter, _) => id_of(world.identity(letter.from)),
+pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16, inputs: Vec<EpochInput>) {
+    let now = Instant::from_nanos(sim.now);
+    let mut responses = Vec::new();
+    for input in inputs {
+        let from = match &input {
+            EpochInput::Link { peer, .. } => node_id(*peer),
+            EpochInput::Frame(control_msg, _) => node_id(sim.identity(control_msg.from)),
         };
-        let Some(lives) = &mut world.nodes[usize::from(number)].lives else { return };
-        match news {
-            Heard::Link { up, .. } => lives.handle_link(now, from, up),
-            Heard::Frame(letter, frame) if frame.kind() == Some(Kind::Vouch) => {
-                let Ok(vouch) = decode_control(&frame.body, "vouch") else { continue };
-                let mut vouched = lives.handle_vouch(now, from, &vouch);
-                if world.options.mutation == Some(Mutation::VouchForAnything) {
-                    vouched.unknown.clear();
+        let Some(epoch_tracker) = &mut sim.nodes[usize::from(node_idx)].epoch_tracker else { return };
+        match input {
+            EpochInput::Link { up, .. } => epoch_tracker.handle_link(now, from, up),
+            EpochInput::Frame(control_msg, frame) if frame.kind() == Some(Kind::Vouch) => {
+                let Ok(check) = decode_control(&frame.body, "vouch") else { continue };
+                let mut reply = epoch_tracker.handle_check(now, from, &check);
+                if sim.options.bug == Some(SimBug::VouchForAnything) {
+                    reply.unknown.clear();
                 }
                 let header = Header { kind: Kind::Vouched.as_u8(), ..frame.header };
-                let bytes = Frame::new(header, encode_control(&vouched)).to_bytes();
-                answers.push(Letter { from: letter.to, to: letter.from, answer: true, bytes, ..letter });
+                let bytes = Frame::new(header, encode_control(&reply)).to_bytes();
+                responses.push(ControlMessage {
+                    from: control_msg.to,
+                    to: control_msg.from,
+                    is_response: true,
+                    bytes,
+                    ..control_msg
+                });
             }
-            Heard::Frame(_, frame) => {
-                if let Ok(vouched) = decode_control(&frame.body, "vouched") {
-                    lives.handle_vouched(now, from, &vouched);
+            EpochInput::Frame(_, frame) => {
+                if let Ok(reply) = decode_control(&frame.body, "vouched") {
+                    epoch_tracker.handle_check_reply(now, from, &reply);
                 }
             }
         }
     }
-    let Node { lives, disk, .. } = &mut world.nodes[usize::from(number)];
-    if let Some(lives) = lives {
-        lives.handle_tick(now, disk.sequence + disk.papers.kept);
+    let SimNode { epoch_tracker, disk, .. } = &mut sim.nodes[usize::from(node_idx)];
+    if let Some(epoch_tracker) = epoch_tracker {
+        epoch_tracker.handle_tick(now, disk.sequence + disk.boot_record.records_written);
     }
     // What is to be kept is kept before anybody is told.
-    carry_out(world, number);
-    for letter in &answers {
-        world.mail(letter);
+    drain_outputs(sim, node_idx);
+    for control_msg in &responses {
+        sim.send_control(control_msg);
     }
 }
 
 /// A shard had its turn: its node is believed again once all of them were compared with all other owners'.
-pub(crate) fn look_at_doubts(world: &mut World, number: u16) {
-    let node = &mut world.nodes[usize::from(number)];
-    let Some(lives) = node.lives.as_mut().filter(|lives| lives.verification() != Verification::Verified) else {
+pub(crate) fn poll_verification(sim: &mut SimCluster, node_idx: u16) {
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    let Some(epoch_tracker) =
+        node.epoch_tracker.as_mut().filter(|epoch_tracker| epoch_tracker.verification() != Verification::Verified)
+    else {
         return;
     };
-    let told = |input: &Input| matches!(input, Input::Unverified(_));
-    let doubts = node.seats.iter().any(|seat| {
+    let is_status_change = |input: &ShardInput| matches!(input, ShardInput::Unverified(_));
+    let is_unverified = node.shards.iter().any(|sim_shard| {
         // One that was not told yet does not know what it is asked.
-        seat.shard.as_ref().is_none_or(Shard::is_unverified) || seat.inbox.iter().any(told)
+        sim_shard.shard.as_ref().is_none_or(Shard::is_unverified) || sim_shard.inbox.iter().any(is_status_change)
     });
-    if !doubts {
-        lives.handle_compared();
-        disk_state::check_restored(world, number);
-        carry_out(world, number);
+    if !is_unverified {
+        epoch_tracker.handle_verified();
+        disk_state::check_verified_node(sim, node_idx);
+        drain_outputs(sim, node_idx);
     }
 }
 
-pub(crate) fn carry_out(world: &mut World, number: u16) {
-    let Some(lives) = &mut world.nodes[usize::from(number)].lives else { return };
-    let outputs: Vec<LivesOutput> = lives.drain().collect();
+pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
+    let Some(epoch_tracker) = &mut sim.nodes[usize::from(node_idx)].epoch_tracker else { return };
+    let outputs: Vec<EpochOutput> = epoch_tracker.drain().collect();
     for output in outputs {
         match output {
-            LivesOutput::Keep(record, bytes) => {
-                let papers = &mut world.nodes[usize::from(number)].disk.papers;
-                papers.records.put(record, bytes);
-                papers.kept += 1;
+            EpochOutput::Persist(record, bytes) => {
+                let boot_record = &mut sim.nodes[usize::from(node_idx)].disk.boot_record;
+                boot_record.records.put(record, bytes);
+                boot_record.records_written += 1;
             }
-            LivesOutput::Ask(to, vouch) => post_vouch(world, number, to, encode_control(&vouch)),
-            LivesOutput::Stand(verification, doubt) => {
-                world.log(|| format!("n{} is {} {doubt:?}", number + 1, verification.as_str()));
+            EpochOutput::SendCheck(to, check) => send_epoch_check(sim, node_idx, to, encode_control(&check)),
+            EpochOutput::SetVerification(verification, reason) => {
+                sim.log(|| format!("n{} is {} {reason:?}", node_idx + 1, verification.as_str()));
                 let unverified = verification != Verification::Verified;
-                let unverified = unverified && world.options.mutation != Some(Mutation::TrustLostDisk);
-                world.hand_all(number, || Input::Unverified(unverified));
+                let unverified = unverified && sim.options.bug != Some(SimBug::TrustLostDisk);
+                sim.push_input_all(node_idx, || ShardInput::Unverified(unverified));
             }
         }
     }
 }
 
-fn post_vouch(world: &mut World, number: u16, to: NodeId, body: Bytes) {
-    let to = world.number_of(to);
-    let layout = world.nodes[usize::from(number)].view.layout.id();
+fn send_epoch_check(sim: &mut SimCluster, node_idx: u16, to: NodeId, body: Bytes) {
+    let to = sim.index_of(to);
+    let layout = sim.nodes[usize::from(node_idx)].view.layout.id();
     let bytes = Frame::new(Header::new(Kind::Vouch, 1, 5_000, layout), body).to_bytes();
-    let epoch = world.network.link(Route::control(number, to)).epoch;
-    world.mail(&Letter { from: number, to, answer: false, datagram: false, epoch, bytes });
+    let epoch = sim.network.link(LinkId::control(node_idx, to)).epoch;
+    sim.send_control(&ControlMessage { from: node_idx, to, is_response: false, is_datagram: false, epoch, bytes });
 }

@@ -20,264 +20,280 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::membership::{DATAGRAM_BYTES_MAX, GossipOutput, Matter, MemberIds, Membership, Standing};
-use quorate_protocol::ring::Charter;
+use quorate_protocol::membership::{DATAGRAM_BYTES_MAX, GossipOutput, MemberIds, MemberState, Membership, SyncTopic};
+use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{BootGeneration, Instant, NodeId};
 use quorate_protocol::wire::{Frame, Header, Kind};
 
 use crate::checkers::violation::Checker;
-use crate::cluster::World;
+use crate::cluster::SimCluster;
 use crate::epoch;
-use crate::epoch::Heard;
-use crate::event::Event;
-use crate::event_queue::Alarm;
-use crate::input::Input;
-use crate::mutation::Mutation;
-use crate::network::{Letter, Route, frame_of};
-use crate::node::{Gossip, News};
-use crate::report::Tally;
+use crate::epoch::EpochInput;
+use crate::event::SimEvent;
+use crate::event_queue::TurnTimer;
+use crate::input::ShardInput;
+use crate::mutation::SimBug;
+use crate::network::{ControlMessage, LinkId, parse_frame};
+use crate::node::{GossipInput, GossipState};
+use crate::report::SimStats;
 
 /// With the server's figures: the longest wait between two pings to an unreachable member, 30 s; the time in which the
 /// last verdicts fall, 24 s for ten members; the patience before differing tables are fetched, 30 s.
-const MISJUDGED_NS_MAX: u64 = 84_000_000_000;
+const DETECTOR_CONVERGENCE_NS_MAX: u64 = 84_000_000_000;
 /// Turns in a row after which a detector may still want one at once: its own probe may have ended a suspicion.
-const RESTLESS_MAX: u32 = 3;
+const IMMEDIATE_TURNS_MAX: u32 = 3;
 /// Datagrams of one node in a second of a calm cluster at most, on average: a probe and an answer, helpers where one
 /// got lost, and now and then a comparison.
-const CALM_DATAGRAMS_MAX: u64 = 6;
+const IDLE_DATAGRAMS_MAX: u64 = 6;
 /// Of one node in a second of the whole run, faults and all, on average: five rounds of gossip to three while there are
 /// rumours, probes for itself and for others, retries. Who starts has news of itself for everybody, which is a second's
 /// worth more. What it must find is a flood that feeds itself.
 const DATAGRAMS_MAX: u64 = 20;
 
 /// A charter that a member asks another for is there within so long.
-const FETCHED_MS_MAX: u64 = 100;
+const FETCH_MS_MAX: u64 = 100;
 
 /// This node knows something new of the cluster: its messages name that from now on.
-pub(crate) fn tell_of_charter(world: &mut World, number: u16) {
-    let now = Instant::from_nanos(world.now);
-    let node = &mut world.nodes[usize::from(number)];
-    let (roster, layout) = node.charter.digests();
-    let members = members_of(&node.charter);
+pub(crate) fn update_metadata(sim: &mut SimCluster, node_idx: u16) {
+    let now = Instant::from_nanos(sim.now);
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    let (roster, layout) = node.metadata.digests();
+    let members = member_ids(&node.metadata);
     if let Some(gossip) = &mut node.gossip {
-        if gossip.machine.members().map(|(member, _)| member).ne(members.ids().iter().copied()) {
-            gossip.machine.set_roster(now, members.clone());
+        if gossip.membership.members().map(|(member, _)| member).ne(members.ids().iter().copied()) {
+            gossip.membership.set_roster(now, members.clone());
         }
-        gossip.machine.set_digests(roster, layout);
+        gossip.membership.set_digests(roster, layout);
     }
-    if let Some(lives) = &mut node.lives {
-        lives.set_others(now, members.ids().iter().copied().filter(|id| *id != node.view.me));
+    if let Some(epoch_tracker) = &mut node.epoch_tracker {
+        epoch_tracker.set_peers(now, members.ids().iter().copied().filter(|id| *id != node.view.me));
     }
-    epoch::carry_out(world, number);
+    epoch::drain_outputs(sim, node_idx);
 }
 
 /// A process starts: so does its detector.
-pub(crate) fn begin(world: &mut World, number: u16, generation: BootGeneration) {
-    let seed = world.gossip.seed();
-    let node = &mut world.nodes[usize::from(number)];
-    let roster = members_of(&node.charter);
-    let config = world.options.gossip.config();
-    let now = Instant::from_nanos(world.now);
-    let mut machine = Membership::new(config, node.view.me, generation, roster, seed, now);
-    let (of_roster, of_layout) = node.charter.digests();
-    machine.set_digests(of_roster, of_layout);
-    node.gossip = Some(Gossip { machine, inbox: VecDeque::new(), alarm: Alarm::default(), restless: 0 });
-    world.schedule_gossip(number, world.now + 1);
-    world.tally.starts += 1;
+pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, generation: BootGeneration) {
+    let seed = sim.gossip_rng.seed();
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    let roster = member_ids(&node.metadata);
+    let config = sim.options.gossip.config();
+    let now = Instant::from_nanos(sim.now);
+    let mut membership = Membership::new(config, node.view.me, generation, roster, seed, now);
+    let (roster_digest, layout_digest) = node.metadata.digests();
+    membership.set_digests(roster_digest, layout_digest);
+    node.gossip =
+        Some(GossipState { membership, inbox: VecDeque::new(), timer: TurnTimer::default(), immediate_turns: 0 });
+    sim.schedule_gossip(node_idx, sim.now + 1);
+    sim.stats.starts += 1;
 }
 
 /// Something arrives on a control connection.
-pub(crate) fn receive(world: &mut World, letter: Letter) {
-    let (asker, answerer) = if letter.answer { (letter.to, letter.from) } else { (letter.from, letter.to) };
-    let link = *world.network.link(Route::control(asker, answerer));
-    if !link.alive || link.epoch != letter.epoch {
+pub(crate) fn receive(sim: &mut SimCluster, control_msg: ControlMessage) {
+    let (requester, responder) =
+        if control_msg.is_response { (control_msg.to, control_msg.from) } else { (control_msg.from, control_msg.to) };
+    let link = *sim.network.link(LinkId::control(requester, responder));
+    if !link.alive || link.epoch != control_msg.epoch {
         return;
     }
-    let from = NodeId::new(u128::from(world.identity(letter.from)) + 1);
-    let to = letter.to;
-    let news = match letter.datagram {
-        true => News::Datagram { from, bytes: letter.bytes },
-        false => News::Frame { letter },
+    let from = NodeId::new(u128::from(sim.identity(control_msg.from)) + 1);
+    let to = control_msg.to;
+    let input = match control_msg.is_datagram {
+        true => GossipInput::Datagram { from, bytes: control_msg.bytes },
+        false => GossipInput::Frame { control_msg },
     };
-    world.post(to, news);
+    sim.push_gossip_input(to, input);
 }
 
 /// A detector's turn: what came, what is due, and what it says.
-pub(crate) fn take_turn(world: &mut World, number: u16) {
-    let node = &mut world.nodes[usize::from(number)];
+pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
+    let node = &mut sim.nodes[usize::from(node_idx)];
     let until = node.paused_until;
-    let now = Instant::from_nanos(world.now);
+    let now = Instant::from_nanos(sim.now);
     let Some(gossip) = &mut node.gossip else { return };
-    if !gossip.alarm.ring(world.now) {
+    if !gossip.timer.fire(sim.now) {
         return;
     }
-    if until > world.now {
-        return world.schedule_gossip(number, until);
+    if until > sim.now {
+        return sim.schedule_gossip(node_idx, until);
     }
     // Whether a timer or a datagram wakes the control thread first is chance.
-    if world.gossip.chance(500_000) {
-        gossip.machine.handle_tick(now);
+    if sim.gossip_rng.chance(500_000) {
+        gossip.membership.handle_tick(now);
     }
-    let (mut asked, mut heard) = (Vec::new(), Vec::new());
-    for news in std::mem::take(&mut gossip.inbox) {
-        match news {
-            News::Link { peer, up } => {
-                gossip.machine.handle_link(now, NodeId::new(u128::from(peer) + 1), up);
-                heard.push(Heard::Link { peer, up });
+    let (mut table_requests, mut epoch_inputs) = (Vec::new(), Vec::new());
+    for input in std::mem::take(&mut gossip.inbox) {
+        match input {
+            GossipInput::Link { peer, up } => {
+                gossip.membership.handle_link(now, NodeId::new(u128::from(peer) + 1), up);
+                epoch_inputs.push(EpochInput::Link { peer, up });
             }
-            News::Datagram { from, bytes } => gossip.machine.handle_datagram(now, from, &bytes),
-            News::Frame { letter } => {
-                let frame = frame_of(&letter.bytes);
+            GossipInput::Datagram { from, bytes } => gossip.membership.handle_datagram(now, from, &bytes),
+            GossipInput::Frame { control_msg } => {
+                let frame = parse_frame(&control_msg.bytes);
                 match frame.kind() {
-                    Some(Kind::Members) => asked.push((letter, frame, gossip.machine.table_record())),
+                    Some(Kind::Members) => table_requests.push((control_msg, frame, gossip.membership.table_record())),
                     Some(Kind::MembersReply) => {
-                        let from = NodeId::new(u128::from(letter.from) + 1);
-                        gossip.machine.handle_table(now, from, &frame.body);
+                        let from = NodeId::new(u128::from(control_msg.from) + 1);
+                        gossip.membership.handle_table(now, from, &frame.body);
                     }
-                    Some(Kind::Vouch | Kind::Vouched) => heard.push(Heard::Frame(letter, frame)),
+                    Some(Kind::Vouch | Kind::Vouched) => epoch_inputs.push(EpochInput::Frame(control_msg, frame)),
                     _ => {}
                 }
             }
         }
     }
-    gossip.machine.handle_tick(now);
-    let outputs: Vec<GossipOutput> = gossip.machine.drain().collect();
-    let next = gossip.machine.next_deadline().as_nanos();
-    gossip.restless = if next <= world.now { gossip.restless + 1 } else { 0 };
-    if gossip.restless > RESTLESS_MAX {
-        let text = format!("the detector of n{} wants a turn at {next} ns, again and again", number + 1);
-        world.find(Checker::Detector, text);
+    gossip.membership.handle_tick(now);
+    let outputs: Vec<GossipOutput> = gossip.membership.drain().collect();
+    let next = gossip.membership.next_deadline().as_nanos();
+    gossip.immediate_turns = if next <= sim.now { gossip.immediate_turns + 1 } else { 0 };
+    if gossip.immediate_turns > IMMEDIATE_TURNS_MAX {
+        let message = format!("the detector of n{} wants a turn at {next} ns, again and again", node_idx + 1);
+        sim.report_violation(Checker::Detector, message);
     }
-    world.schedule_gossip(number, next.max(world.now + 1));
-    for (letter, frame, record) in asked {
+    sim.schedule_gossip(node_idx, next.max(sim.now + 1));
+    for (control_msg, frame, record) in table_requests {
         let header = Header { kind: Kind::MembersReply.as_u8(), ..frame.header };
         let bytes = Frame::new(header, record).to_bytes();
-        world.mail(&Letter { from: letter.to, to: letter.from, answer: true, bytes, ..letter });
+        sim.send_control(&ControlMessage {
+            from: control_msg.to,
+            to: control_msg.from,
+            is_response: true,
+            bytes,
+            ..control_msg
+        });
     }
     for output in outputs {
-        say(world, number, output);
+        handle_output(sim, node_idx, output);
     }
-    epoch::take_turn(world, number, heard);
+    epoch::take_turn(sim, node_idx, epoch_inputs);
 }
 
-fn say(world: &mut World, number: u16, output: GossipOutput) {
+fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
     match output {
         GossipOutput::Send { to, bytes } => {
             if bytes.len() > DATAGRAM_BYTES_MAX {
-                let text = format!("n{} sent a datagram of {} bytes", number + 1, bytes.len());
-                world.find(Checker::Bounds, text);
+                let message = format!("n{} sent a datagram of {} bytes", node_idx + 1, bytes.len());
+                sim.report_violation(Checker::Bounds, message);
             }
-            let broken = world.options.mutation == Some(Mutation::ForgetUnreachable);
-            if broken && standing(world, number, to) == Some(Standing::Unreachable) {
+            let is_bug_injected = sim.options.bug == Some(SimBug::ForgetUnreachable);
+            if is_bug_injected && member_state(sim, node_idx, to) == Some(MemberState::Unreachable) {
                 return;
             }
-            let to = world.number_of(to);
-            let epoch = world.network.link(Route::control(number, to)).epoch;
-            let letter = Letter { from: number, to, answer: false, datagram: true, epoch, bytes };
-            let times = if world.options.mutation == Some(Mutation::RepeatGossip) { 10 } else { 1 };
+            let to = sim.index_of(to);
+            let epoch = sim.network.link(LinkId::control(node_idx, to)).epoch;
+            let control_msg =
+                ControlMessage { from: node_idx, to, is_response: false, is_datagram: true, epoch, bytes };
+            let times = if sim.options.bug == Some(SimBug::RepeatGossip) { 10 } else { 1 };
             for _ in 0..times {
-                world.tally.datagrams += 1;
-                world.tally.datagram_bytes += letter.bytes.len() as u64;
-                world.mail(&letter);
+                sim.stats.datagrams += 1;
+                sim.stats.datagram_bytes += control_msg.bytes.len() as u64;
+                sim.send_control(&control_msg);
             }
-            if let Some(bytes) = world.network.noise(&letter.bytes) {
-                world.mail(&Letter { bytes, ..letter });
+            if let Some(bytes) = sim.network.garbage_datagram(&control_msg.bytes) {
+                sim.send_control(&ControlMessage { bytes, ..control_msg });
             }
         }
-        GossipOutput::Changed { node, standing } => changed(world, number, node, standing),
-        GossipOutput::Fetch { from, matter: Matter::Table } => {
-            let layout = world.nodes[usize::from(number)].view.layout.id();
+        GossipOutput::Changed { node, state } => handle_state_change(sim, node_idx, node, state),
+        GossipOutput::Fetch { from, topic: SyncTopic::Table } => {
+            let layout = sim.nodes[usize::from(node_idx)].view.layout.id();
             let bytes = Frame::new(Header::new(Kind::Members, 2, 5_000, layout), Bytes::new()).to_bytes();
-            let to = world.number_of(from);
-            let epoch = world.network.link(Route::control(number, to)).epoch;
-            world.mail(&Letter { from: number, to, answer: false, datagram: false, epoch, bytes });
+            let to = sim.index_of(from);
+            let epoch = sim.network.link(LinkId::control(node_idx, to)).epoch;
+            sim.send_control(&ControlMessage {
+                from: node_idx,
+                to,
+                is_response: false,
+                is_datagram: false,
+                epoch,
+                bytes,
+            });
         }
-        GossipOutput::Fetch { from, matter: Matter::MemberIds | Matter::Layout }
-            if world.options.moves() || world.options.tables_change() =>
+        GossipOutput::Fetch { from, topic: SyncTopic::Roster | SyncTopic::Layout }
+            if sim.options.has_rebalancing() || sim.options.has_table_changes() =>
         {
-            let charter = Arc::new(world.nodes[usize::from(world.number_of(from))].charter.clone());
-            let after = world.gossip.between(1, FETCHED_MS_MAX) * 1_000_000;
-            world.heap.push(world.now + after, Event::Charter { from: world.number_of(from), node: number, charter });
+            let metadata = Arc::new(sim.nodes[usize::from(sim.index_of(from))].metadata.clone());
+            let after = sim.gossip_rng.between(1, FETCH_MS_MAX) * 1_000_000;
+            sim.events.push(sim.now + after, SimEvent::Metadata { from: sim.index_of(from), node: node_idx, metadata });
         }
-        GossipOutput::Fetch { from, matter: Matter::MemberIds | Matter::Layout } => {
-            let text = format!("n{} asks {from} for a roster or a layout, and all have the same", number + 1);
-            world.find(Checker::Detector, text);
+        GossipOutput::Fetch { from, topic: SyncTopic::Roster | SyncTopic::Layout } => {
+            let message = format!("n{} asks {from} for a roster or a layout, and all have the same", node_idx + 1);
+            sim.report_violation(Checker::Detector, message);
         }
     }
 }
 
 /// A member's standing changed: the shards are told whether to ask it, as the server tells them.
-fn changed(world: &mut World, number: u16, node: NodeId, standing: Standing) {
-    let peer = world.number_of(node);
-    let reachable = standing != Standing::Unreachable;
+fn handle_state_change(sim: &mut SimCluster, node_idx: u16, node: NodeId, state: MemberState) {
+    let peer = sim.index_of(node);
+    let reachable = state != MemberState::Unreachable;
     if !reachable {
-        world.tally.verdicts += 1;
-        world.log(|| format!("n{} finds n{} unreachable", number + 1, peer + 1));
+        sim.stats.unreachable_verdicts += 1;
+        sim.log(|| format!("n{} finds n{} unreachable", node_idx + 1, peer + 1));
     }
-    if reachable && world.options.mutation == Some(Mutation::KeepReturnsFromShards) {
+    if reachable && sim.options.bug == Some(SimBug::KeepReturnsFromShards) {
         return;
     }
-    world.hand_all(number, || Input::Standing { peer, reachable });
+    sim.push_input_all(node_idx, || ShardInput::Reachability { peer, reachable });
 }
 
-fn standing(world: &World, number: u16, of: NodeId) -> Option<Standing> {
-    world.nodes[usize::from(number)].gossip.as_ref()?.machine.standing(of)
+fn member_state(sim: &SimCluster, node_idx: u16, member: NodeId) -> Option<MemberState> {
+    sim.nodes[usize::from(node_idx)].gossip.as_ref()?.membership.state(member)
 }
 
 /// Checker 11: of nodes that all run and can all be reached, what somebody still believes otherwise, in words.
-pub(crate) fn misjudged(world: &World) -> Option<String> {
-    let machines = || (1..).zip(&world.nodes).filter_map(|(at, node)| Some((at, &node.gossip.as_ref()?.machine)));
-    for (at, machine) in machines() {
-        if let Some((of, standing)) = machine.members().find(|(_, standing)| *standing != Standing::Alive) {
-            return Some(format!("n{at} holds n{} for {standing:?}", world.number_of(of) + 1));
+pub(crate) fn detector_divergence(sim: &SimCluster) -> Option<String> {
+    let memberships = || (1..).zip(&sim.nodes).filter_map(|(at, node)| Some((at, &node.gossip.as_ref()?.membership)));
+    for (at, membership) in memberships() {
+        if let Some((member, state)) = membership.members().find(|(_, state)| *state != MemberState::Alive) {
+            return Some(format!("n{at} holds n{} for {state:?}", sim.index_of(member) + 1));
         }
         // In a large cluster the end of a rumour alone is half of a calm second's datagrams (seed 50007717).
-        if machine.counters().rumours_now > 0 {
+        if membership.counters().broadcasts_now > 0 {
             return Some(format!("n{at} still tells the others of what has changed"));
         }
     }
-    let first = machines().next()?.1;
-    let (at, _) = machines().find(|(_, machine)| machine.table_digest() != first.table_digest())?;
+    let first = memberships().next()?.1;
+    let (at, _) = memberships().find(|(_, membership)| membership.table_digest() != first.table_digest())?;
     Some(format!("n{at} and n1 believe different editions of some member"))
 }
 
 /// Checker 11: nobody who is well stays misjudged, so long after everything was mended and links had time to come.
-pub(crate) fn check_detectors(world: &mut World, calm: u64) {
-    let most = MISJUDGED_NS_MAX / u64::from(world.options.gossip.speed);
+pub(crate) fn check_detectors(sim: &mut SimCluster, quiet_ns: u64) {
+    let limit = DETECTOR_CONVERGENCE_NS_MAX / u64::from(sim.options.gossip.speed);
     // A member that leaves answers no more, and who has not heard of it finds it unreachable.
-    if calm.min(world.now - world.changed_at) < most {
+    if quiet_ns.min(sim.now - sim.metadata_changed_at) < limit {
         return;
     }
-    let Some(what) = misjudged(world) else { return };
-    let text = format!("{} ms after everything was mended and connected {what}", most / 1_000_000);
-    world.find(Checker::Detector, text);
+    let Some(description) = detector_divergence(sim) else { return };
+    let message = format!("{} ms after everything was mended and connected {description}", limit / 1_000_000);
+    sim.report_violation(Checker::Detector, message);
 }
 
 /// Checker 11: gossip keeps to its pace in a calm second.
-pub(crate) fn check_calm_pace(world: &mut World, before: &Tally) {
-    let sent = world.tally.datagrams - before.datagrams;
-    let most = gossip_pace(world) * CALM_DATAGRAMS_MAX;
-    if sent > most {
-        let text = format!("{sent} datagrams were sent in a second in which nothing changed; {most} are enough");
-        world.find(Checker::Detector, text);
+pub(crate) fn check_idle_rate(sim: &mut SimCluster, before: &SimStats) {
+    let sent = sim.stats.datagrams - before.datagrams;
+    let limit = rate_factor(sim) * IDLE_DATAGRAMS_MAX;
+    if sent > limit {
+        let message = format!("{sent} datagrams were sent in a second in which nothing changed; {limit} are enough");
+        sim.report_violation(Checker::Detector, message);
     }
 }
 
 /// Checker 11: gossip keeps to its pace from the beginning, whatever happens. Lost ones count.
-pub(crate) fn check_pace(world: &mut World) {
-    let (sent, ms) = (world.tally.datagrams, world.now / 1_000_000);
-    let most = gossip_pace(world) * DATAGRAMS_MAX * (ms / 1_000 + 1) + world.tally.starts * DATAGRAMS_MAX;
-    if sent > most {
-        let text = format!("{sent} datagrams were sent in the first {ms} ms; {most} are enough");
-        world.find(Checker::Detector, text);
+pub(crate) fn check_total_rate(sim: &mut SimCluster) {
+    let (sent, ms) = (sim.stats.datagrams, sim.now / 1_000_000);
+    let limit = rate_factor(sim) * DATAGRAMS_MAX * (ms / 1_000 + 1) + sim.stats.starts * DATAGRAMS_MAX;
+    if sent > limit {
+        let message = format!("{sent} datagrams were sent in the first {ms} ms; {limit} are enough");
+        sim.report_violation(Checker::Detector, message);
     }
 }
 
-fn gossip_pace(world: &World) -> u64 {
-    u64::from(world.options.nodes) * u64::from(world.options.gossip.speed)
+fn rate_factor(sim: &SimCluster) -> u64 {
+    u64::from(sim.options.nodes) * u64::from(sim.options.gossip.speed)
 }
 
 /// The members whose answers a detector waits for.
-fn members_of(charter: &Charter) -> MemberIds {
-    MemberIds::new(charter.roster().members().iter().map(|member| member.id))
+fn member_ids(metadata: &ClusterMetadata) -> MemberIds {
+    MemberIds::new(metadata.roster().members().iter().map(|member| member.id))
 }

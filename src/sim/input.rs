@@ -9,14 +9,14 @@ use quorate_protocol::wire::Frame;
 
 /// Which shard of which node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SeatId {
+pub(crate) struct SimShardId {
     pub(crate) node: u16,
     pub(crate) shard: u16,
 }
 
 /// Who asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asker {
+pub(crate) enum Requester {
     /// A client's operation, and which attempt of it.
     Client { operation: u64, attempt: u32 },
     /// A shard of a peer, in one epoch of its link.
@@ -25,13 +25,13 @@ pub(crate) enum Asker {
 
 /// Something for a shard's next turn.
 #[derive(Debug)]
-pub(crate) enum Input {
+pub(crate) enum ShardInput {
     Request {
-        asker: Asker,
+        requester: Requester,
         frame: Frame,
         arrived: Instant,
     },
-    Answer {
+    Response {
         peer: u16,
         frame: Frame,
     },
@@ -60,7 +60,7 @@ pub(crate) enum Input {
         peer: u16,
         up: bool,
     },
-    Standing {
+    Reachability {
         peer: u16,
         reachable: bool,
     },

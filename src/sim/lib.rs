@@ -29,7 +29,7 @@
 //!
 //! The idea of the swarm and of two phases (break anything, then heal and check) is `FoundationDB`'s and
 //! `TigerBeetle`'s; that the nodes are pure machines on one heap is sled's. `capabilities` says which promises are
-//! checked today, and `mutation` breaks the rules on purpose, to prove that the checkers see it.
+//! checked today, and `bug` breaks the rules on purpose, to prove that the checkers see it.
 //!
 //! *Caveats.* QUIC and RocksDB are models here; the real ones are tested in `tests/it`.
 
@@ -59,43 +59,44 @@ mod scenarios;
 mod trace;
 mod workload;
 
-pub use checkers::violation::{Checker, Finding};
-pub use mutation::Mutation;
+pub use checkers::violation::{Checker, Violation};
+pub use mutation::SimBug;
 pub use options::{
-    DiskOptions, Fault, Faults, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Options, Overrides,
+    DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };
-pub use report::{Report, Tally};
+pub use report::{RunReport, SimStats};
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use self::run::Run;
-use self::scenarios::provoke;
+use self::run::Simulation;
+use self::scenarios::apply_scenario;
 
 /// Runs the world of a seed.
 #[must_use]
-pub fn run(seed: u64, overrides: &Overrides) -> Report {
-    let mut options = Options::draw(seed, overrides);
-    provoke(&mut options);
-    options.mutation.take_if(|_| overrides.control);
-    let mut run = Run::new(options);
-    run.world.traces = overrides.trace;
+pub fn run(seed: u64, overrides: &Overrides) -> RunReport {
+    let mut options = SimOptions::generate(seed, overrides);
+    apply_scenario(&mut options);
+    options.bug.take_if(|_| overrides.control);
+    let mut run = Simulation::new(options);
+    run.sim.trace_enabled = overrides.trace;
     // Checker 9: an assertion in the rules is a finding like any other.
-    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run.play())) {
-        run.world.finding = Some(Finding::new(Checker::Bounds, format!("a node panicked: {}", words(panic.as_ref()))));
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run.run())) {
+        run.sim.violation =
+            Some(Violation::new(Checker::Bounds, format!("a node panicked: {}", panic_message(panic.as_ref()))));
     }
-    let Run { world, hash, .. } = run;
-    Report {
+    let Simulation { sim, hash, .. } = run;
+    RunReport {
         overrides: *overrides,
-        options: world.options,
-        tally: world.tally,
+        options: sim.options,
+        stats: sim.stats,
         hash,
-        finding: world.finding,
-        last: world.last.into(),
+        violation: sim.violation,
+        recent_events: sim.recent_events.into(),
     }
 }
 
-fn words(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().cloned();
-    text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default()
+fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let message = panic.downcast_ref::<String>().cloned();
+    message.or_else(|| panic.downcast_ref::<&str>().map(|message| (*message).to_owned())).unwrap_or_default()
 }

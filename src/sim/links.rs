@@ -8,65 +8,84 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, Refused, decode_any};
 
 use crate::checkers::violation::Checker;
-use crate::cluster::{Phase, World};
-use crate::event::{Event, MS};
-use crate::input::{Asker, Input, SeatId};
-use crate::mutation::Mutation;
-use crate::network::{CLIENT_LATENCY_NS_MAX, Fate, Flight, NOTICE_NS_MAX, Purpose, Route, frame_of};
-use crate::node::{News, id_of};
+use crate::cluster::{RunPhase, SimCluster};
+use crate::event::{MS, SimEvent};
+use crate::input::{Requester, ShardInput, SimShardId};
+use crate::mutation::SimBug;
+use crate::network::{CLIENT_LATENCY_NS_MAX, Delivery, InFlightFrame, LinkId, LinkKind, NOTICE_NS_MAX, parse_frame};
+use crate::node::{GossipInput, node_id};
 use crate::trace;
 
 /// A node answers a client.
-fn answer_client(world: &mut World, operation: u64, attempt: u32, bytes: Bytes) {
-    if world.phase == Phase::Load && world.crowd.draw.chance(world.options.load.answer_loss) {
+fn respond_to_client(sim: &mut SimCluster, operation: u64, attempt: u32, bytes: Bytes) {
+    if sim.phase == RunPhase::Load && sim.workload.rng.chance(sim.options.load.answer_loss) {
         return;
     }
-    let travel = world.crowd.draw.between(20_000, CLIENT_LATENCY_NS_MAX);
-    world.heap.push(world.now + travel, Event::Answer { operation, attempt, bytes });
+    let latency = sim.workload.rng.between(20_000, CLIENT_LATENCY_NS_MAX);
+    sim.events.push(sim.now + latency, SimEvent::Response { operation, attempt, bytes });
 }
 
 /// Whether two members know each other as such: nobody connects to, or lets in, who is gone.
-fn are_members(world: &World, route: Route) -> bool {
-    let knows = |number: u16, of: u16| {
-        let node = &world.nodes[usize::from(number)];
-        node.charter.register().gone(id_of(world.identity(of))).is_none()
+fn are_members(sim: &SimCluster, route: LinkId) -> bool {
+    let knows = |node_idx: u16, of: u16| {
+        let node = &sim.nodes[usize::from(node_idx)];
+        node.metadata.registry().removal(node_id(sim.identity(of))).is_none()
     };
-    knows(route.asker, route.answerer) && knows(route.answerer, route.asker)
+    knows(route.requester, route.responder) && knows(route.responder, route.requester)
 }
 
 /// Sends a request to the shard of a peer that has a partition. False when the lane refuses it.
-pub(crate) fn send(world: &mut World, seat: SeatId, peer: PeerIndex, partition: PartitionId, bytes: Bytes) -> bool {
-    if world.network.refuses() {
+pub(crate) fn send(
+    sim: &mut SimCluster,
+    shard_id: SimShardId,
+    peer: PeerIndex,
+    partition: PartitionId,
+    bytes: Bytes,
+) -> bool {
+    if sim.network.is_stream_full() {
         return false;
     }
     let to = u16::try_from(peer.as_index()).expect("a peer of at most 50");
-    world.trace(|| {
-        Some(format!("n{} asks n{} {partition} {}", seat.node + 1, to + 1, trace::of_frame(&frame_of(&bytes))))
+    sim.trace(|| {
+        Some(format!(
+            "n{} asks n{} {partition} {}",
+            shard_id.node + 1,
+            to + 1,
+            trace::format_frame(&parse_frame(&bytes))
+        ))
     });
-    let shards = world.nodes[usize::from(to)].seats.len();
+    let shards = sim.nodes[usize::from(to)].shards.len();
     let to_shard = u16::try_from(partition.as_index() % shards).expect("at most 4 shards");
-    let epoch = world.network.link(Route::data(seat.node, to)).epoch;
-    let mut flight =
-        Flight { from: seat.node, to, from_shard: seat.shard, to_shard, answer: false, epoch, bytes, garbage: false };
-    if world.options.mutation.is_some() && mutate(world, &mut flight) {
+    let epoch = sim.network.link(LinkId::data(shard_id.node, to)).epoch;
+    let mut in_flight = InFlightFrame {
+        from: shard_id.node,
+        to,
+        from_shard: shard_id.shard,
+        to_shard,
+        is_response: false,
+        epoch,
+        bytes,
+        garbage: false,
+    };
+    if sim.options.bug.is_some() && inject_bug(sim, &mut in_flight) {
         return true;
     }
-    fly(world, &flight);
+    transmit(sim, &in_flight);
     true
 }
 
 /// Answers a client or a peer.
-pub(crate) fn answer(world: &mut World, seat: SeatId, asker: Asker, bytes: Bytes) {
-    match asker {
-        Asker::Client { operation, attempt } => answer_client(world, operation, attempt, bytes),
-        Asker::Peer { node, shard, epoch } => fly(
-            world,
-            &Flight {
-                from: seat.node,
+pub(crate) fn respond(sim: &mut SimCluster, shard_id: SimShardId, requester: Requester, bytes: Bytes) {
+    match requester {
+        Requester::Client { operation, attempt } => respond_to_client(sim, operation, attempt, bytes),
+        Requester::Peer { node, shard, epoch } => transmit(
+            sim,
+            &InFlightFrame {
+                from: shard_id.node,
                 to: node,
-                from_shard: seat.shard,
+                from_shard: shard_id.shard,
                 to_shard: shard,
-                answer: true,
+                is_response: true,
                 epoch,
                 bytes,
                 garbage: false,
@@ -75,59 +94,61 @@ pub(crate) fn answer(world: &mut World, seat: SeatId, asker: Asker, bytes: Bytes
     }
 }
 
-fn fly(world: &mut World, flight: &Flight) {
-    world.tally.frames += 1;
-    world.tally.bytes += flight.bytes.len() as u64;
-    if flight.bytes.len() > FRAME_BYTES_MAX {
-        let text = format!("n{} sent a frame of {} bytes", flight.from + 1, flight.bytes.len());
-        world.find(Checker::Bounds, text);
+fn transmit(sim: &mut SimCluster, in_flight: &InFlightFrame) {
+    sim.stats.frames += 1;
+    sim.stats.bytes += in_flight.bytes.len() as u64;
+    if in_flight.bytes.len() > FRAME_BYTES_MAX {
+        let message = format!("n{} sent a frame of {} bytes", in_flight.from + 1, in_flight.bytes.len());
+        sim.report_violation(Checker::Bounds, message);
     }
-    let garbage = world.network.garbage(&flight.bytes);
-    match world.network.fate(world.now, flight) {
-        Fate::Lost => {}
-        Fate::Arrives(at) => world.heap.push(at, Event::Deliver(flight.clone())),
-        Fate::ArrivesTwice(at, again) => {
-            world.heap.push(at, Event::Deliver(flight.clone()));
-            world.heap.push(again, Event::Deliver(flight.clone()));
+    let garbage = sim.network.garbage_frame(&in_flight.bytes);
+    match sim.network.frame_delivery(sim.now, in_flight) {
+        Delivery::Lost => {}
+        Delivery::Arrives(at) => sim.events.push(at, SimEvent::Deliver(in_flight.clone())),
+        Delivery::ArrivesTwice(at, again) => {
+            sim.events.push(at, SimEvent::Deliver(in_flight.clone()));
+            sim.events.push(again, SimEvent::Deliver(in_flight.clone()));
         }
     }
     if let Some(bytes) = garbage {
-        let flight = Flight { bytes, garbage: true, ..flight.clone() };
-        if let Fate::Arrives(at) | Fate::ArrivesTwice(at, _) = world.network.fate(world.now, &flight) {
-            world.heap.push(at, Event::Deliver(flight));
+        let in_flight = InFlightFrame { bytes, garbage: true, ..in_flight.clone() };
+        if let Delivery::Arrives(at) | Delivery::ArrivesTwice(at, _) = sim.network.frame_delivery(sim.now, &in_flight) {
+            sim.events.push(at, SimEvent::Deliver(in_flight));
         }
     }
 }
 
 /// A frame arrives, in pieces, at the shard that it was sent to.
-pub(crate) fn deliver(world: &mut World, flight: &Flight) {
-    let (asker, answerer) = if flight.answer { (flight.to, flight.from) } else { (flight.from, flight.to) };
-    let route = Route::data(asker, answerer);
-    let link = *world.network.link(route);
-    if !link.alive || link.epoch != flight.epoch {
-        return world.network.strand(flight);
+pub(crate) fn deliver(sim: &mut SimCluster, in_flight: &InFlightFrame) {
+    let (requester, responder) =
+        if in_flight.is_response { (in_flight.to, in_flight.from) } else { (in_flight.from, in_flight.to) };
+    let route = LinkId::data(requester, responder);
+    let link = *sim.network.link(route);
+    if !link.alive || link.epoch != in_flight.epoch {
+        return sim.network.maybe_queue_resend(in_flight);
     }
-    let piece = world.network.piece(flight.bytes.len());
-    let is_plain = piece == flight.bytes.len() && !flight.garbage;
-    let frame = if is_plain { Some(frame_of(&flight.bytes)) } else { decode_pieces(flight.bytes.split_at(piece)) };
+    let split_at = sim.network.split_point(in_flight.bytes.len());
+    let is_plain = split_at == in_flight.bytes.len() && !in_flight.garbage;
+    let frame =
+        if is_plain { Some(parse_frame(&in_flight.bytes)) } else { decode_split(in_flight.bytes.split_at(split_at)) };
     // A connection that sends what is no frame is closed.
-    let Some(frame) = frame else { return break_link(world, route, MS) };
-    if flight.garbage && world.options.mutation == Some(Mutation::PanicOnGarbage) {
+    let Some(frame) = frame else { return break_link(sim, route, MS) };
+    if in_flight.garbage && sim.options.bug == Some(SimBug::PanicOnGarbage) {
         assert!(decode_any(&frame.body) > 0, "a frame that makes no sense ended the process");
     }
-    world.trace(|| Some(format!("n{} hears n{} {}", flight.to + 1, flight.from + 1, trace::of_frame(&frame))));
-    world.note_asked(flight.to, &frame);
-    let input = if flight.answer {
-        Input::Answer { peer: flight.from, frame }
+    sim.trace(|| Some(format!("n{} hears n{} {}", in_flight.to + 1, in_flight.from + 1, trace::format_frame(&frame))));
+    sim.record_coordinator(in_flight.to, &frame);
+    let input = if in_flight.is_response {
+        ShardInput::Response { peer: in_flight.from, frame }
     } else {
-        let asker = Asker::Peer { node: flight.from, shard: flight.from_shard, epoch: flight.epoch };
-        Input::Request { asker, frame, arrived: Instant::from_nanos(world.now) }
+        let requester = Requester::Peer { node: in_flight.from, shard: in_flight.from_shard, epoch: in_flight.epoch };
+        ShardInput::Request { requester, frame, arrived: Instant::from_nanos(sim.now) }
     };
-    world.hand(SeatId { node: flight.to, shard: flight.to_shard }, input);
+    sim.push_input(SimShardId { node: in_flight.to, shard: in_flight.to_shard }, input);
 }
 
 /// The frame that a reader makes of two pieces, if they are one.
-fn decode_pieces((first, rest): (&[u8], &[u8])) -> Option<Frame> {
+fn decode_split((first, rest): (&[u8], &[u8])) -> Option<Frame> {
     let mut decoder = FrameDecoder::new(FRAME_BYTES_MAX);
     decoder.extend(first);
     if !rest.is_empty() {
@@ -138,120 +159,123 @@ fn decode_pieces((first, rest): (&[u8], &[u8])) -> Option<Frame> {
 }
 
 /// A connection breaks; its asker notices after a while.
-pub(crate) fn break_link(world: &mut World, route: Route, notice: u64) {
-    let link = world.network.link(route);
+pub(crate) fn break_link(sim: &mut SimCluster, route: LinkId, notice_delay: u64) {
+    let link = sim.network.link(route);
     if !link.alive {
         return;
     }
     link.alive = false;
     link.epoch += 1;
     let epoch = link.epoch;
-    world.heap.push(world.now + notice, Event::LinkDown { route, epoch });
+    sim.events.push(sim.now + notice_delay, SimEvent::LinkDown { route, epoch });
 }
 
 /// The asker notices that its connection broke.
-pub(crate) fn notice_break(world: &mut World, route: Route, epoch: u32) {
-    let link = world.network.link(route);
-    if link.alive || !link.told || link.epoch != epoch {
+pub(crate) fn handle_link_down(sim: &mut SimCluster, route: LinkId, epoch: u32) {
+    let link = sim.network.link(route);
+    if link.alive || !link.reported_up || link.epoch != epoch {
         return;
     }
-    link.told = false;
-    tell_link(world, route, false);
-    let after = world.network.delay(MS, 100 * MS);
-    world.heap.push(world.now + after, Event::LinkTry { route });
+    link.reported_up = false;
+    notify_link(sim, route, false);
+    let after = sim.network.delay(MS, 100 * MS);
+    sim.events.push(sim.now + after, SimEvent::Dial { route });
 }
 
 /// The asker reaches out. When it cannot, whatever mends the way lets it try again.
-pub(crate) fn dial(world: &mut World, route: Route) {
-    let Route { asker, answerer, .. } = route;
-    let running = |number: u16| world.nodes.get(usize::from(number)).is_some_and(|node| node.running);
+pub(crate) fn dial(sim: &mut SimCluster, route: LinkId) {
+    let LinkId { requester, responder, .. } = route;
+    let running = |node_idx: u16| sim.nodes.get(usize::from(node_idx)).is_some_and(|node| node.running);
     // Nobody dials a twin: the roster has one address of a node.
-    if answerer >= world.options.nodes || !running(asker) || !running(answerer) || !world.network.open(asker, answerer)
+    if responder >= sim.options.nodes
+        || !running(requester)
+        || !running(responder)
+        || !sim.network.is_connected(requester, responder)
     {
         return;
     }
-    let link = world.network.link(route);
-    if link.alive || link.told || !are_members(world, route) || !lets_in(world, route) {
+    let link = sim.network.link(route);
+    if link.alive || link.reported_up || !are_members(sim, route) || !admits(sim, route) {
         return;
     }
-    let link = world.network.link(route);
+    let link = sim.network.link(route);
     link.alive = true;
-    link.told = true;
+    link.reported_up = true;
     link.epoch += 1;
     let epoch = link.epoch;
-    tell_link(world, route, true);
-    for flight in world.network.take_stranded(route) {
-        fly(world, &Flight { epoch, ..flight });
+    notify_link(sim, route, true);
+    for in_flight in sim.network.take_resends(route) {
+        transmit(sim, &InFlightFrame { epoch, ..in_flight });
     }
 }
 
 /// A cut has lasted for as long as a connection lives without hearing anything.
-pub(crate) fn time_out(world: &mut World, route: Route, epoch: u32) {
-    let open = world.network.open(route.asker, route.answerer);
-    let link = *world.network.link(route);
+pub(crate) fn handle_idle_timeout(sim: &mut SimCluster, route: LinkId, epoch: u32) {
+    let open = sim.network.is_connected(route.requester, route.responder);
+    let link = *sim.network.link(route);
     if !open && link.alive && link.epoch == epoch {
-        break_link(world, route, 0);
+        break_link(sim, route, 0);
     }
 }
 
-fn tell_link(world: &mut World, route: Route, up: bool) {
-    let Route { asker, answerer, purpose } = route;
-    if purpose == Purpose::Control {
-        return world.post(asker, News::Link { peer: answerer, up });
+fn notify_link(sim: &mut SimCluster, route: LinkId, up: bool) {
+    let LinkId { requester, responder, kind: purpose } = route;
+    if purpose == LinkKind::Control {
+        return sim.push_gossip_input(requester, GossipInput::Link { peer: responder, up });
     }
-    world.hand_all(asker, || Input::Link { peer: answerer, up });
+    sim.push_input_all(requester, || ShardInput::Link { peer: responder, up });
 }
 
 /// A process ended: its connections are gone, and its peers notice sooner or later.
-pub(crate) fn break_all_of(world: &mut World, number: u16) {
-    for other in (0..world.options.nodes).filter(|other| *other != number) {
-        for own in Route::both(number, other) {
-            world.network.take_stranded(own);
-            let own = world.network.link(own);
+pub(crate) fn break_all_links(sim: &mut SimCluster, node_idx: u16) {
+    for other in (0..sim.options.nodes).filter(|other| *other != node_idx) {
+        for own in LinkId::both(node_idx, other) {
+            sim.network.take_resends(own);
+            let own = sim.network.link(own);
             own.alive = false;
-            own.told = false;
+            own.reported_up = false;
             own.epoch += 1;
         }
-        for theirs in Route::both(other, number) {
-            let notice = world.network.delay(MS, NOTICE_NS_MAX);
-            break_link(world, theirs, notice);
+        for theirs in LinkId::both(other, node_idx) {
+            let notice_delay = sim.network.delay(MS, NOTICE_NS_MAX);
+            break_link(sim, theirs, notice_delay);
         }
     }
 }
 
 /// A process started: it reaches out, and the others reach it.
-pub(crate) fn dial_all_of(world: &mut World, number: u16) {
-    for other in (0..world.options.nodes).filter(|other| *other != number) {
-        for route in Route::both(number, other).into_iter().chain(Route::both(other, number)) {
-            let after = world.network.delay(MS, 20 * MS);
-            world.heap.push(world.now + after, Event::LinkTry { route });
+pub(crate) fn dial_all_peers(sim: &mut SimCluster, node_idx: u16) {
+    for other in (0..sim.options.nodes).filter(|other| *other != node_idx) {
+        for route in LinkId::both(node_idx, other).into_iter().chain(LinkId::both(other, node_idx)) {
+            let after = sim.network.delay(MS, 20 * MS);
+            sim.events.push(sim.now + after, SimEvent::Dial { route });
         }
     }
 }
 
 /// Cuts one direction, or mends it.
-pub(crate) fn cut(world: &mut World, from: u16, to: u16, add: bool) {
-    world.network.cut(from, to, add);
-    for route in Route::both(from, to).into_iter().chain(Route::both(to, from)) {
-        let link = *world.network.link(route);
-        let (event, after, matters) = if add {
-            (Event::LinkIdle { route, epoch: link.epoch }, world.network.delay(100 * MS, 3_000 * MS), link.alive)
+pub(crate) fn cut(sim: &mut SimCluster, from: u16, to: u16, add: bool) {
+    sim.network.cut(from, to, add);
+    for route in LinkId::both(from, to).into_iter().chain(LinkId::both(to, from)) {
+        let link = *sim.network.link(route);
+        let (event, after, is_needed) = if add {
+            (SimEvent::LinkIdle { route, epoch: link.epoch }, sim.network.delay(100 * MS, 3_000 * MS), link.alive)
         } else {
             // While another cut lasts, the end of that one is what lets it try again.
-            (Event::LinkTry { route }, world.network.delay(MS, 100 * MS), world.network.open(from, to))
+            (SimEvent::Dial { route }, sim.network.delay(MS, 100 * MS), sim.network.is_connected(from, to))
         };
         // The others would be most of the events of a large cluster.
-        if matters {
-            world.heap.push(world.now + after, event);
+        if is_needed {
+            sim.events.push(sim.now + after, event);
         }
     }
 }
 
 /// Lets a mutation have its way with a request between nodes. True when the frame goes no further.
-fn mutate(world: &mut World, flight: &mut Flight) -> bool {
-    let frame = frame_of(&flight.bytes);
-    if frame.kind() == Some(Kind::Hint) && world.options.mutation == Some(Mutation::LoseHint) {
-        confirm(world, flight, &frame, Kind::HintReply);
+fn inject_bug(sim: &mut SimCluster, in_flight: &mut InFlightFrame) -> bool {
+    let frame = parse_frame(&in_flight.bytes);
+    if frame.kind() == Some(Kind::Hint) && sim.options.bug == Some(SimBug::LoseHint) {
+        forge_ack(sim, in_flight, &frame, Kind::HintReply);
         return true;
     }
     if frame.kind() != Some(Kind::Merge) {
@@ -259,17 +283,17 @@ fn mutate(world: &mut World, flight: &mut Flight) -> bool {
     }
     let Ok(request) = MergeRequest::decode(frame.body.clone()) else { return false };
     let Ok(item) = Siblings::decode(&request.record) else { return false };
-    let is_new = |dot| world.oracle.newest.contains(&dot);
+    let is_new = |dot| sim.oracle.newest.contains(&dot);
     let carries_new = item.versions().iter().any(|version| is_new(version.dot));
-    let changed = match world.options.mutation {
-        Some(Mutation::SkipWriteBack) if !carries_new => None,
-        Some(Mutation::ConfirmUnstored) if world.mutants.chance(300_000) => None,
-        Some(Mutation::SendNewVersionOnly) if carries_new => {
+    let changed = match sim.options.bug {
+        Some(SimBug::SkipWriteBack) if !carries_new => None,
+        Some(SimBug::ConfirmUnstored) if sim.bug_rng.chance(300_000) => None,
+        Some(SimBug::SendNewVersionOnly) if carries_new => {
             let new = item.versions().iter().filter(|version| is_new(version.dot)).cloned().collect();
             Siblings::from_parts(item.vector().clone(), new)
         }
-        Some(Mutation::RemintForwarded) if carries_new && world.mutants.chance(300_000) => {
-            let actor = ActorId::new(world.mutants.bits());
+        Some(SimBug::RemintForwarded) if carries_new && sim.bug_rng.chance(300_000) => {
+            let actor = ActorId::new(sim.bug_rng.next_u64());
             let mut versions = item.versions().to_vec();
             for version in versions.iter_mut().filter(|version| is_new(version.dot)) {
                 version.dot = Dot::new(actor, version.dot.counter());
@@ -277,33 +301,33 @@ fn mutate(world: &mut World, flight: &mut Flight) -> bool {
             versions.sort_by_key(|version| version.dot);
             Siblings::from_parts(item.vector().clone(), versions)
         }
-        Some(Mutation::DropContextOnMerge) => Siblings::from_parts(VersionVector::new(), item.versions().to_vec()),
+        Some(SimBug::DropContextOnMerge) => Siblings::from_parts(VersionVector::new(), item.versions().to_vec()),
         _ => return false,
     };
     if let Some(changed) = changed {
         let request = MergeRequest { address: request.address, record: changed.to_record() };
-        flight.bytes = Frame::of(frame.header, &request);
+        in_flight.bytes = Frame::encode(frame.header, &request);
         return false;
     }
-    confirm(world, flight, &frame, Kind::MergeReply);
+    forge_ack(sim, in_flight, &frame, Kind::MergeReply);
     true
 }
 
 /// Confirms what never arrives.
-fn confirm(world: &mut World, flight: &Flight, frame: &Frame, kind: Kind) {
+fn forge_ack(sim: &mut SimCluster, in_flight: &InFlightFrame, frame: &Frame, kind: Kind) {
     let header = Header { kind: kind.as_u8(), ..frame.header };
-    let fsynced = world.options.durability == Durability::Sync;
+    let fsynced = sim.options.durability == Durability::Sync;
     let reply = MergeReply { fsynced, refused: Refused::default() };
-    let bytes = Frame::of(header, &reply);
-    world.heap.push(
-        world.now + MS,
-        Event::Deliver(Flight {
-            from: flight.to,
-            to: flight.from,
-            from_shard: flight.to_shard,
-            to_shard: flight.from_shard,
-            answer: true,
-            epoch: flight.epoch,
+    let bytes = Frame::encode(header, &reply);
+    sim.events.push(
+        sim.now + MS,
+        SimEvent::Deliver(InFlightFrame {
+            from: in_flight.to,
+            to: in_flight.from,
+            from_shard: in_flight.to_shard,
+            to_shard: in_flight.from_shard,
+            is_response: true,
+            epoch: in_flight.epoch,
             bytes,
             garbage: false,
         }),
@@ -311,23 +335,23 @@ fn confirm(world: &mut World, flight: &Flight, frame: &Frame, kind: Kind) {
 }
 
 /// Whether a peer lets a process in, as `server::members` decides: not while another one of its node is connected.
-fn lets_in(world: &mut World, route: Route) -> bool {
-    let Some(of) = world.twin_of else { return true };
-    let Route { asker, answerer, .. } = route;
-    let place = world.twin_place();
-    let other = match asker {
-        _ if asker == place => of,
-        _ if asker == of => place,
+fn admits(sim: &mut SimCluster, route: LinkId) -> bool {
+    let Some(original) = sim.cloned_node else { return true };
+    let LinkId { requester, responder, .. } = route;
+    let clone_idx = sim.clone_index();
+    let other = match requester {
+        _ if requester == clone_idx => original,
+        _ if requester == original => clone_idx,
         _ => return true,
     };
     // A node's own certificate from outside is always refused.
-    let connected = Route::both(other, answerer).into_iter().any(|route| world.network.link(route).alive);
-    let refused = world.identity(asker) == answerer || connected;
-    let count = if refused { &mut world.tally.twins_refused } else { &mut world.tally.twins_let_in };
-    *count += u64::from(asker == place);
-    if refused {
-        let after = world.network.delay(100 * MS, 500 * MS);
-        world.heap.push(world.now + after, Event::LinkTry { route });
+    let connected = LinkId::both(other, responder).into_iter().any(|route| sim.network.link(route).alive);
+    let rejected = sim.identity(requester) == responder || connected;
+    let count = if rejected { &mut sim.stats.clones_rejected } else { &mut sim.stats.clones_admitted };
+    *count += u64::from(requester == clone_idx);
+    if rejected {
+        let after = sim.network.delay(100 * MS, 500 * MS);
+        sim.events.push(sim.now + after, SimEvent::Dial { route });
     }
-    !refused
+    !rejected
 }

@@ -1,19 +1,19 @@
 //! Rules broken on purpose, to prove that the net catches fish.
 //!
 //! Each mutation lives in the world's own shims (the network, the disk, the start of a process): what is tested is the
-//! program as it ships. Some cannot be had from outside, and have a hook in the rules ([`Broken`],
+//! program as it ships. Some cannot be had from outside, and have a hook in the rules ([`InjectedBug`],
 //! `Layout::with_two_copies_on_one_node`).
 //! `src/sim/tests/main.rs` runs each and asserts that a checker finds it.
 
 use core::fmt;
 
-use quorate_shard::Broken;
+use quorate_shard::InjectedBug;
 
 /// A rule that the world breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mutation {
+pub enum SimBug {
     /// The shards themselves break it.
-    Shard(Broken),
+    Shard(InjectedBug),
     /// Rule 1: a process that starts again on an older disk draws the actors that its predecessor drew.
     ReuseActor,
     /// Rule 3: a retry carries a new write id.
@@ -79,9 +79,9 @@ pub enum Mutation {
     CollectByMajority,
 }
 
-impl Mutation {
+impl SimBug {
     /// Those of the world's shims.
-    const OUTSIDE: [Self; 31] = [
+    const HARNESS_BUGS: [Self; 31] = [
         Self::ReuseActor,
         Self::NewIdOnRetry,
         Self::ErrorAsAbsent,
@@ -117,19 +117,19 @@ impl Mutation {
 
     /// Every mutation there is.
     pub fn all() -> impl Iterator<Item = Self> {
-        Self::OUTSIDE.into_iter().chain(Broken::ALL.map(Self::Shard))
+        Self::HARNESS_BUGS.into_iter().chain(InjectedBug::ALL.map(Self::Shard))
     }
 
     /// The rule that the shards themselves break.
-    pub(crate) const fn rule(self) -> Option<Broken> {
-        if let Self::Shard(rule) = self { Some(rule) } else { None }
+    pub(crate) const fn shard_bug(self) -> Option<InjectedBug> {
+        if let Self::Shard(bug) = self { Some(bug) } else { None }
     }
 }
 
-impl fmt::Display for Mutation {
+impl fmt::Display for SimBug {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Shard(rule) => write!(f, "{rule:?}"),
+            Self::Shard(bug) => write!(f, "{bug:?}"),
             other => write!(f, "{other:?}"),
         }
     }

@@ -1,259 +1,262 @@
 //! The nemesis: breaks something from time to time, and mends it later.
 //!
 //! What costs data is bounded by what the program promises: of each partition's owners at most
-//! `Options::damaged_owners_max` may lose what they held. Everything else may happen to everybody at once.
+//! `Options::data_loss_owners_max` may lose what they held. Everything else may happen to everybody at once.
 
-use quorate_protocol::epoch::LIVES_MAX;
+use quorate_protocol::epoch::EPOCH_HISTORY_MAX;
 use quorate_protocol::types::Durability;
-use quorate_shard::{Room, Space};
+use quorate_shard::{DiskLevel, DiskSpace};
 
 use crate::checkers::disk_state;
-use crate::cluster::{Phase, World};
-use crate::event::{Event, MS, Undo};
-use crate::input::SeatId;
-use crate::network::Route;
+use crate::cluster::{RunPhase, SimCluster};
+use crate::event::{FaultRevert, MS, SimEvent};
+use crate::input::SimShardId;
+use crate::network::LinkId;
 use crate::options::Fault;
 use crate::workload::layout_changes;
-use crate::workload::layout_changes::Administrators;
+use crate::workload::layout_changes::AdminWorkload;
 use crate::{cloned_node, links, process};
 
 /// Breaks one thing, and comes again.
-pub(crate) fn strike(world: &mut World, administrators: &mut Administrators) {
-    if world.phase != Phase::Load {
+pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
+    if sim.phase != RunPhase::Load {
         return;
     }
-    let options = &world.options.nemesis;
-    let (every, duration) = (options.every_ms, options.duration_ms_max);
+    let options = &sim.options.nemesis;
+    let (interval_ms, duration) = (options.interval_ms, options.duration_ms_max);
     if options.kinds.is_empty() {
         return;
     }
-    disk_state::check_hint_stocks(world);
-    let kind = world.nemesis.pick(&world.options.nemesis.kinds);
-    let number = u16::try_from(world.nemesis.below(u64::from(world.options.nodes))).expect("at most 50");
-    let lasts = world.nemesis.between(1, duration) * MS;
+    disk_state::check_hint_usage(sim);
+    let kind = sim.nemesis_rng.pick(&sim.options.nemesis.kinds);
+    let node_idx = u16::try_from(sim.nemesis_rng.below(u64::from(sim.options.nodes))).expect("at most 50");
+    let duration_ns = sim.nemesis_rng.between(1, duration) * MS;
     // A member that was away for more starts than a directory remembers takes it for an old one, and an only owner
     // has nobody to be compared with: it stays in doubt until an operator accepts the loss.
-    let is_worn = world.nodes.iter().any(|node| node.life as usize >= LIVES_MAX * 3 / 4);
-    if !(is_worn && matches!(kind, Fault::Crash | Fault::PowerLoss | Fault::PowerLossOfAll)) {
-        inflict(world, administrators, kind, number, lasts);
+    let near_epoch_limit = sim.nodes.iter().any(|node| node.incarnation as usize >= EPOCH_HISTORY_MAX * 3 / 4);
+    if !(near_epoch_limit && matches!(kind, Fault::Crash | Fault::PowerLoss | Fault::PowerLossOfAll)) {
+        inject_fault(sim, admins, kind, node_idx, duration_ns);
     }
-    let next = world.nemesis.between(1, every * 2) * MS;
-    world.heap.push(world.now + next, Event::Strike);
+    let next = sim.nemesis_rng.between(1, interval_ms * 2) * MS;
+    sim.events.push(sim.now + next, SimEvent::InjectFault);
 }
 
-fn inflict(world: &mut World, administrators: &mut Administrators, kind: Fault, number: u16, lasts: u64) {
-    let at = usize::from(number);
-    let other = u16::try_from(world.nemesis.below(u64::from(world.options.nodes))).expect("at most 50");
-    world.log(|| format!("nemesis: {kind:?} at n{} (n{}) for {} ms", number + 1, other + 1, lasts / MS));
+fn inject_fault(sim: &mut SimCluster, admins: &mut AdminWorkload, kind: Fault, node_idx: u16, duration_ns: u64) {
+    let at = usize::from(node_idx);
+    let other = u16::try_from(sim.nemesis_rng.below(u64::from(sim.options.nodes))).expect("at most 50");
+    sim.log(|| format!("nemesis: {kind:?} at n{} (n{}) for {} ms", node_idx + 1, other + 1, duration_ns / MS));
     match kind {
-        Fault::Partition => partition(world, lasts),
-        Fault::OneWayCut if other != number => cut_for(world, vec![(number, other)], lasts),
-        Fault::Clog if other != number => {
-            let by = world.nemesis.between(1, 2_000) * MS;
-            world.network.clog(number, other, by);
-            undo(world, lasts, Undo::Clog(number, other));
+        Fault::Partition => partition(sim, duration_ns),
+        Fault::OneWayCut if other != node_idx => cut_for(sim, vec![(node_idx, other)], duration_ns),
+        Fault::Clog if other != node_idx => {
+            let by = sim.nemesis_rng.between(1, 2_000) * MS;
+            sim.network.clog(node_idx, other, by);
+            schedule_revert(sim, duration_ns, FaultRevert::Clog(node_idx, other));
         }
-        Fault::Reset if other != number => {
+        Fault::Reset if other != node_idx => {
             // One of the two, or both.
-            let which = world.nemesis.between(1, 3);
-            for (bit, route) in [1, 2].into_iter().zip(Route::both(number, other)) {
+            let which = sim.nemesis_rng.between(1, 3);
+            for (bit, route) in [1, 2].into_iter().zip(LinkId::both(node_idx, other)) {
                 if which & bit > 0 {
-                    links::break_link(world, route, MS);
+                    links::break_link(sim, route, MS);
                 }
             }
         }
         Fault::OneWayCut | Fault::Clog | Fault::Reset => {}
         Fault::Crash => {
-            if world.cleanly.chance(500_000) {
-                process::leave_trees(world, number);
+            if sim.clean_stop_rng.chance(500_000) {
+                process::stop_cleanly(sim, node_idx);
             }
-            process::stop(world, number, "killed");
-            world.heap.push(world.now + lasts, Event::Start { node: number });
+            process::stop(sim, node_idx, "killed");
+            sim.events.push(sim.now + duration_ns, SimEvent::Start { node: node_idx });
         }
-        Fault::PowerLoss => lose_power(world, number, lasts),
-        Fault::PowerLossOfAll => (0..world.options.nodes).for_each(|number| lose_power(world, number, lasts)),
-        Fault::Pause => world.nodes[at].paused_until = world.now + lasts,
+        Fault::PowerLoss => lose_power(sim, node_idx, duration_ns),
+        Fault::PowerLossOfAll => (0..sim.options.nodes).for_each(|node_idx| lose_power(sim, node_idx, duration_ns)),
+        Fault::Pause => sim.nodes[at].paused_until = sim.now + duration_ns,
         Fault::Slow => {
-            world.nodes[at].slowness = world.nemesis.between(2, 200);
-            undo(world, lasts, Undo::Slow(number));
+            sim.nodes[at].slowdown = sim.nemesis_rng.between(2, 200);
+            schedule_revert(sim, duration_ns, FaultRevert::Slow(node_idx));
         }
         Fault::LoseDisk => {
-            change_disk(world, number, lasts, |disk| drop(disk.replace(crate::disk::Image::default())));
+            swap_disk(sim, node_idx, duration_ns, |disk| drop(disk.replace(crate::disk::DiskImage::default())));
         }
         Fault::RestoreBackup => {
-            if world.nodes[at].disk.backup.is_none() {
-                let image = world.nodes[at].disk.image();
-                world.nodes[at].disk.backup = Some(image);
+            if sim.nodes[at].disk.backup.is_none() {
+                let image = sim.nodes[at].disk.image();
+                sim.nodes[at].disk.backup = Some(image);
                 return;
             }
-            change_disk(world, number, lasts, |disk| {
+            swap_disk(sim, node_idx, duration_ns, |disk| {
                 let backup = disk.backup.take().unwrap_or_default();
                 drop(disk.replace(backup));
             });
         }
-        Fault::CloneDisk => change_disk(world, number, lasts, |disk| {
-            let copy = disk.shelf.take().unwrap_or_else(|| disk.image());
-            disk.shelf = Some(disk.replace(copy));
+        Fault::CloneDisk => swap_disk(sim, node_idx, duration_ns, |disk| {
+            let copy = disk.clone_image.take().unwrap_or_else(|| disk.image());
+            disk.clone_image = Some(disk.replace(copy));
         }),
-        Fault::Change => administrators.change_layout(world, number),
-        Fault::Table => administrators.change_table(world, number),
-        Fault::Twin => cloned_node::begin(world, number, lasts),
-        Fault::HeaderRot | Fault::StateRot | Fault::BitRot => let_rot(world, kind, number),
+        Fault::Change => admins.change_layout(sim, node_idx),
+        Fault::Table => admins.change_table(sim, node_idx),
+        Fault::Twin => cloned_node::start(sim, node_idx, duration_ns),
+        Fault::HeaderRot | Fault::StateRot | Fault::BitRot => corrupt_disk(sim, kind, node_idx),
         Fault::ReadErrors => {
-            world.nodes[at].disk.read_errors = world.nemesis.pick(&[10_000, 200_000, 1_000_000]);
-            undo(world, lasts, Undo::ReadErrors(number));
+            sim.nodes[at].disk.read_errors = sim.nemesis_rng.pick(&[10_000, 200_000, 1_000_000]);
+            schedule_revert(sim, duration_ns, FaultRevert::ReadErrors(node_idx));
         }
         Fault::SyncError => {
-            let costs_data = world.options.durability != Durability::Sync;
-            if !costs_data || world.may_damage(number) {
-                world.nodes[at].disk.fail_sync = true;
-                world.nodes[at].damaged |= costs_data;
+            let loses_data = sim.options.durability != Durability::Sync;
+            if !loses_data || sim.may_lose_data(node_idx) {
+                sim.nodes[at].disk.fail_sync = true;
+                sim.nodes[at].lost_data |= loses_data;
             }
         }
         // Half of them are noticed in time, as the server's watch would: then nothing large is taken in.
         Fault::DiskFull => {
-            match lasts / MS % 2 {
-                0 => set_room(world, number, Room::Emergency),
-                _ => world.nodes[at].disk.full = true,
+            match duration_ns / MS % 2 {
+                0 => set_disk_level(sim, node_idx, DiskLevel::Emergency),
+                _ => sim.nodes[at].disk.full = true,
             }
-            undo(world, lasts, Undo::DiskFull(number));
+            schedule_revert(sim, duration_ns, FaultRevert::DiskFull(node_idx));
         }
         Fault::SlowDisk => {
-            world.nodes[at].disk.slowness = world.nemesis.between(2, 100);
-            undo(world, lasts, Undo::SlowDisk(number));
+            sim.nodes[at].disk.slowdown = sim.nemesis_rng.between(2, 100);
+            schedule_revert(sim, duration_ns, FaultRevert::SlowDisk(node_idx));
         }
         Fault::WallJump => {
-            let most = world.options.nemesis.wall_ms_max;
-            let by = i64::try_from(world.nemesis.between(0, most)).unwrap_or_default();
-            world.nodes[at].wall_offset_ms = by - i64::try_from(most / 2).unwrap_or_default();
-            world.compare_walls();
+            let limit = sim.options.nemesis.clock_skew_ms_max;
+            let by = i64::try_from(sim.nemesis_rng.between(0, limit)).unwrap_or_default();
+            sim.nodes[at].wall_offset_ms = by - i64::try_from(limit / 2).unwrap_or_default();
+            sim.exchange_clocks();
         }
     }
 }
 
 /// Damages something on a node's disk, if that costs no more than is promised to be survived.
-fn let_rot(world: &mut World, kind: Fault, number: u16) {
-    if !world.may_damage(number) {
+fn corrupt_disk(sim: &mut SimCluster, kind: Fault, node_idx: u16) {
+    if !sim.may_lose_data(node_idx) {
         return;
     }
-    let (broken, node) = (world.options.mutation, &mut world.nodes[usize::from(number)]);
-    let rotten = match kind {
-        Fault::HeaderRot => node.disk.rot_header(&mut world.disks),
-        Fault::StateRot => node.disk.rot_state(&mut world.disks),
-        _ => node.disk.rot(&mut world.disks, broken).is_some(),
+    let (bug, node) = (sim.options.bug, &mut sim.nodes[usize::from(node_idx)]);
+    let corrupted = match kind {
+        Fault::HeaderRot => node.disk.corrupt_header(&mut sim.disk_rng),
+        Fault::StateRot => node.disk.corrupt_state(&mut sim.disk_rng),
+        _ => node.disk.corrupt_item(&mut sim.disk_rng, bug).is_some(),
     };
-    node.damaged |= rotten;
-    node.rotten |= rotten;
+    node.lost_data |= corrupted;
+    node.corrupt |= corrupted;
 }
 
-fn undo(world: &mut World, after: u64, undo: Undo) {
-    world.heap.push(world.now + after, Event::Undo(undo));
+fn schedule_revert(sim: &mut SimCluster, after: u64, revert: FaultRevert) {
+    sim.events.push(sim.now + after, SimEvent::RevertFault(revert));
 }
 
 /// Mends what was broken for a time.
-pub(crate) fn mend(world: &mut World, undo: Undo) {
-    match undo {
-        Undo::Cuts(cuts) => cuts.into_iter().for_each(|(from, to)| links::cut(world, from, to, false)),
-        Undo::Clog(from, to) => world.network.clog(from, to, 0),
-        Undo::Slow(number) => world.nodes[usize::from(number)].slowness = 1,
-        Undo::ReadErrors(number) => world.nodes[usize::from(number)].disk.read_errors = 0,
-        Undo::DiskFull(number) => {
-            world.nodes[usize::from(number)].disk.full = false;
-            set_room(world, number, Room::Plenty);
+pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
+    match revert {
+        FaultRevert::Cuts(cuts) => cuts.into_iter().for_each(|(from, to)| links::cut(sim, from, to, false)),
+        FaultRevert::Clog(from, to) => sim.network.clog(from, to, 0),
+        FaultRevert::Slow(node_idx) => sim.nodes[usize::from(node_idx)].slowdown = 1,
+        FaultRevert::ReadErrors(node_idx) => sim.nodes[usize::from(node_idx)].disk.read_errors = 0,
+        FaultRevert::DiskFull(node_idx) => {
+            sim.nodes[usize::from(node_idx)].disk.full = false;
+            set_disk_level(sim, node_idx, DiskLevel::Plenty);
         }
-        Undo::Twin { keep } => cloned_node::end(world, keep),
-        Undo::SlowDisk(number) => world.nodes[usize::from(number)].disk.slowness = 1,
+        FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),
+        FaultRevert::SlowDisk(node_idx) => sim.nodes[usize::from(node_idx)].disk.slowdown = 1,
     }
 }
 
-fn set_room(world: &mut World, number: u16, room: Room) {
-    let seats = &mut world.nodes[usize::from(number)].seats;
-    for shard in seats.iter_mut().filter_map(|seat| seat.shard.as_mut()) {
-        shard.set_room(room, Space { free: 0, reserve: 1 });
+fn set_disk_level(sim: &mut SimCluster, node_idx: u16, level: DiskLevel) {
+    let sim_shards = &mut sim.nodes[usize::from(node_idx)].shards;
+    for shard in sim_shards.iter_mut().filter_map(|sim_shard| sim_shard.shard.as_mut()) {
+        shard.set_disk_level(level, DiskSpace { free: 0, reserve: 1 });
     }
 }
 
-fn partition(world: &mut World, lasts: u64) {
-    let sides: Vec<bool> = (0..world.options.nodes).map(|_| world.nemesis.chance(500_000)).collect();
+fn partition(sim: &mut SimCluster, duration_ns: u64) {
+    let sides: Vec<bool> = (0..sim.options.nodes).map(|_| sim.nemesis_rng.chance(500_000)).collect();
     let mut cuts = Vec::new();
     for (from, side) in (0_u16..).zip(&sides) {
         let others = (0_u16..).zip(&sides).filter(|(_, other)| *other != side);
         cuts.extend(others.map(|(to, _)| (from, to)));
     }
-    cut_for(world, cuts, lasts);
+    cut_for(sim, cuts, duration_ns);
 }
 
-fn cut_for(world: &mut World, cuts: Vec<(u16, u16)>, lasts: u64) {
+fn cut_for(sim: &mut SimCluster, cuts: Vec<(u16, u16)>, duration_ns: u64) {
     for (from, to) in &cuts {
-        links::cut(world, *from, *to, true);
+        links::cut(sim, *from, *to, true);
     }
-    undo(world, lasts, Undo::Cuts(cuts));
+    schedule_revert(sim, duration_ns, FaultRevert::Cuts(cuts));
 }
 
 /// Takes a node down and hands its disk over to be changed.
-fn change_disk(world: &mut World, number: u16, lasts: u64, change: impl FnOnce(&mut crate::disk::Disk)) {
-    if !world.may_damage(number) {
+fn swap_disk(sim: &mut SimCluster, node_idx: u16, duration_ns: u64, change: impl FnOnce(&mut crate::disk::SimDisk)) {
+    if !sim.may_lose_data(node_idx) {
         return;
     }
-    process::stop(world, number, "its disk is changed");
-    let node = &mut world.nodes[usize::from(number)];
-    node.damaged = true;
+    process::stop(sim, node_idx, "its disk is changed");
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    node.lost_data = true;
     change(&mut node.disk);
     // A hint that comes back with a backup was not on the disk of which its keeper has said that it has none.
-    world.hints.iter_mut().filter(|((keeper, _), _)| *keeper == number).for_each(|(_, since)| *since = world.now);
-    world.heap.push(world.now + lasts, Event::Start { node: number });
+    sim.hint_times
+        .iter_mut()
+        .filter(|((hint_holder, _), _)| *hint_holder == node_idx)
+        .for_each(|(_, since)| *since = sim.now);
+    sim.events.push(sim.now + duration_ns, SimEvent::Start { node: node_idx });
 }
 
 /// A machine loses its power.
-fn lose_power(world: &mut World, number: u16, lasts: u64) {
-    if world.options.durability != Durability::Sync {
-        if !world.may_damage(number) {
+fn lose_power(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
+    if sim.options.durability != Durability::Sync {
+        if !sim.may_lose_data(node_idx) {
             return;
         }
-        world.nodes[usize::from(number)].damaged = true;
+        sim.nodes[usize::from(node_idx)].lost_data = true;
     }
-    process::stop(world, number, "power loss");
-    world.nodes[usize::from(number)].kernel += 1;
-    process::power_lost(world, number);
-    world.heap.push(world.now + lasts, Event::Start { node: number });
+    process::stop(sim, node_idx, "power loss");
+    sim.nodes[usize::from(node_idx)].kernel_boot += 1;
+    process::drop_unsynced(sim, node_idx);
+    sim.events.push(sim.now + duration_ns, SimEvent::Start { node: node_idx });
 }
 
 /// Mends everything.
-pub(crate) fn heal(world: &mut World) {
-    world.log(|| "all faults are mended".to_owned());
-    world.network.calm();
-    cloned_node::end(world, false);
-    layout_changes::spread_charters(world);
-    for number in 0..world.options.nodes {
-        let now = world.now;
-        let node = &mut world.nodes[usize::from(number)];
+pub(crate) fn heal(sim: &mut SimCluster) {
+    sim.log(|| "all faults are mended".to_owned());
+    sim.network.disable_faults();
+    cloned_node::stop(sim, false);
+    layout_changes::converge_metadata(sim);
+    for node_idx in 0..sim.options.nodes {
+        let now = sim.now;
+        let node = &mut sim.nodes[usize::from(node_idx)];
         let clocks = node.clocks(now);
-        for seat in &mut node.seats {
-            if let Some(shard) = &mut seat.shard {
-                shard.verify(clocks);
+        for sim_shard in &mut node.shards {
+            if let Some(shard) = &mut sim_shard.shard {
+                shard.scrub(clocks);
             }
         }
         node.paused_until = node.paused_until.min(now);
-        node.slowness = 1;
-        node.disk.slowness = 1;
+        node.slowdown = 1;
+        node.disk.slowdown = 1;
         node.disk.full = false;
-        node.seats.iter_mut().filter_map(|seat| seat.shard.as_mut()).for_each(|shard| {
-            shard.set_room(Room::Plenty, Space::default());
+        node.shards.iter_mut().filter_map(|sim_shard| sim_shard.shard.as_mut()).for_each(|shard| {
+            shard.set_disk_level(DiskLevel::Plenty, DiskSpace::default());
         });
         node.disk.read_errors = 0;
         node.disk.fail_sync = false;
-        world.heap.push(world.now + MS, Event::Start { node: number });
-        for shard in 0..world.nodes[usize::from(number)].seats.len() {
-            world.wake(SeatId { node: number, shard: u16::try_from(shard).expect("at most 4 shards") });
+        sim.events.push(sim.now + MS, SimEvent::Start { node: node_idx });
+        for shard in 0..sim.nodes[usize::from(node_idx)].shards.len() {
+            sim.wake(SimShardId { node: node_idx, shard: u16::try_from(shard).expect("at most 4 shards") });
         }
-        links::dial_all_of(world, number);
+        links::dial_all_peers(sim, node_idx);
     }
 }
 
 /// The power of all nodes goes at once, and comes back.
-pub(crate) fn lose_all_power(world: &mut World) {
-    world.log(|| "the power of all nodes goes".to_owned());
-    for number in 0..world.options.nodes {
-        lose_power(world, number, MS);
+pub(crate) fn lose_all_power(sim: &mut SimCluster) {
+    sim.log(|| "the power of all nodes goes".to_owned());
+    for node_idx in 0..sim.options.nodes {
+        lose_power(sim, node_idx, MS);
     }
 }

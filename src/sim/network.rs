@@ -15,46 +15,46 @@ use quorate_protocol::ring::LayoutId;
 use quorate_protocol::wire::{Frame, HEADER_BYTES, Header, Kind};
 
 use crate::options::{GossipOptions, NetworkOptions};
-use crate::rng::Draw;
+use crate::rng::SimRng;
 
 /// A frame on its way.
 #[derive(Debug, Clone)]
-pub(crate) struct Flight {
+pub(crate) struct InFlightFrame {
     pub(crate) from: u16,
     pub(crate) to: u16,
     pub(crate) from_shard: u16,
     pub(crate) to_shard: u16,
     /// It answers a request; the link is then the receiver's.
-    pub(crate) answer: bool,
+    pub(crate) is_response: bool,
     pub(crate) epoch: u32,
     pub(crate) bytes: Bytes,
     /// It makes no sense, and nobody need understand it.
     pub(crate) garbage: bool,
 }
 
-impl Flight {
+impl InFlightFrame {
     /// Whether it tells the first node to reap, or is that node's question whether it may.
-    fn lets_first_reap(&self) -> bool {
-        let is = |kind| !self.garbage && frame_of(&self.bytes).kind() == Some(kind);
+    fn is_first_node_reap(&self) -> bool {
+        let is = |kind| !self.garbage && parse_frame(&self.bytes).kind() == Some(kind);
         self.to == 0 && is(Kind::Reap) || self.from == 0 && is(Kind::Confirm)
     }
 }
 
 /// A datagram, or a frame of a control connection, on its way.
 #[derive(Debug, Clone)]
-pub(crate) struct Letter {
+pub(crate) struct ControlMessage {
     pub(crate) from: u16,
     pub(crate) to: u16,
     /// It answers a frame; the connection is then the receiver's.
-    pub(crate) answer: bool,
-    pub(crate) datagram: bool,
+    pub(crate) is_response: bool,
+    pub(crate) is_datagram: bool,
     pub(crate) epoch: u32,
     pub(crate) bytes: Bytes,
 }
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum LinkKind {
     /// Requests between shards. One connection stands for those to all shards of a peer.
     Data,
     /// Datagrams of gossip, and the tables that are fetched.
@@ -63,40 +63,40 @@ pub(crate) enum Purpose {
 
 /// Which connection: who reaches out, to whom, what for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Route {
-    pub(crate) asker: u16,
-    pub(crate) answerer: u16,
-    pub(crate) purpose: Purpose,
+pub(crate) struct LinkId {
+    pub(crate) requester: u16,
+    pub(crate) responder: u16,
+    pub(crate) kind: LinkKind,
 }
 
-impl Route {
-    pub(crate) fn data(asker: u16, answerer: u16) -> Self {
-        Self { asker, answerer, purpose: Purpose::Data }
+impl LinkId {
+    pub(crate) fn data(requester: u16, responder: u16) -> Self {
+        Self { requester, responder, kind: LinkKind::Data }
     }
 
-    pub(crate) fn control(asker: u16, answerer: u16) -> Self {
-        Self { asker, answerer, purpose: Purpose::Control }
+    pub(crate) fn control(requester: u16, responder: u16) -> Self {
+        Self { requester, responder, kind: LinkKind::Control }
     }
 
     /// Both connections of one node to another.
-    pub(crate) fn both(asker: u16, answerer: u16) -> [Self; 2] {
-        [Self::data(asker, answerer), Self::control(asker, answerer)]
+    pub(crate) fn both(requester: u16, responder: u16) -> [Self; 2] {
+        [Self::data(requester, responder), Self::control(requester, responder)]
     }
 }
 
 /// A connection from one node to another, as the asker has it.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Link {
+pub(crate) struct SimLink {
     /// Frames get through.
     pub(crate) alive: bool,
     /// The asker's shards, or its detector, believe so.
-    pub(crate) told: bool,
+    pub(crate) reported_up: bool,
     pub(crate) epoch: u32,
 }
 
 /// One direction between two nodes.
 #[derive(Debug, Clone, Copy, Default)]
-struct Way {
+struct NetworkPath {
     latency: u64,
     cuts: u16,
     clog: u64,
@@ -104,24 +104,24 @@ struct Way {
 
 /// All ways and links.
 #[derive(Debug)]
-pub(crate) struct Network {
+pub(crate) struct SimNetwork {
     nodes: usize,
     options: NetworkOptions,
     gossip: GossipOptions,
-    ways: Vec<Way>,
-    links: Vec<Link>,
+    paths: Vec<NetworkPath>,
+    links: Vec<SimLink>,
     /// When the last frame of each lane arrives.
-    lanes: Vec<u64>,
+    stream_arrivals: Vec<u64>,
     /// Requests that wait for the next connection.
-    stranded: Vec<Flight>,
-    draw: Draw,
+    resend_queue: Vec<InFlightFrame>,
+    rng: SimRng,
     /// Of datagrams: there are many, and they must not shift the fates of all else.
-    datagrams: Draw,
+    datagram_rng: SimRng,
 }
 
 /// What becomes of a frame that was handed over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Delivery {
     /// It arrives then.
     Arrives(u64),
     /// It arrives then, and once more.
@@ -135,207 +135,209 @@ pub(crate) const CLIENT_LATENCY_NS_MAX: u64 = 300_000;
 /// Longest time that an asker takes to notice the end of the process that it is connected to.
 pub(crate) const NOTICE_NS_MAX: u64 = 1_500_000_000;
 /// Longest time by which a frame straggles.
-const STRAGGLES_NS_MAX: u64 = 4_000_000_000;
+const STRAGGLER_DELAY_NS_MAX: u64 = 4_000_000_000;
 const SHARDS_MAX: usize = 4;
-const LANES_PER_PAIR: usize = SHARDS_MAX * SHARDS_MAX * 4;
+const STREAMS_PER_PAIR: usize = SHARDS_MAX * SHARDS_MAX * 4;
 const US: u64 = 1_000;
 
-impl Network {
+impl SimNetwork {
     pub(crate) fn new(nodes: u16, options: NetworkOptions, gossip: GossipOptions, seed: u64) -> Self {
-        let mut draw = Draw::new(seed, "network");
+        let mut rng = SimRng::new(seed, "network");
         let nodes = usize::from(nodes);
-        let mut way = || {
-            let latency = draw.between(options.latency_us_min, options.latency_us_max) * US;
-            Way { latency, cuts: 0, clog: 0 }
+        let mut path = || {
+            let latency = rng.between(options.latency_us_min, options.latency_us_max) * US;
+            NetworkPath { latency, cuts: 0, clog: 0 }
         };
-        let ways = (0..nodes * nodes).map(|_| way()).collect();
+        let paths = (0..nodes * nodes).map(|_| path()).collect();
         Self {
             nodes,
             options,
             gossip,
-            ways,
-            links: vec![Link::default(); nodes * nodes * 2],
-            lanes: vec![0; nodes * nodes * LANES_PER_PAIR],
-            stranded: Vec::new(),
-            draw,
-            datagrams: Draw::new(seed, "datagrams"),
+            paths,
+            links: vec![SimLink::default(); nodes * nodes * 2],
+            stream_arrivals: vec![0; nodes * nodes * STREAMS_PER_PAIR],
+            resend_queue: Vec::new(),
+            rng,
+            datagram_rng: SimRng::new(seed, "datagrams"),
         }
     }
 
-    fn at(&self, from: u16, to: u16) -> usize {
+    fn path_index(&self, from: u16, to: u16) -> usize {
         usize::from(from) * self.nodes + usize::from(to)
     }
 
-    pub(crate) fn link(&mut self, route: Route) -> &mut Link {
-        let at = self.at(route.asker, route.answerer) * 2 + usize::from(route.purpose == Purpose::Control);
+    pub(crate) fn link(&mut self, route: LinkId) -> &mut SimLink {
+        let at = self.path_index(route.requester, route.responder) * 2 + usize::from(route.kind == LinkKind::Control);
         &mut self.links[at]
     }
 
     /// Adds a cut of one direction, or takes one away.
     pub(crate) fn cut(&mut self, from: u16, to: u16, add: bool) {
-        let at = self.at(from, to);
-        let cuts = &mut self.ways[at].cuts;
+        let at = self.path_index(from, to);
+        let cuts = &mut self.paths[at].cuts;
         *cuts = if add { *cuts + 1 } else { cuts.saturating_sub(1) };
     }
 
     /// Delays everything in one direction.
     pub(crate) fn clog(&mut self, from: u16, to: u16, nanos: u64) {
-        let at = self.at(from, to);
-        self.ways[at].clog = nanos;
+        let at = self.path_index(from, to);
+        self.paths[at].clog = nanos;
     }
 
     /// Whether two nodes can talk: a connection needs both directions.
-    pub(crate) fn open(&self, a: u16, b: u16) -> bool {
-        self.ways[self.at(a, b)].cuts == 0 && self.ways[self.at(b, a)].cuts == 0
+    pub(crate) fn is_connected(&self, a: u16, b: u16) -> bool {
+        self.paths[self.path_index(a, b)].cuts == 0 && self.paths[self.path_index(b, a)].cuts == 0
     }
 
     /// No faults from here on.
-    pub(crate) fn calm(&mut self) {
-        for way in &mut self.ways {
-            (way.cuts, way.clog) = (0, 0);
+    pub(crate) fn disable_faults(&mut self) {
+        for path in &mut self.paths {
+            (path.cuts, path.clog) = (0, 0);
         }
         let options = &mut self.options;
         (options.loss, options.duplicate, options.reorder) = (0, 0, 0);
-        (options.lane_full, options.garbage, options.tail) = (0, 0, 0);
+        (options.stream_full, options.garbage, options.tail) = (0, 0, 0);
         (options.resent, options.straggle, options.half_reaped) = (0, 0, 0);
-        self.gossip.calm();
+        self.gossip.disable_faults();
     }
 
     /// A frame's connection broke while it was on its way.
-    pub(crate) fn strand(&mut self, flight: &Flight) {
+    pub(crate) fn maybe_queue_resend(&mut self, in_flight: &InFlightFrame) {
         // Whose link is not told to be down yet is still the process that asked.
-        let link = *self.link(Route::data(flight.from, flight.to));
-        if !flight.answer
-            && link.told
+        let link = *self.link(LinkId::data(in_flight.from, in_flight.to));
+        if !in_flight.is_response
+            && link.reported_up
             && !link.alive
-            && link.epoch == flight.epoch + 1
-            && self.draw.chance(self.options.resent)
+            && link.epoch == in_flight.epoch + 1
+            && self.rng.chance(self.options.resent)
         {
-            self.stranded.push(flight.clone());
+            self.resend_queue.push(in_flight.clone());
         }
     }
 
     /// Takes what waits for a connection.
-    pub(crate) fn take_stranded(&mut self, route: Route) -> Vec<Flight> {
-        self.stranded.extract_if(.., |flight| Route::data(flight.from, flight.to) == route).collect()
+    pub(crate) fn take_resends(&mut self, route: LinkId) -> Vec<InFlightFrame> {
+        self.resend_queue.extract_if(.., |in_flight| LinkId::data(in_flight.from, in_flight.to) == route).collect()
     }
 
     /// Whether a lane refuses a frame.
-    pub(crate) fn refuses(&mut self) -> bool {
-        self.draw.chance(self.options.lane_full)
+    pub(crate) fn is_stream_full(&mut self) -> bool {
+        self.rng.chance(self.options.stream_full)
     }
 
     /// Whether garbage follows a frame: what it is.
-    pub(crate) fn garbage(&mut self, bytes: &Bytes) -> Option<Bytes> {
-        if !self.draw.chance(self.options.garbage) {
+    pub(crate) fn garbage_frame(&mut self, bytes: &Bytes) -> Option<Bytes> {
+        if !self.rng.chance(self.options.garbage) {
             return None;
         }
-        let draw = &mut self.draw;
+        let rng = &mut self.rng;
         // A body cut short, or one of nothing but noise; a header that no request goes by.
-        let body: Vec<u8> = if draw.chance(500_000) {
+        let body: Vec<u8> = if rng.chance(500_000) {
             let body = bytes.get(HEADER_BYTES..).unwrap_or_default();
-            body.get(..draw.index(body.len() + 1)).unwrap_or_default().to_vec()
+            body.get(..rng.index(body.len() + 1)).unwrap_or_default().to_vec()
         } else {
-            (0..draw.below(100)).map(|_| u8::try_from(draw.below(256)).unwrap_or_default()).collect()
+            (0..rng.below(100)).map(|_| u8::try_from(rng.below(256)).unwrap_or_default()).collect()
         };
-        Some(frame_of_noise(draw, &body))
+        Some(random_frame(rng, &body))
     }
 
     /// When a frame arrives, if it does.
-    pub(crate) fn fate(&mut self, now: u64, flight: &Flight) -> Fate {
-        let (from, to) = (flight.from, flight.to);
-        let way = self.ways[self.at(from, to)];
-        let (asker, answerer) = if flight.answer { (to, from) } else { (from, to) };
-        let link = *self.link(Route::data(asker, answerer));
-        if way.cuts > 0 || !link.alive || link.epoch != flight.epoch || self.draw.chance(self.options.loss) {
-            return Fate::Lost;
+    pub(crate) fn frame_delivery(&mut self, now: u64, in_flight: &InFlightFrame) -> Delivery {
+        let (from, to) = (in_flight.from, in_flight.to);
+        let path = self.paths[self.path_index(from, to)];
+        let (requester, responder) = if in_flight.is_response { (to, from) } else { (from, to) };
+        let link = *self.link(LinkId::data(requester, responder));
+        if path.cuts > 0 || !link.alive || link.epoch != in_flight.epoch || self.rng.chance(self.options.loss) {
+            return Delivery::Lost;
         }
-        if self.options.half_reaped > 0 && flight.lets_first_reap() && self.draw.chance(self.options.half_reaped) {
-            return Fate::Lost;
+        if self.options.half_reaped > 0 && in_flight.is_first_node_reap() && self.rng.chance(self.options.half_reaped) {
+            return Delivery::Lost;
         }
         // A gigabit a second, a jitter of a quarter, and now and then a retransmission.
-        let mut travel = way.latency + self.draw.below(way.latency / 4 + 1) + flight.bytes.len() as u64 * 8 + way.clog;
-        if self.draw.chance(self.options.tail) {
-            travel += way.latency * 10 + 20_000_000;
+        let mut latency =
+            path.latency + self.rng.below(path.latency / 4 + 1) + in_flight.bytes.len() as u64 * 8 + path.clog;
+        if self.rng.chance(self.options.tail) {
+            latency += path.latency * 10 + 20_000_000;
         }
-        let arrival = now + travel;
-        if self.draw.chance(self.options.reorder) {
-            return Fate::Arrives(arrival + self.draw.below(way.latency * 20 + 1));
+        let arrival = now + latency;
+        if self.rng.chance(self.options.reorder) {
+            return Delivery::Arrives(arrival + self.rng.below(path.latency * 20 + 1));
         }
-        if self.draw.chance(self.options.straggle) {
-            return Fate::Arrives(arrival + self.draw.below(STRAGGLES_NS_MAX));
+        if self.rng.chance(self.options.straggle) {
+            return Delivery::Arrives(arrival + self.rng.below(STRAGGLER_DELAY_NS_MAX));
         }
-        let bulk = flight.bytes.len() > quorate_protocol::types::limits::BULK_FRAME_BYTES;
-        let shards = usize::from(flight.from_shard) * SHARDS_MAX + usize::from(flight.to_shard);
-        let lane = (self.at(from, to) * SHARDS_MAX * SHARDS_MAX + shards) * 4
-            + usize::from(flight.answer) * 2
+        let bulk = in_flight.bytes.len() > quorate_protocol::types::limits::BULK_FRAME_BYTES;
+        let shards = usize::from(in_flight.from_shard) * SHARDS_MAX + usize::from(in_flight.to_shard);
+        let stream = (self.path_index(from, to) * SHARDS_MAX * SHARDS_MAX + shards) * 4
+            + usize::from(in_flight.is_response) * 2
             + usize::from(bulk);
-        let arrival = arrival.max(self.lanes[lane] + 1);
-        self.lanes[lane] = arrival;
-        if self.draw.chance(self.options.duplicate) {
-            return Fate::ArrivesTwice(arrival, arrival + self.draw.below(way.latency * 20 + 1));
+        let arrival = arrival.max(self.stream_arrivals[stream] + 1);
+        self.stream_arrivals[stream] = arrival;
+        if self.rng.chance(self.options.duplicate) {
+            return Delivery::ArrivesTwice(arrival, arrival + self.rng.below(path.latency * 20 + 1));
         }
-        Fate::Arrives(arrival)
+        Delivery::Arrives(arrival)
     }
 
     /// When a letter arrives, if it does. Datagrams have no order.
-    pub(crate) fn letter_fate(&mut self, now: u64, letter: &Letter) -> Fate {
-        let (from, to) = (letter.from, letter.to);
-        let way = self.ways[self.at(from, to)];
-        let (asker, answerer) = if letter.answer { (to, from) } else { (from, to) };
-        let link = *self.link(Route::control(asker, answerer));
-        if way.cuts > 0 || !link.alive || link.epoch != letter.epoch {
-            return Fate::Lost;
+    pub(crate) fn control_delivery(&mut self, now: u64, control_msg: &ControlMessage) -> Delivery {
+        let (from, to) = (control_msg.from, control_msg.to);
+        let path = self.paths[self.path_index(from, to)];
+        let (requester, responder) = if control_msg.is_response { (to, from) } else { (from, to) };
+        let link = *self.link(LinkId::control(requester, responder));
+        if path.cuts > 0 || !link.alive || link.epoch != control_msg.epoch {
+            return Delivery::Lost;
         }
-        let draw = &mut self.datagrams;
-        let mut travel = way.latency + draw.below(way.latency / 4 + 1) + letter.bytes.len() as u64 * 8 + way.clog;
-        if !letter.datagram {
-            return Fate::Arrives(now + travel);
+        let rng = &mut self.datagram_rng;
+        let mut latency =
+            path.latency + rng.below(path.latency / 4 + 1) + control_msg.bytes.len() as u64 * 8 + path.clog;
+        if !control_msg.is_datagram {
+            return Delivery::Arrives(now + latency);
         }
-        if draw.chance(self.gossip.loss) {
-            return Fate::Lost;
+        if rng.chance(self.gossip.loss) {
+            return Delivery::Lost;
         }
-        if draw.chance(self.gossip.late) {
-            travel += draw.below(way.latency * 50 + 1);
+        if rng.chance(self.gossip.late) {
+            latency += rng.below(path.latency * 50 + 1);
         }
-        let arrival = now + travel;
-        if draw.chance(self.gossip.duplicate) {
-            return Fate::ArrivesTwice(arrival, arrival + draw.below(way.latency * 20 + 1));
+        let arrival = now + latency;
+        if rng.chance(self.gossip.duplicate) {
+            return Delivery::ArrivesTwice(arrival, arrival + rng.below(path.latency * 20 + 1));
         }
-        Fate::Arrives(arrival)
+        Delivery::Arrives(arrival)
     }
 
     /// A datagram that makes no sense, to follow one that does.
-    pub(crate) fn noise(&mut self, bytes: &Bytes) -> Option<Bytes> {
-        let draw = &mut self.datagrams;
-        if !draw.chance(self.options.garbage) {
+    pub(crate) fn garbage_datagram(&mut self, bytes: &Bytes) -> Option<Bytes> {
+        let rng = &mut self.datagram_rng;
+        if !rng.chance(self.options.garbage) {
             return None;
         }
-        if draw.chance(500_000) {
-            return Some(bytes.slice(..draw.index(bytes.len() + 1)));
+        if rng.chance(500_000) {
+            return Some(bytes.slice(..rng.index(bytes.len() + 1)));
         }
-        Some((0..draw.below(1_200)).map(|_| u8::try_from(draw.below(256)).unwrap_or_default()).collect())
+        Some((0..rng.below(1_200)).map(|_| u8::try_from(rng.below(256)).unwrap_or_default()).collect())
     }
 
     /// Between two bounds, nanoseconds.
     pub(crate) fn delay(&mut self, low: u64, high: u64) -> u64 {
-        self.draw.between(low, high)
+        self.rng.between(low, high)
     }
 
     /// The place at which a receiver's buffer ends for the moment: frames arrive in pieces.
-    pub(crate) fn piece(&mut self, length: usize) -> usize {
-        if self.draw.chance(100_000) { self.draw.index(length + 1) } else { length }
+    pub(crate) fn split_point(&mut self, length: usize) -> usize {
+        if self.rng.chance(100_000) { self.rng.index(length + 1) } else { length }
     }
 }
 
 /// A frame of any kind that answers nothing and whose body makes no sense.
-fn frame_of_noise(draw: &mut Draw, body: &[u8]) -> Bytes {
-    let kind = draw.pick(Kind::ALL);
-    let header = Header::new(kind, draw.bits(), 100, LayoutId::new(1, u128::from(draw.bits()) << 64));
+fn random_frame(rng: &mut SimRng, body: &[u8]) -> Bytes {
+    let kind = rng.pick(Kind::ALL);
+    let header = Header::new(kind, rng.next_u64(), 100, LayoutId::new(1, u128::from(rng.next_u64()) << 64));
     Frame::new(header, Bytes::copy_from_slice(body)).to_bytes()
 }
 
 /// A frame as its sender made it.
-pub(crate) fn frame_of(bytes: &Bytes) -> Frame {
-    Frame::from_own(bytes.clone())
+pub(crate) fn parse_frame(bytes: &Bytes) -> Frame {
+    Frame::from_trusted(bytes.clone())
 }

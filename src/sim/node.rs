@@ -4,158 +4,166 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::epoch::{Lives, Verification};
+use quorate_protocol::epoch::{EpochTracker, Verification};
 use quorate_protocol::membership::Membership;
-use quorate_protocol::ring::{Charter, Layout};
+use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::{Instant, NodeId, PartitionId, WallTime};
 use quorate_protocol::view::View;
 use quorate_shard::{Now, Shard};
 
-use crate::disk::Disk;
-use crate::event_queue::Alarm;
-use crate::input::{Asker, Input};
-use crate::network::Letter;
-use crate::rng::Draw;
+use crate::disk::SimDisk;
+use crate::event_queue::TurnTimer;
+use crate::input::{Requester, ShardInput};
+use crate::network::ControlMessage;
+use crate::rng::SimRng;
 
 /// A shard, its inbox, and who waits for it.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct SimShard {
     pub(crate) shard: Option<Shard>,
-    pub(crate) inbox: VecDeque<Input>,
-    pub(crate) alarm: Alarm,
+    pub(crate) inbox: VecDeque<ShardInput>,
+    pub(crate) timer: TurnTimer,
     /// Who waits, and when the answer is due; `u64::MAX` for a peer's lookups and merges, which wait for the disk.
-    pub(crate) waiting: BTreeMap<u64, (Asker, u64)>,
-    pub(crate) due: BTreeSet<(u64, u64)>,
-    pub(crate) sources: u64,
+    pub(crate) waiting: BTreeMap<u64, (Requester, u64)>,
+    pub(crate) deadlines: BTreeSet<(u64, u64)>,
+    pub(crate) last_source_id: u64,
     /// How often its shard had joined a clock by its last commit.
     pub(crate) clocks_joined: u64,
 }
 
 /// A node's detector, and what waits for its turn.
 #[derive(Debug)]
-pub(crate) struct Gossip {
-    pub(crate) machine: Membership,
-    pub(crate) inbox: VecDeque<News>,
-    pub(crate) alarm: Alarm,
+pub(crate) struct GossipState {
+    pub(crate) membership: Membership,
+    pub(crate) inbox: VecDeque<GossipInput>,
+    pub(crate) timer: TurnTimer,
     /// Turns in a row that ended with the wish for one at once.
-    pub(crate) restless: u32,
+    pub(crate) immediate_turns: u32,
 }
 
 /// Something for a detector's next turn.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum GossipInput {
     Link { peer: u16, up: bool },
     Datagram { from: NodeId, bytes: Bytes },
-    Frame { letter: Letter },
+    Frame { control_msg: ControlMessage },
 }
 
 /// A node.
 #[expect(clippy::struct_excessive_bools, reason = "facts about a process and its disk that do not exclude each other")]
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct SimNode {
     /// Which process it is; what was meant for an earlier one is lost.
-    pub(crate) life: u32,
+    pub(crate) incarnation: u32,
     pub(crate) running: bool,
-    pub(crate) seats: Vec<Seat>,
+    pub(crate) shards: Vec<SimShard>,
     /// Which members answer, as this process sees it.
-    pub(crate) gossip: Option<Gossip>,
-    pub(crate) disk: Disk,
+    pub(crate) gossip: Option<GossipState>,
+    pub(crate) disk: SimDisk,
     /// When its last process ended.
-    pub(crate) ended_at: u64,
+    pub(crate) stopped_at: u64,
     pub(crate) paused_until: u64,
     /// Turns take so many times as long.
-    pub(crate) slowness: u64,
+    pub(crate) slowdown: u64,
     pub(crate) wall_offset_ms: i64,
     pub(crate) drift_ppm: i64,
     /// Whether its answers count; while a process runs.
-    pub(crate) lives: Option<Lives>,
+    pub(crate) epoch_tracker: Option<EpochTracker>,
     /// How often its machine has lost its power.
-    pub(crate) kernel: u32,
+    pub(crate) kernel_boot: u32,
     /// It lost, or may have lost, something that it held.
-    pub(crate) damaged: bool,
+    pub(crate) lost_data: bool,
     /// Bytes of its disk changed without a write, on this disk or on the one that it was copied from.
-    pub(crate) rotten: bool,
+    pub(crate) corrupt: bool,
     /// It has forgotten what a clock covered.
-    pub(crate) forgetful: bool,
+    pub(crate) forgot_clock: bool,
     /// Two processes ran under its name: a copy that it confirmed is on one of two disks.
-    pub(crate) split: bool,
+    pub(crate) cloned: bool,
     /// It has left the cluster, or was given up: no process of it ever runs again.
-    pub(crate) gone: bool,
+    pub(crate) removed: bool,
     pub(crate) view: Arc<View>,
     /// What it knows of the cluster.
-    pub(crate) charter: Charter,
+    pub(crate) metadata: ClusterMetadata,
 }
 
 /// The wall clock at the start of every run, milliseconds.
 pub(crate) const WALL_START_MS: i64 = 1_700_000_000_000;
 
-impl Node {
-    pub(crate) fn new((view, charter): (Arc<View>, Charter), shards: u16, draw: &mut Draw, wall_ms_max: u64) -> Self {
-        let seat = |_| Seat {
+impl SimNode {
+    pub(crate) fn new(
+        (view, metadata): (Arc<View>, ClusterMetadata),
+        shards: u16,
+        rng: &mut SimRng,
+        wall_ms_max: u64,
+    ) -> Self {
+        let new_shard = |_| SimShard {
             shard: None,
             inbox: VecDeque::new(),
-            alarm: Alarm::default(),
+            timer: TurnTimer::default(),
             waiting: BTreeMap::new(),
-            due: BTreeSet::new(),
-            sources: 0,
+            deadlines: BTreeSet::new(),
+            last_source_id: 0,
             clocks_joined: 0,
         };
         let half = i64::try_from(wall_ms_max / 2).unwrap_or_default();
-        let offset = i64::try_from(draw.between(0, wall_ms_max)).unwrap_or_default() - half;
-        let drift_ppm = i64::try_from(draw.between(0, 400)).unwrap_or_default() - 200;
+        let offset = i64::try_from(rng.between(0, wall_ms_max)).unwrap_or_default() - half;
+        let drift_ppm = i64::try_from(rng.between(0, 400)).unwrap_or_default() - 200;
         Self {
-            life: 0,
+            incarnation: 0,
             running: false,
-            seats: (0..shards).map(seat).collect(),
+            shards: (0..shards).map(new_shard).collect(),
             gossip: None,
-            disk: Disk::new(),
-            ended_at: 0,
+            disk: SimDisk::new(),
+            stopped_at: 0,
             paused_until: 0,
-            slowness: 1,
+            slowdown: 1,
             wall_offset_ms: offset,
             drift_ppm: if wall_ms_max == 0 { 0 } else { drift_ppm },
-            lives: None,
-            kernel: 0,
-            damaged: false,
-            rotten: false,
-            forgetful: false,
-            split: false,
-            gone: false,
+            epoch_tracker: None,
+            kernel_boot: 0,
+            lost_data: false,
+            corrupt: false,
+            forgot_clock: false,
+            cloned: false,
+            removed: false,
             view,
-            charter,
+            metadata,
         }
     }
 
     /// Whether its answers do not count toward R. A process that has ended answers nothing.
     pub(crate) fn is_unverified(&self) -> bool {
-        self.lives.as_ref().is_none_or(|lives| lives.verification() != Verification::Verified)
+        self.epoch_tracker.as_ref().is_none_or(|epoch_tracker| epoch_tracker.verification() != Verification::Verified)
     }
 
     /// Whether it goes by a holding in which it has all that there is of a partition.
-    pub(crate) fn is_settled(&self, partition: PartitionId) -> bool {
+    pub(crate) fn is_current_owner(&self, partition: PartitionId) -> bool {
         shard_of(self, partition)
-            .is_some_and(|shard| shard.holding(partition).settled().owners().contains(&self.view.me))
+            .is_some_and(|shard| shard.replica_config(partition).current().owners().contains(&self.view.me))
     }
 
     /// The node's clocks at a moment of the world.
     pub(crate) fn clocks(&self, now: u64) -> Now {
         let ms = i64::try_from(now / 1_000_000).unwrap_or_default();
-        let wall = WALL_START_MS + ms + self.wall_offset_ms + ms * self.drift_ppm / 1_000_000;
-        Now { instant: Instant::from_nanos(now), wall: WallTime::from_millis(u64::try_from(wall).unwrap_or_default()) }
+        let wall_time = WALL_START_MS + ms + self.wall_offset_ms + ms * self.drift_ppm / 1_000_000;
+        Now {
+            instant: Instant::from_nanos(now),
+            wall_time: WallTime::from_millis(u64::try_from(wall_time).unwrap_or_default()),
+        }
     }
 }
 
 /// The shard of a running node that has a partition.
-pub(crate) fn shard_of(node: &Node, partition: PartitionId) -> Option<&Shard> {
-    node.seats.get(partition.as_index() % node.seats.len())?.shard.as_ref()
+pub(crate) fn shard_of(node: &SimNode, partition: PartitionId) -> Option<&Shard> {
+    node.shards.get(partition.as_index() % node.shards.len())?.shard.as_ref()
 }
 
-pub(crate) fn id_of(number: u16) -> NodeId {
-    NodeId::new(u128::from(number) + 1)
+pub(crate) fn node_id(node_idx: u16) -> NodeId {
+    NodeId::new(u128::from(node_idx) + 1)
 }
 
 /// The owners of a partition, by the numbers that nodes have here.
 pub(crate) fn owners_of(layout: &Layout, partition: PartitionId) -> Vec<u16> {
-    let number = |node: NodeId| u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
-    layout.owners(partition).map(number).collect()
+    let index_of = |node: NodeId| u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
+    layout.owners(partition).map(index_of).collect()
 }

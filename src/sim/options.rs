@@ -6,12 +6,12 @@
 use core::fmt;
 use std::str::FromStr;
 
-use quorate_protocol::membership::Config;
+use quorate_protocol::membership::MembershipConfig;
 use quorate_protocol::replica::{LOG_BYTES_MAX, RETRY_WINDOW_MS};
 use quorate_protocol::types::Durability;
 
-use crate::mutation::Mutation;
-use crate::rng::{Draw, MILLION};
+use crate::mutation::SimBug;
+use crate::rng::{MILLION, SimRng};
 
 /// What a person may fix; the rest is drawn.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -23,9 +23,9 @@ pub struct Overrides {
     /// Without faults: for measuring.
     pub calm: bool,
     /// These kinds of faults, and no others.
-    pub faults: Option<Faults>,
+    pub faults: Option<FaultSet>,
     /// The rule that the world breaks.
-    pub mutation: Option<Mutation>,
+    pub bug: Option<SimBug>,
     /// The world is the one made for that rule, and the rule is kept: what is found there is not the rule's doing.
     pub control: bool,
     /// The report has all that happened, with every frame and every write. The run is the same.
@@ -34,13 +34,13 @@ pub struct Overrides {
 
 /// Everything that a seed draws.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
+pub struct SimOptions {
     /// The seed.
     pub seed: u64,
     /// Nodes of the cluster, 3 to 50.
     pub nodes: u16,
     /// Those of them that own something at first: all, but where a cluster is to grow.
-    pub founders: u16,
+    pub initial_nodes: u16,
     /// Shards of each node.
     pub shards: Vec<u16>,
     /// Partitions of the key space.
@@ -58,7 +58,7 @@ pub struct Options {
     /// Bytes of the change log that a partition keeps.
     pub log_bytes_max: usize,
     /// How long a deleted item is left alone before it may be reaped, milliseconds.
-    pub settling_ms: u64,
+    pub reap_delay_ms: u64,
     /// How long a move waits for an owner that is away. No fault here lasts for the server's minute.
     pub absent_ms: u64,
     /// The work.
@@ -72,7 +72,7 @@ pub struct Options {
     /// What breaks from time to time, and how often.
     pub nemesis: NemesisOptions,
     /// The rule that the world breaks, to see that a checker finds it.
-    pub mutation: Option<Mutation>,
+    pub bug: Option<SimBug>,
 }
 
 /// The work.
@@ -85,19 +85,19 @@ pub struct LoadOptions {
     /// Sessions that write without reading.
     pub blind_writers: u16,
     /// Chance that such a write replaces what a quorum shows, in a million; otherwise it stands beside that.
-    pub replacing: u32,
+    pub overwrite: u32,
     /// Sessions that write with the context of their own last write.
     pub chain_writers: u16,
     /// Sessions that read, then write with what they read.
-    pub modifiers: u16,
+    pub rmw_writers: u16,
     /// Sessions that delete.
     pub deleters: u16,
     /// Sessions that list keys.
     pub scanners: u16,
     /// Sessions that read ranges. With them many items have one key, and differ in their sort keys.
-    pub rangers: u16,
+    pub range_readers: u16,
     /// Sessions that put, read and delete objects, while others collect what these leave.
-    pub keepers: u16,
+    pub object_clients: u16,
     /// Keys per table.
     pub keys: u64,
     /// Chance that an operation goes to the hot key, in a million.
@@ -148,7 +148,7 @@ pub struct NetworkOptions {
     /// Chance that a frame overtakes others of its lane. Harsher than QUIC.
     pub reorder: u32,
     /// Chance that a lane refuses a frame because its queue is full.
-    pub lane_full: u32,
+    pub stream_full: u32,
     /// Chance that a frame that makes no sense follows one that does.
     pub garbage: u32,
     /// Chance that a request which was lost with its connection comes over the next one, perhaps to another process.
@@ -177,24 +177,24 @@ pub struct GossipOptions {
 
 impl GossipOptions {
     /// No faults from here on.
-    pub(crate) fn calm(&mut self) {
+    pub(crate) fn disable_faults(&mut self) {
         (self.loss, self.late, self.duplicate) = (0, 0, 0);
     }
 
     /// The server's configuration, faster.
-    pub(crate) fn config(&self) -> Config {
-        let mut config = Config::default();
+    pub(crate) fn config(&self) -> MembershipConfig {
+        let mut config = MembershipConfig::default();
         let times = [
             &mut config.probe_interval,
             &mut config.probe_timeout,
             &mut config.gossip_interval,
-            &mut config.link_limit,
+            &mut config.link_timeout,
             &mut config.retry_min,
             &mut config.retry_max,
             &mut config.compare_interval,
             &mut config.fetch_interval,
-            &mut config.quiet,
-            &mut config.patience,
+            &mut config.quiet_period,
+            &mut config.divergence_timeout,
         ];
         for time in times {
             *time /= self.speed;
@@ -207,7 +207,7 @@ impl GossipOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskOptions {
     /// Chance that a lookup misses the cache and is answered later.
-    pub pending: u32,
+    pub async_read: u32,
     /// Longest lookup, microseconds.
     pub read_us_max: u64,
     /// Longest fsync, microseconds.
@@ -220,7 +220,7 @@ pub struct DiskOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NemesisOptions {
     /// Mean time between two faults, milliseconds.
-    pub every_ms: u64,
+    pub interval_ms: u64,
     /// Longest duration of one, milliseconds.
     pub duration_ms_max: u64,
     /// Which kinds are on.
@@ -228,7 +228,7 @@ pub struct NemesisOptions {
     /// All nodes lose their power at once when the load ends.
     pub power_loss_at_end: bool,
     /// Farthest that a wall clock is off, milliseconds.
-    pub wall_ms_max: u64,
+    pub clock_skew_ms_max: u64,
 }
 
 /// A kind of fault.
@@ -313,9 +313,9 @@ impl Fault {
 
 /// Some kinds of faults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Faults(u32);
+pub struct FaultSet(u32);
 
-impl Faults {
+impl FaultSet {
     /// The set of these kinds.
     #[must_use]
     pub fn of(kinds: &[Fault]) -> Self {
@@ -328,14 +328,14 @@ impl Faults {
     }
 }
 
-impl fmt::Display for Faults {
+impl fmt::Display for FaultSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<String> = self.iter().map(|kind| format!("{kind:?}")).collect();
         f.write_str(&names.join(","))
     }
 }
 
-impl FromStr for Faults {
+impl FromStr for FaultSet {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -350,76 +350,76 @@ impl FromStr for Faults {
 }
 
 /// How far wall clocks may be apart in most runs: about what is allowed ..
-const WALL_MS_MAX: u64 = 6 * 60 * 1000;
+const CLOCK_SKEW_MS_MAX: u64 = 6 * 60 * 1000;
 /// .. and in some: a clock that somebody set to another day.
-const WALL_DAYS_MS: u64 = 3 * 24 * 3_600 * 1000;
+const CLOCK_SKEW_DAYS_MS: u64 = 3 * 24 * 3_600 * 1000;
 
 /// How far they may be apart where values end.
-const WALL_MS_SWEPT: u64 = 5_000;
+const CLOCK_SKEW_MS_MAX_WITH_TTL: u64 = 5_000;
 
 /// Most nodes of a world whose rule is broken.
-const NODES_MAX: u16 = 6;
+const BUG_NODES_MAX: u16 = 6;
 /// Largest cluster with objects: their runs are long.
-const KEEPERS_NODES_MAX: u16 = 7;
+const OBJECT_NODES_MAX: u16 = 7;
 
 /// A detector waits for an answer for at least so many of the longest ways.
 const PINGS_PER_TIMEOUT: u64 = 4;
 /// Nodes times the detectors' speed, at most.
-const DATAGRAM_PACE_MAX: u64 = 100;
+const DATAGRAM_RATE_MAX: u64 = 100;
 
-impl Options {
+impl SimOptions {
     /// What the seed says, with what a person fixed in its place.
     ///
     /// # Panics
     /// Never: what is drawn fits where it goes.
     #[must_use]
-    pub fn draw(seed: u64, overrides: &Overrides) -> Self {
-        let mut draw = Draw::new(seed, "options");
+    pub fn generate(seed: u64, overrides: &Overrides) -> Self {
+        let mut rng = SimRng::new(seed, "options");
         // Small clusters find most; large ones make sure that nothing depends on smallness.
-        let span = draw.pick(&[(3, 3), (3, 5), (3, 5), (4, 7), (4, 7), (8, 12), (8, 50)]);
-        let drawn = u16::try_from(draw.between(span.0, span.1)).expect("at most 50");
-        let most = if overrides.mutation.is_some() { NODES_MAX } else { u16::MAX };
-        let nodes = overrides.nodes.unwrap_or(drawn.min(most)).max(1);
-        let (n, r, w) = quorum(&mut draw, nodes);
-        let shards_max = draw.pick(&[1, 1, 2, 4]);
-        let shards = (0..nodes).map(|_| u16::try_from(draw.between(1, shards_max)).expect("at most 4")).collect();
-        let durability = draw.pick(&[Durability::Sync, Durability::Sync, Durability::Interval, Durability::Os]);
+        let span = rng.pick(&[(3, 3), (3, 5), (3, 5), (4, 7), (4, 7), (8, 12), (8, 50)]);
+        let random_nodes = u16::try_from(rng.between(span.0, span.1)).expect("at most 50");
+        let limit = if overrides.bug.is_some() { BUG_NODES_MAX } else { u16::MAX };
+        let nodes = overrides.nodes.unwrap_or(random_nodes.min(limit)).max(1);
+        let (n, r, w) = random_quorum(&mut rng, nodes);
+        let shards_max = rng.pick(&[1, 1, 2, 4]);
+        let shards = (0..nodes).map(|_| u16::try_from(rng.between(1, shards_max)).expect("at most 4")).collect();
+        let durability = rng.pick(&[Durability::Sync, Durability::Sync, Durability::Interval, Durability::Os]);
         let mut options = Self {
             seed,
             nodes,
-            founders: nodes,
+            initial_nodes: nodes,
             shards,
-            partitions: draw.pick(&[8, 16, 64]),
+            partitions: rng.pick(&[8, 16, 64]),
             n,
             r,
             w,
             durability,
-            hint_bytes_max: draw.pick(&[3_000, 1_000_000, 1_000_000_000]),
+            hint_bytes_max: rng.pick(&[3_000, 1_000_000, 1_000_000_000]),
             // These came later: a stream of their own leaves the draws of all else what they were.
-            log_bytes_max: Draw::new(seed, "change logs").pick(&[2_000, 20_000, LOG_BYTES_MAX, LOG_BYTES_MAX]),
-            settling_ms: Draw::new(seed, "settling").pick(&[0, 500, 4_000, 4_000]),
-            absent_ms: Draw::new(seed, "absence").pick(&[0, 500, 60_000]),
-            load: load(&mut draw, seed),
-            network: network(&mut draw, seed),
+            log_bytes_max: SimRng::new(seed, "change logs").pick(&[2_000, 20_000, LOG_BYTES_MAX, LOG_BYTES_MAX]),
+            reap_delay_ms: SimRng::new(seed, "settling").pick(&[0, 500, 4_000, 4_000]),
+            absent_ms: SimRng::new(seed, "absence").pick(&[0, 500, 60_000]),
+            load: random_load(&mut rng, seed),
+            network: random_network(&mut rng, seed),
             gossip: GossipOptions { speed: 1, loss: 0, late: 0, duplicate: 0 },
             disk: DiskOptions {
-                pending: draw.pick(&[0, 10_000, 200_000, 600_000]),
-                read_us_max: draw.pick(&[200, 2_000, 20_000]),
-                sync_us_max: draw.pick(&[300, 3_000, 30_000]),
-                interval_ms: draw.pick(&[20, 200]),
+                async_read: rng.pick(&[0, 10_000, 200_000, 600_000]),
+                read_us_max: rng.pick(&[200, 2_000, 20_000]),
+                sync_us_max: rng.pick(&[300, 3_000, 30_000]),
+                interval_ms: rng.pick(&[20, 200]),
             },
-            nemesis: nemesis(&mut draw, seed, durability),
-            mutation: overrides.mutation,
+            nemesis: random_nemesis(&mut rng, seed, durability),
+            bug: overrides.bug,
         };
-        options.gossip = gossip(&options);
+        options.gossip = random_gossip(&options);
         // Where clocks are farther apart a run is over before anything is swept.
-        if options.nemesis.wall_ms_max > WALL_MS_SWEPT {
+        if options.nemesis.clock_skew_ms_max > CLOCK_SKEW_MS_MAX_WITH_TTL {
             options.load.expiring = 0;
         }
         // A rule that is broken elsewhere is found without them.
-        let is_fit = options.has_majorities() && nodes <= KEEPERS_NODES_MAX && options.mutation.is_none();
-        if !is_fit || options.nemesis.wall_ms_max > WALL_MS_SWEPT {
-            options.load.keepers = 0;
+        let supports_objects = options.has_majorities() && nodes <= OBJECT_NODES_MAX && options.bug.is_none();
+        if !supports_objects || options.nemesis.clock_skew_ms_max > CLOCK_SKEW_MS_MAX_WITH_TTL {
+            options.load.object_clients = 0;
         }
         if let Some(operations) = overrides.operations {
             options.load.operations = operations;
@@ -432,12 +432,13 @@ impl Options {
             }
         }
         if overrides.calm {
-            options.calm();
+            options.disable_faults();
         }
         // Where the ring changes, some may begin with nothing.
-        let mut newcomers = Draw::new(seed, "newcomers");
-        if options.moves() && newcomers.chance(500_000) {
-            options.founders = u16::try_from(newcomers.between(n.into(), nodes.into())).expect("some of the nodes");
+        let mut joiner_rng = SimRng::new(seed, "newcomers");
+        if options.has_rebalancing() && joiner_rng.chance(500_000) {
+            options.initial_nodes =
+                u16::try_from(joiner_rng.between(n.into(), nodes.into())).expect("some of the nodes");
         }
         options
     }
@@ -464,61 +465,61 @@ impl Options {
     /// Whether R owners always answer a strict read that is not over, and together remember every write that was
     /// confirmed: nothing breaks, and no log is trimmed within the run. Frames may still be late, or lost.
     #[must_use]
-    pub(crate) fn quorums_remember(&self) -> bool {
-        let trimmed = self.log_bytes_max < LOG_BYTES_MAX || 2 * self.nemesis.wall_ms_max >= RETRY_WINDOW_MS;
-        let fails = self.network.lane_full > 0 || self.network.garbage > 0 || !self.nemesis.kinds.is_empty();
-        let accused = self.gossip.loss > 0 || self.gossip.late > 0;
-        self.reads_see_writes() && !trimmed && !fails && !accused
+    pub(crate) fn quorums_remember_writes(&self) -> bool {
+        let trimmed = self.log_bytes_max < LOG_BYTES_MAX || 2 * self.nemesis.clock_skew_ms_max >= RETRY_WINDOW_MS;
+        let fails = self.network.stream_full > 0 || self.network.garbage > 0 || !self.nemesis.kinds.is_empty();
+        let false_positives = self.gossip.loss > 0 || self.gossip.late > 0;
+        self.reads_see_writes() && !trimmed && !fails && !false_positives
     }
 
     /// Whether partitions move from owner to owner.
     #[must_use]
-    pub fn moves(&self) -> bool {
+    pub fn has_rebalancing(&self) -> bool {
         self.nemesis.kinds.contains(&Fault::Change)
     }
 
     /// Whether nothing else happens: every member can be reached all the time.
-    pub(crate) fn only_moves(&self) -> bool {
-        let NetworkOptions { tail, loss, reorder, lane_full, garbage, straggle, .. } = self.network;
-        let chances = [tail, loss, reorder, lane_full, garbage, straggle, self.gossip.loss, self.gossip.late];
+    pub(crate) fn has_only_rebalancing(&self) -> bool {
+        let NetworkOptions { tail, loss, reorder, stream_full, garbage, straggle, .. } = self.network;
+        let chances = [tail, loss, reorder, stream_full, garbage, straggle, self.gossip.loss, self.gossip.late];
         self.nemesis.kinds == [Fault::Change] && chances == [0; 8]
     }
 
     /// Whether tables do now this and now that with concurrent versions.
     #[must_use]
-    pub fn tables_change(&self) -> bool {
+    pub fn has_table_changes(&self) -> bool {
         self.nemesis.kinds.contains(&Fault::Table)
     }
 
     /// How many owners of one partition may lose what they had: W - 1 by the promise of durability, and so few that
     /// reads and write-backs still find a quorum of whole ones.
     #[must_use]
-    pub fn damaged_owners_max(&self) -> u8 {
+    pub fn data_loss_owners_max(&self) -> u8 {
         (self.w - 1).min(self.n - self.r).min(self.n - self.w)
     }
 
     /// Without faults.
-    pub(crate) fn calm(&mut self) {
+    pub(crate) fn disable_faults(&mut self) {
         self.nemesis.kinds.clear();
         self.nemesis.power_loss_at_end = false;
         self.load.answer_loss = 0;
         let network = &mut self.network;
         (network.loss, network.duplicate, network.reorder, network.half_reaped) = (0, 0, 0, 0);
-        (network.lane_full, network.garbage, network.tail, network.straggle) = (0, 0, 0, 0);
-        self.gossip.calm();
+        (network.stream_full, network.garbage, network.tail, network.straggle) = (0, 0, 0, 0);
+        self.gossip.disable_faults();
     }
 }
 
-fn quorum(draw: &mut Draw, nodes: u16) -> (u8, u8, u8) {
-    let most = u64::from(nodes.min(5));
-    let n = draw.pick(&[3, 3, 3, 3, 5, 2, 4, 1]).min(most);
+fn random_quorum(rng: &mut SimRng, nodes: u16) -> (u8, u8, u8) {
+    let limit = u64::from(nodes.min(5));
+    let n = rng.pick(&[3, 3, 3, 3, 5, 2, 4, 1]).min(limit);
     // Mostly a majority each, sometimes anything.
     let majority = n / 2 + 1;
-    let (r, w) = match draw.below(4) {
-        0 => (draw.between(1, n), draw.between(1, n)),
+    let (r, w) = match rng.below(4) {
+        0 => (rng.between(1, n), rng.between(1, n)),
         1 => {
-            let r = draw.between(1, n);
-            (r, draw.between(n + 1 - r, n))
+            let r = rng.between(1, n);
+            (r, rng.between(n + 1 - r, n))
         }
         _ => (majority, majority),
     };
@@ -527,54 +528,54 @@ fn quorum(draw: &mut Draw, nodes: u16) -> (u8, u8, u8) {
 }
 
 /// A run with objects takes a minute of virtual time, ten times as long as others: one in twenty draws them.
-fn keepers(draw: &mut Draw) -> u16 {
-    if draw.chance(50_000) { draw.pick(&[1, 3]) } else { 0 }
+fn random_object_clients(rng: &mut SimRng) -> u16 {
+    if rng.chance(50_000) { rng.pick(&[1, 3]) } else { 0 }
 }
 
-fn load(draw: &mut Draw, seed: u64) -> LoadOptions {
+fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
     // This came later: a stream of its own leaves the draws of all else what they were.
-    let large = Draw::new(seed, "large values").pick(&[0, 0, 0, 100_000, 500_000]);
-    let mut repeated = Draw::new(seed, "repeated writes");
-    let (late_retries, reused_ids) = (repeated.pick(&[0, 0, 20_000, 200_000]), repeated.pick(&[0, 0, 0, 50_000]));
-    let replacing = Draw::new(seed, "replacing writes").pick(&[0, 300_000, 1_000_000]);
-    let mut some = |most: u64| u16::try_from(draw.between(0, most)).expect("a few sessions");
-    let (readers, blind_writers, chain_writers, modifiers) = (some(4), some(3), some(3), some(5));
-    let (deleters, scanners) = (some(2), some(1));
-    let budget_ms_min = draw.pick(&[50, 300, 1_000]);
+    let large = SimRng::new(seed, "large values").pick(&[0, 0, 0, 100_000, 500_000]);
+    let mut retry_rng = SimRng::new(seed, "repeated writes");
+    let (late_retries, reused_ids) = (retry_rng.pick(&[0, 0, 20_000, 200_000]), retry_rng.pick(&[0, 0, 0, 50_000]));
+    let overwrite = SimRng::new(seed, "replacing writes").pick(&[0, 300_000, 1_000_000]);
+    let mut up_to = |limit: u64| u16::try_from(rng.between(0, limit)).expect("a few sessions");
+    let (readers, blind_writers, chain_writers, rmw_writers) = (up_to(4), up_to(3), up_to(3), up_to(5));
+    let (deleters, scanners) = (up_to(2), up_to(1));
+    let budget_ms_min = rng.pick(&[50, 300, 1_000]);
     LoadOptions {
-        operations: draw.between(300, 1_200),
+        operations: rng.between(300, 1_200),
         readers: readers + 1,
         blind_writers,
-        replacing,
+        overwrite,
         chain_writers,
-        modifiers: modifiers + 1,
+        rmw_writers: rmw_writers + 1,
         deleters,
         scanners,
-        rangers: Draw::new(seed, "ranges").pick(&[0, 0, 1, 3]),
-        keepers: keepers(&mut Draw::new(seed, "objects")),
-        keys: draw.pick(&[3, 10, 40, 200]),
-        hot: draw.pick(&[0, 100_000, 500_000]),
-        think_us_max: draw.pick(&[500, 10_000, 100_000]),
+        range_readers: SimRng::new(seed, "ranges").pick(&[0, 0, 1, 3]),
+        object_clients: random_object_clients(&mut SimRng::new(seed, "objects")),
+        keys: rng.pick(&[3, 10, 40, 200]),
+        hot: rng.pick(&[0, 100_000, 500_000]),
+        think_us_max: rng.pick(&[500, 10_000, 100_000]),
         budget_ms_min,
-        budget_ms_max: budget_ms_min * draw.between(1, 4),
-        attempts_max: u32::try_from(draw.between(1, 4)).expect("at most 4"),
-        answer_loss: draw.pick(&[0, 0, 5_000, 50_000]),
-        value_bytes_max: draw.pick(&[16, 100, 1_000]),
-        bulk: draw.pick(&[0, 0, 2_000]),
+        budget_ms_max: budget_ms_min * rng.between(1, 4),
+        attempts_max: u32::try_from(rng.between(1, 4)).expect("at most 4"),
+        answer_loss: rng.pick(&[0, 0, 5_000, 50_000]),
+        value_bytes_max: rng.pick(&[16, 100, 1_000]),
+        bulk: rng.pick(&[0, 0, 2_000]),
         large,
-        sloppy: draw.pick(&[0, 300_000, 1_000_000]),
+        sloppy: rng.pick(&[0, 300_000, 1_000_000]),
         late_retries,
         reused_ids,
         // These came later: a stream of their own leaves the draws of all else what they were.
-        expiring: Draw::new(seed, "expiring").pick(&[0, 0, 0, 100_000, 500_000]),
-        ttl_ms_max: Draw::new(seed, "ttl").pick(&[50, 1_000, 10_000]),
-        batch_max: Draw::new(seed, "batches").pick(&[1, 1, 1, 1, 1, 1, 8, 100]),
+        expiring: SimRng::new(seed, "expiring").pick(&[0, 0, 0, 100_000, 500_000]),
+        ttl_ms_max: SimRng::new(seed, "ttl").pick(&[50, 1_000, 10_000]),
+        batch_max: SimRng::new(seed, "batches").pick(&[1, 1, 1, 1, 1, 1, 8, 100]),
     }
 }
 
-fn network(draw: &mut Draw, seed: u64) -> NetworkOptions {
-    let (latency_us_min, latency_us_max) = draw.pick(&[(20, 200), (100, 2_000), (1_000, 40_000)]);
-    let mut rarely = |rates: [u32; 2]| if draw.chance(300_000) { draw.pick(&rates) } else { 0 };
+fn random_network(rng: &mut SimRng, seed: u64) -> NetworkOptions {
+    let (latency_us_min, latency_us_max) = rng.pick(&[(20, 200), (100, 2_000), (1_000, 40_000)]);
+    let mut rarely = |rates: [u32; 2]| if rng.chance(300_000) { rng.pick(&rates) } else { 0 };
     NetworkOptions {
         latency_us_min,
         latency_us_max,
@@ -582,56 +583,56 @@ fn network(draw: &mut Draw, seed: u64) -> NetworkOptions {
         loss: rarely([500, 10_000]),
         duplicate: rarely([1_000, 50_000]),
         reorder: rarely([1_000, 100_000]),
-        lane_full: rarely([500, 10_000]),
+        stream_full: rarely([500, 10_000]),
         garbage: rarely([500, 5_000]),
         // This came later: a stream of its own leaves the draws of all else what they were.
-        resent: Draw::new(seed, "resent").pick(&[0, 0, 0, 500_000]),
-        straggle: Draw::new(seed, "stragglers").pick(&[0, 0, 0, 0, 0, 0, 2_000, 30_000]),
-        half_reaped: Draw::new(seed, "half reaped").pick(&[0, 0, 0, 900_000]),
+        resent: SimRng::new(seed, "resent").pick(&[0, 0, 0, 500_000]),
+        straggle: SimRng::new(seed, "stragglers").pick(&[0, 0, 0, 0, 0, 0, 2_000, 30_000]),
+        half_reaped: SimRng::new(seed, "half reaped").pick(&[0, 0, 0, 900_000]),
     }
 }
 
-fn gossip(options: &Options) -> GossipOptions {
+fn random_gossip(options: &SimOptions) -> GossipOptions {
     // It came later: a stream of its own leaves the draws of all else what they were.
-    let mut draw = Draw::new(options.seed, "gossip options");
-    let speed: u64 = draw.pick(&[1, 5, 20]);
+    let mut rng = SimRng::new(options.seed, "gossip options");
+    let speed: u64 = rng.pick(&[1, 5, 20]);
     // An answer must have time to come, or everybody accuses everybody for ever.
     let timeout_us = 500_000;
     let by_latency = timeout_us / (options.network.latency_us_max * PINGS_PER_TIMEOUT);
     // And few datagrams must stay few: a large cluster's would be most of the events.
-    let by_size = DATAGRAM_PACE_MAX / u64::from(options.nodes);
+    let by_size = DATAGRAM_RATE_MAX / u64::from(options.nodes);
     GossipOptions {
         speed: u32::try_from(speed.min(by_latency).min(by_size).max(1)).expect("at most 20"),
-        loss: draw.pick(&[0, 10_000, 100_000, 300_000]),
-        late: draw.pick(&[0, 10_000, 200_000]),
-        duplicate: draw.pick(&[0, 0, 20_000]),
+        loss: rng.pick(&[0, 10_000, 100_000, 300_000]),
+        late: rng.pick(&[0, 10_000, 200_000]),
+        duplicate: rng.pick(&[0, 0, 20_000]),
     }
 }
 
-fn nemesis(draw: &mut Draw, seed: u64, durability: Durability) -> NemesisOptions {
-    let chance = draw.pick(&[100_000, 250_000, 500_000]);
+fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> NemesisOptions {
+    let chance = rng.pick(&[100_000, 250_000, 500_000]);
     // These came later: a stream of their own leaves the draws of all else what they were.
-    let mut later = Draw::new(seed, "later faults");
-    let changes = Draw::new(seed, "changes").chance(250_000);
-    let tables = Draw::new(seed, "changes of tables").chance(200_000);
-    let on = |kind: &Fault| match kind {
-        Fault::Twin | Fault::HeaderRot | Fault::StateRot => later.chance(chance),
+    let mut later_rng = SimRng::new(seed, "later faults");
+    let changes = SimRng::new(seed, "changes").chance(250_000);
+    let tables = SimRng::new(seed, "changes of tables").chance(200_000);
+    let is_enabled = |kind: &Fault| match kind {
+        Fault::Twin | Fault::HeaderRot | Fault::StateRot => later_rng.chance(chance),
         Fault::Change => changes,
         Fault::Table => tables,
-        _ => draw.chance(chance),
+        _ => rng.chance(chance),
     };
-    let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(on).collect();
+    let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();
     let kinds = kinds.into_iter().filter(|kind| *kind != Fault::PowerLossOfAll || durability == Durability::Sync);
-    let days = Draw::new(seed, "days").chance(100_000);
+    let days = SimRng::new(seed, "days").chance(100_000);
     let mut options = NemesisOptions {
-        every_ms: draw.pick(&[20, 100, 500]),
-        duration_ms_max: draw.pick(&[50, 500, 3_000]),
+        interval_ms: rng.pick(&[20, 100, 500]),
+        duration_ms_max: rng.pick(&[50, 500, 3_000]),
         kinds: kinds.collect(),
-        power_loss_at_end: durability == Durability::Sync && draw.chance(MILLION / 2),
-        wall_ms_max: draw.pick(&[0, 50, 5_000, WALL_MS_MAX]),
+        power_loss_at_end: durability == Durability::Sync && rng.chance(MILLION / 2),
+        clock_skew_ms_max: rng.pick(&[0, 50, 5_000, CLOCK_SKEW_MS_MAX]),
     };
     if days {
-        options.wall_ms_max = WALL_DAYS_MS;
+        options.clock_skew_ms_max = CLOCK_SKEW_DAYS_MS;
     }
     options
 }

@@ -13,24 +13,24 @@ pub(crate) const MILLION: u32 = 1_000_000;
 
 /// A stream of draws.
 #[derive(Debug, Clone)]
-pub(crate) struct Draw(Xoshiro256PlusPlus);
+pub(crate) struct SimRng(Xoshiro256PlusPlus);
 
-impl Draw {
+impl SimRng {
     /// The stream of one concern under a seed.
     #[must_use]
-    pub(crate) fn new(seed: u64, concern: &str) -> Self {
-        Self(Xoshiro256PlusPlus::seed_from_u64(xxh3_64_with_seed(concern.as_bytes(), seed)))
+    pub(crate) fn new(seed: u64, stream: &str) -> Self {
+        Self(Xoshiro256PlusPlus::seed_from_u64(xxh3_64_with_seed(stream.as_bytes(), seed)))
     }
 
     /// Any 64 bits.
-    pub(crate) fn bits(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
     /// Below `bound`, which is at least 1. The bias of the multiplication is below 2^-32 for what is drawn here.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "a draw needs at least one outcome");
-        let wide = u128::from(self.bits()) * u128::from(bound);
+        let wide = u128::from(self.next_u64()) * u128::from(bound);
         u64::try_from(wide >> 64).expect("the upper half of a product of two 64-bit numbers")
     }
 

@@ -9,21 +9,21 @@
 
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
 use crate::checkers::{convergence, disk_state};
-use crate::cluster::{Phase, World};
-use crate::event::{Event, MS};
-use crate::options::Options;
-use crate::report::Tally;
-use crate::workload::layout_changes::{Administrators, HEARD_MS_MAX};
-use crate::workload::objects::Keepers;
+use crate::cluster::{RunPhase, SimCluster};
+use crate::event::{MS, SimEvent};
+use crate::options::SimOptions;
+use crate::report::SimStats;
+use crate::workload::layout_changes::{AdminWorkload, PROPAGATION_MS_MAX};
+use crate::workload::objects::ObjectWorkload;
 use crate::workload::{layout_changes, objects, requests, responses};
 use crate::{gossip, links, nemesis, process};
 
 /// A load that is not over by then is cut off: slow networks, long pauses.
 const LOAD_NS_MAX: u64 = 300_000 * MS;
 /// From here on nothing may be on its way: the longest budget, its relays, and the slowest frame.
-const SETTLE_NS: u64 = 10_000 * MS;
+const DRAIN_NS: u64 = 10_000 * MS;
 /// After all are equal: what owners had begun to compare and to hand over until then ends first (seed 5800000233).
-const EBB_NS: u64 = 2_000 * MS;
+const COOLDOWN_NS: u64 = 2_000 * MS;
 /// For so long nothing may be sent, once everything is settled.
 const QUIET_NS: u64 = 1_000 * MS;
 /// Nodes through which each item is read at the end.
@@ -31,211 +31,217 @@ const AUDITS_PER_ITEM: usize = 2;
 
 /// A world, and those who act on it with a memory of their own.
 #[derive(Debug)]
-pub(crate) struct Run {
-    pub(crate) world: World,
-    pub(crate) administrators: Administrators,
-    keepers: Keepers,
+pub(crate) struct Simulation {
+    pub(crate) sim: SimCluster,
+    pub(crate) admins: AdminWorkload,
+    object_workload: ObjectWorkload,
     /// Of everything that happened, in order.
     pub(crate) hash: u64,
     /// The counts when everybody had become equal.
-    settled: Tally,
+    stats_at_convergence: SimStats,
     /// Deleted items that were still to be reaped then, when clocks have passed their stamps.
     stamped_ahead: u64,
-    healing_until: u64,
+    heal_deadline: u64,
 }
 
-impl Run {
-    pub(crate) fn new(options: Options) -> Self {
+impl Simulation {
+    pub(crate) fn new(options: SimOptions) -> Self {
         Self {
-            administrators: Administrators::new(&options),
-            keepers: Keepers::new(options.seed),
+            admins: AdminWorkload::new(&options),
+            object_workload: ObjectWorkload::new(options.seed),
             hash: options.seed,
-            settled: Tally::default(),
+            stats_at_convergence: SimStats::default(),
             stamped_ahead: 0,
-            healing_until: 0,
-            world: World::new(options),
+            heal_deadline: 0,
+            sim: SimCluster::new(options),
         }
     }
 
     /// Runs until all phases are over or something is found.
-    pub(crate) fn play(&mut self) {
-        disk_state::check_owners(&mut self.world);
-        (0..self.world.options.nodes).for_each(|number| process::start(&mut self.world, number));
-        for session in 0..self.world.crowd.sessions.len() {
-            self.world.heap.push(50 * MS, Event::Act { session });
+    pub(crate) fn run(&mut self) {
+        disk_state::check_owners(&mut self.sim);
+        (0..self.sim.options.nodes).for_each(|node_idx| process::start(&mut self.sim, node_idx));
+        for session in 0..self.sim.workload.sessions.len() {
+            self.sim.events.push(50 * MS, SimEvent::SessionStep { session });
         }
-        self.world.heap.push(100 * MS, Event::Strike);
-        self.world.heap.push(100 * MS, Event::Phase);
-        while self.world.finding.is_none() && self.world.phase != Phase::Over && self.step() {}
-        self.world.tally.virtual_ms = self.world.now / MS;
-        self.world.tally.items = self.world.oracle.items.len() as u64;
-        self.world.tally.versions_max = self.world.oracle.versions_max as u64;
+        self.sim.events.push(100 * MS, SimEvent::InjectFault);
+        self.sim.events.push(100 * MS, SimEvent::NextPhase);
+        while self.sim.violation.is_none() && self.sim.phase != RunPhase::Done && self.step() {}
+        self.sim.stats.virtual_ms = self.sim.now / MS;
+        self.sim.stats.items = self.sim.oracle.items.len() as u64;
+        self.sim.stats.versions_max = self.sim.oracle.versions_max as u64;
     }
 
     /// Lets the next thing happen. False when there is none.
     pub(crate) fn step(&mut self) -> bool {
-        let Some((at, event)) = self.world.heap.pop() else { return false };
-        assert!(at >= self.world.now, "time goes forward");
-        self.world.now = at;
-        self.world.tally.events += 1;
-        self.hash = event.hashed(at, self.hash);
-        self.happen(event);
+        let Some((at, event)) = self.sim.events.pop() else { return false };
+        assert!(at >= self.sim.now, "time goes forward");
+        self.sim.now = at;
+        self.sim.stats.events += 1;
+        self.hash = event.mix_into_hash(at, self.hash);
+        self.handle_event(event);
         true
     }
 
-    fn happen(&mut self, event: Event) {
-        let world = &mut self.world;
-        let lives = |world: &World, node: u16, life: u32| {
-            world.nodes.get(usize::from(node)).is_some_and(|node| node.life == life)
+    fn handle_event(&mut self, event: SimEvent) {
+        let sim = &mut self.sim;
+        let is_current = |sim: &SimCluster, node: u16, incarnation: u32| {
+            sim.nodes.get(usize::from(node)).is_some_and(|node| node.incarnation == incarnation)
         };
         match event {
-            Event::Turn { seat, life } if lives(world, seat.node, life) => {
-                if process::take_turn(world, seat) {
-                    self.administrators.let_go(world, seat.node);
+            SimEvent::Turn { shard_id, incarnation } if is_current(sim, shard_id.node, incarnation) => {
+                if process::take_turn(sim, shard_id) {
+                    self.admins.finish_decommission(sim, shard_id.node);
                 }
             }
-            Event::Looked { seat, life, ask } if lives(world, seat.node, life) => process::looked(world, seat, *ask),
-            Event::Synced { node, life, to, fails } if lives(world, node, life) => {
-                process::synced(world, node, to, fails);
+            SimEvent::ReadDone { shard_id, incarnation, read } if is_current(sim, shard_id.node, incarnation) => {
+                process::handle_read_done(sim, shard_id, *read)
             }
-            Event::SyncTick { node, life } if lives(world, node, life) => {
-                let disk = &mut world.nodes[usize::from(node)].disk;
-                disk.asked = disk.sequence;
-                process::begin_sync(world, node);
-                let after = world.options.disk.interval_ms * MS;
-                world.heap.push(world.now + after, Event::SyncTick { node, life });
+            SimEvent::Synced { node, incarnation, to, fails } if is_current(sim, node, incarnation) => {
+                process::handle_synced(sim, node, to, fails);
             }
-            Event::Gossip { node, life } if lives(world, node, life) => gossip::take_turn(world, node),
+            SimEvent::SyncTick { node, incarnation } if is_current(sim, node, incarnation) => {
+                let disk = &mut sim.nodes[usize::from(node)].disk;
+                disk.sync_requested = disk.sequence;
+                process::start_sync(sim, node);
+                let after = sim.options.disk.interval_ms * MS;
+                sim.events.push(sim.now + after, SimEvent::SyncTick { node, incarnation });
+            }
+            SimEvent::Gossip { node, incarnation } if is_current(sim, node, incarnation) => {
+                gossip::take_turn(sim, node)
+            }
             // What was meant for a process that is gone.
-            Event::Turn { .. }
-            | Event::Looked { .. }
-            | Event::Synced { .. }
-            | Event::SyncTick { .. }
-            | Event::Gossip { .. } => {}
-            Event::Deliver(flight) => links::deliver(world, &flight),
-            Event::LinkDown { route, epoch } => links::notice_break(world, route, epoch),
-            Event::LinkTry { route } => links::dial(world, route),
-            Event::LinkIdle { route, epoch } => links::time_out(world, route, epoch),
-            Event::Letter(letter) => gossip::receive(world, letter),
-            Event::Act { session } if world.crowd.sessions[session].trade.has_objects() => {
-                self.keepers.attend(world, session);
+            SimEvent::Turn { .. }
+            | SimEvent::ReadDone { .. }
+            | SimEvent::Synced { .. }
+            | SimEvent::SyncTick { .. }
+            | SimEvent::Gossip { .. } => {}
+            SimEvent::Deliver(in_flight) => links::deliver(sim, &in_flight),
+            SimEvent::LinkDown { route, epoch } => links::handle_link_down(sim, route, epoch),
+            SimEvent::Dial { route } => links::dial(sim, route),
+            SimEvent::LinkIdle { route, epoch } => links::handle_idle_timeout(sim, route, epoch),
+            SimEvent::Control(control_msg) => gossip::receive(sim, control_msg),
+            SimEvent::SessionStep { session } if sim.workload.sessions[session].kind.uses_objects() => {
+                self.object_workload.poll_session(sim, session);
             }
-            Event::Act { session } => requests::act(world, session),
-            Event::Request { node, operation, attempt, bytes } => {
-                requests::request(world, node, operation, attempt, &bytes);
+            SimEvent::SessionStep { session } => requests::step_session(sim, session),
+            SimEvent::Request { node, operation, attempt, bytes } => {
+                requests::deliver_request(sim, node, operation, attempt, &bytes);
             }
-            Event::Answer { operation, attempt, bytes } => {
-                responses::hear(world, &self.keepers, operation, attempt, &bytes);
+            SimEvent::Response { operation, attempt, bytes } => {
+                responses::handle_response(sim, &self.object_workload, operation, attempt, &bytes);
             }
-            Event::GiveUp { operation, attempt } => responses::give_up(world, &self.keepers, operation, attempt),
-            Event::Strike => nemesis::strike(world, &mut self.administrators),
-            Event::Undo(undo) => nemesis::mend(world, undo),
-            Event::Start { node } => {
-                if usize::from(node) < world.nodes.len() {
-                    process::start(world, node);
+            SimEvent::Timeout { operation, attempt } => {
+                responses::handle_timeout(sim, &self.object_workload, operation, attempt)
+            }
+            SimEvent::InjectFault => nemesis::inject_random_fault(sim, &mut self.admins),
+            SimEvent::RevertFault(revert) => nemesis::revert_fault(sim, revert),
+            SimEvent::Start { node } => {
+                if usize::from(node) < sim.nodes.len() {
+                    process::start(sim, node);
                 }
             }
-            Event::Charter { from, node, charter } => {
+            SimEvent::Metadata { from, node, metadata } => {
                 // What a cut keeps back is left to gossip.
-                if world.network.open(from, node) {
-                    layout_changes::hear_charter(world, node, &charter);
+                if sim.network.is_connected(from, node) {
+                    layout_changes::receive_metadata(sim, node, &metadata);
                 }
             }
-            Event::Phase => self.next_phase(),
+            SimEvent::NextPhase => self.next_phase(),
         }
     }
 
     fn next_phase(&mut self) {
-        let world = &mut self.world;
-        gossip::check_pace(world);
-        let after = match world.phase {
-            Phase::Load => {
-                let done = world.crowd.has_begun(world.options.load.operations) && world.crowd.operations.is_empty();
-                let done = done && !objects::has_keepers(world);
-                if !done && world.now < LOAD_NS_MAX {
+        let sim = &mut self.sim;
+        gossip::check_total_rate(sim);
+        let after = match sim.phase {
+            RunPhase::Load => {
+                let done = sim.workload.has_started(sim.options.load.operations) && sim.workload.operations.is_empty();
+                let done = done && !objects::is_object_load_active(sim);
+                if !done && sim.now < LOAD_NS_MAX {
                     50 * MS
                 } else {
-                    world.phase = Phase::Heal;
-                    nemesis::heal(world);
-                    let budget = world.options.load.budget_ms_max * u64::from(world.options.load.attempts_max);
-                    self.healing_until = world.now + SETTLE_NS + budget * MS + CONVERGENCE_NS_MAX;
-                    SETTLE_NS + budget * MS
+                    sim.phase = RunPhase::Heal;
+                    nemesis::heal(sim);
+                    let budget = sim.options.load.budget_ms_max * u64::from(sim.options.load.attempts_max);
+                    self.heal_deadline = sim.now + DRAIN_NS + budget * MS + CONVERGENCE_NS_MAX;
+                    DRAIN_NS + budget * MS
                 }
             }
-            Phase::Heal if self.healing_until > world.now && is_unsettled(world) => {
-                let waited = world.now + CONVERGENCE_NS_MAX - self.healing_until;
-                gossip::check_detectors(world, waited);
+            RunPhase::Heal if self.heal_deadline > sim.now && is_converging(sim) => {
+                let waited = sim.now + CONVERGENCE_NS_MAX - self.heal_deadline;
+                gossip::check_detectors(sim, waited);
                 // To look at everything costs more than what happens meanwhile.
                 (waited / 16).max(100 * MS)
             }
-            Phase::Heal => {
+            RunPhase::Heal => {
                 // First: whoever is held unreachable is not compared with, nor given its hints.
-                gossip::check_detectors(world, CONVERGENCE_NS_MAX);
-                convergence::check(world);
+                gossip::check_detectors(sim, CONVERGENCE_NS_MAX);
+                convergence::check_convergence(sim);
                 // What is not waited for now is reaped later, also if the clocks pass its stamp before it is quiet.
-                self.stamped_ahead = convergence::count_stamped_ahead(world);
-                world.phase = Phase::Ebb;
-                EBB_NS
+                self.stamped_ahead = convergence::count_stamped_ahead(sim);
+                sim.phase = RunPhase::Cooldown;
+                COOLDOWN_NS
             }
-            Phase::Ebb => {
-                world.phase = Phase::Quiet;
-                self.settled = world.tally;
+            RunPhase::Cooldown => {
+                sim.phase = RunPhase::Quiet;
+                self.stats_at_convergence = sim.stats;
                 QUIET_NS
             }
-            Phase::Quiet => {
-                convergence::check_quiet(world, &self.settled, self.stamped_ahead);
-                gossip::check_calm_pace(world, &self.settled);
-                world.phase = Phase::Dark;
-                if world.options.nemesis.power_loss_at_end {
-                    nemesis::lose_all_power(world);
-                    SETTLE_NS
+            RunPhase::Quiet => {
+                convergence::check_quiet(sim, &self.stats_at_convergence, self.stamped_ahead);
+                gossip::check_idle_rate(sim, &self.stats_at_convergence);
+                sim.phase = RunPhase::PowerLoss;
+                if sim.options.nemesis.power_loss_at_end {
+                    nemesis::lose_all_power(sim);
+                    DRAIN_NS
                 } else {
                     MS
                 }
             }
-            Phase::Dark => {
-                world.phase = Phase::Check;
-                plan_audits(world);
-                self.keepers.inspect(world);
+            RunPhase::PowerLoss => {
+                sim.phase = RunPhase::Check;
+                schedule_audits(sim);
+                self.object_workload.start_audit(sim);
                 50 * MS
             }
-            Phase::Check if is_audited(world) && !self.keepers.are_inspecting() => {
-                world.phase = Phase::Over;
-                disk_state::look_into_stores(world);
+            RunPhase::Check if is_audited(sim) && !self.object_workload.is_auditing() => {
+                sim.phase = RunPhase::Done;
+                disk_state::check_acked_writes(sim);
                 return;
             }
-            Phase::Check => 50 * MS,
-            Phase::Over => return,
+            RunPhase::Check => 50 * MS,
+            RunPhase::Done => return,
         };
-        world.heap.push(world.now + after, Event::Phase);
+        sim.events.push(sim.now + after, SimEvent::NextPhase);
     }
 }
 
 /// Whether owners still differ, or somebody still misjudges a member. Of who has just left perhaps nobody has heard
 /// yet (seed 1797740956968); and those that hear of it last still probe it for a while (seed 144).
-fn is_unsettled(world: &World) -> bool {
-    world.now - world.changed_at <= HEARD_MS_MAX * MS
-            || gossip::misjudged(world).is_some()
+fn is_converging(sim: &SimCluster) -> bool {
+    sim.now - sim.metadata_changed_at <= PROPAGATION_MS_MAX * MS
+            || gossip::detector_divergence(sim).is_some()
             // Part of the difference, asked first: it is what lasts longest, and cheap to see.
-            || convergence::reaping(world).is_some()
-            || convergence::difference(world).is_some()
+            || convergence::pending_reap(sim).is_some()
+            || convergence::find_divergence(sim).is_some()
 }
 
 /// Everything was read that is read at the end.
-fn is_audited(world: &World) -> bool {
-    world.crowd.audits.is_empty() && world.crowd.operations.is_empty()
+fn is_audited(sim: &SimCluster) -> bool {
+    sim.workload.audits.is_empty() && sim.workload.operations.is_empty()
 }
 
-fn plan_audits(world: &mut World) {
-    let through: Vec<u16> = (0..world.options.nodes).filter(|at| !world.nodes[usize::from(*at)].gone).collect();
-    for item in 0..world.oracle.items.len() {
-        let mut at = world.crowd.draw.index(through.len());
+fn schedule_audits(sim: &mut SimCluster) {
+    let members: Vec<u16> = (0..sim.options.nodes).filter(|at| !sim.nodes[usize::from(*at)].removed).collect();
+    for item in 0..sim.oracle.items.len() {
+        let mut at = sim.workload.rng.index(members.len());
         for _ in 0..AUDITS_PER_ITEM {
-            world.crowd.audits.push_back((item, through[at], 0));
-            at = (at + 1 + world.crowd.draw.index(through.len())) % through.len();
+            sim.workload.audits.push_back((item, members[at], 0));
+            at = (at + 1 + sim.workload.rng.index(members.len())) % members.len();
         }
     }
-    for session in world.crowd.add_auditors() {
-        world.heap.push(world.now + MS, Event::Act { session });
+    for session in sim.workload.add_auditors() {
+        sim.events.push(sim.now + MS, SimEvent::SessionStep { session });
     }
 }

@@ -13,30 +13,30 @@
 //! rest is one charter. With a tenth of the nodes each has ten times the partitions, and says ten times as much; so
 //! does each one when half of all copies move.
 
-use quorate_protocol::ring::{Register, Seat};
+use quorate_protocol::ring::{LayoutNode, MemberRegistry};
 
 use crate::checkers::convergence;
-use crate::options::{Fault, Options, Overrides};
+use crate::options::{Fault, Overrides, SimOptions};
 use crate::process;
-use crate::run::Run;
+use crate::run::Simulation;
 
 const SECOND: u64 = 1_000_000_000;
 /// By then everybody is linked to everybody, and has compared what it has once.
-const CALM_AFTER: u64 = 60 * SECOND;
+const WARMUP: u64 = 60 * SECOND;
 /// A change that takes longer than this hangs.
-const GROWN_WITHIN: u64 = 7_200 * SECOND;
+const GROWTH_TIMEOUT: u64 = 7_200 * SECOND;
 
 /// What a change has cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Growth {
+pub struct GrowthCost {
     /// Nodes before and after.
     pub nodes: (u16, u16),
     /// Copies that moved.
     pub copies: usize,
     /// Bytes of what every node knows of the cluster.
-    pub charter_bytes: usize,
+    pub metadata_bytes: usize,
     /// Bytes of who owns the partitions, on each node.
-    pub holdings_bytes: usize,
+    pub replica_config_bytes: usize,
     /// Bytes of frames that a node sent in a second while partitions moved, on average.
     pub frame_bytes: u64,
     /// The same of gossip.
@@ -50,53 +50,58 @@ pub struct Growth {
 /// # Panics
 /// It does not end within two virtual hours, or breaks a promise.
 #[must_use]
-pub fn grow(from: u16, to: u16, partitions: u32) -> Growth {
+pub fn measure_growth(from: u16, to: u16, partitions: u32) -> GrowthCost {
     let overrides = Overrides { nodes: Some(to), operations: Some(0), calm: true, ..Overrides::default() };
-    let mut options = Options::draw(1, &overrides);
-    (options.founders, options.partitions, options.shards) = (from, partitions, vec![1; usize::from(to)]);
+    let mut options = SimOptions::generate(1, &overrides);
+    (options.initial_nodes, options.partitions, options.shards) = (from, partitions, vec![1; usize::from(to)]);
     (options.n, options.r, options.w) = (3, 2, 2);
     // Layouts are other ones now and then; nobody strikes here.
     options.nemesis.kinds = vec![Fault::Change];
-    let mut run = Run::new(options);
-    (0..to).for_each(|number| process::start(&mut run.world, number));
-    while run.world.now < CALM_AFTER && run.step() {}
+    let mut run = Simulation::new(options);
+    (0..to).for_each(|node_idx| process::start(&mut run.sim, node_idx));
+    while run.sim.now < WARMUP && run.step() {}
 
-    let before = run.world.nodes[0].charter.clone();
-    let seats = before.register().members().map(|member| Seat {
+    let before = run.sim.nodes[0].metadata.clone();
+    let layout_nodes = before.registry().members().map(|member| LayoutNode {
         node: member.id,
         zone: member.zone.clone(),
         weight: member.weight,
     });
-    let layout = before.layout().next(seats.collect(), Vec::new(), "ann").expect("they are members");
+    let layout = before.layout().next(layout_nodes.collect(), Vec::new(), "ann").expect("they are members");
     let is_new =
         |partition| layout.owners(partition).filter(|owner| !before.layout().is_owner(partition, *owner)).count();
     let copies = layout.partitions().map(is_new).sum();
-    let charter = before.next(Register::default(), layout).expect("it names members only");
-    let (began, said) = (run.world.now, run.world.tally);
-    let charter_bytes = charter.to_record().len();
-    run.administrators.spread(&mut run.world, 0, &std::sync::Arc::new(charter));
-    let mut look_at = run.world.now;
+    let metadata = before.next(MemberRegistry::default(), layout).expect("it names members only");
+    let (start_time, stats_before) = (run.sim.now, run.sim.stats);
+    let metadata_bytes = metadata.to_record().len();
+    run.admins.broadcast_metadata(&mut run.sim, 0, &std::sync::Arc::new(metadata));
+    let mut next_check = run.sim.now;
     loop {
-        assert!(run.world.finding.is_none(), "{:?}", run.world.finding);
-        assert!(run.world.now < began + GROWN_WITHIN, "it hangs: {:?}", convergence::moving(&run.world));
-        if run.world.now >= look_at {
-            if convergence::moving(&run.world).is_none() {
+        assert!(run.sim.violation.is_none(), "{:?}", run.sim.violation);
+        assert!(run.sim.now < start_time + GROWTH_TIMEOUT, "it hangs: {:?}", convergence::pending_rebalance(&run.sim));
+        if run.sim.now >= next_check {
+            if convergence::pending_rebalance(&run.sim).is_none() {
                 break;
             }
-            look_at = run.world.now + SECOND;
+            next_check = run.sim.now + SECOND;
         }
         assert!(run.step(), "a cluster always has something to do");
     }
-    let seconds = (run.world.now - began).div_ceil(SECOND);
-    let of_a_node = |bytes: u64| bytes / u64::from(to) / seconds;
-    let seat = run.world.nodes[0].seats[0].shard.as_ref().expect("a calm node runs");
-    Growth {
+    let seconds = (run.sim.now - start_time).div_ceil(SECOND);
+    let per_node_rate = |bytes: u64| bytes / u64::from(to) / seconds;
+    let first_shard = run.sim.nodes[0].shards[0].shard.as_ref().expect("a calm node runs");
+    GrowthCost {
         nodes: (from, to),
         copies,
-        charter_bytes,
-        holdings_bytes: run.world.nodes[0].view.layout.partitions().map(|at| seat.holding(at).to_record().len()).sum(),
-        frame_bytes: of_a_node(run.world.tally.bytes - said.bytes),
-        gossip_bytes: of_a_node(run.world.tally.datagram_bytes - said.datagram_bytes),
+        metadata_bytes,
+        replica_config_bytes: run.sim.nodes[0]
+            .view
+            .layout
+            .partitions()
+            .map(|at| first_shard.replica_config(at).to_record().len())
+            .sum(),
+        frame_bytes: per_node_rate(run.sim.stats.bytes - stats_before.bytes),
+        gossip_bytes: per_node_rate(run.sim.stats.datagram_bytes - stats_before.datagram_bytes),
         seconds,
     }
 }

@@ -5,283 +5,284 @@
 
 use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::types::Durability;
-use quorate_shard::Broken;
+use quorate_shard::InjectedBug;
 
-use crate::mutation::Mutation;
-use crate::options::{Fault, Options};
+use crate::mutation::SimBug;
+use crate::options::{Fault, SimOptions};
 
 /// Changes what was drawn for the mutation's sake.
-pub(crate) fn provoke(options: &mut Options) {
-    let Some(mutation) = options.mutation else { return };
-    match mutation {
+pub(crate) fn apply_scenario(options: &mut SimOptions) {
+    let Some(bug) = options.bug else { return };
+    match bug {
         // Without retries every merge of nothing new is a read's: the mutation then breaks that rule and no other.
-        Mutation::SkipWriteBack => {
+        SimBug::SkipWriteBack => {
             options.load.attempts_max = 1;
             options.network.duplicate = 0;
             options.load.late_retries = 0;
         }
         // Where a disk was turned back or torn, and before exchanges have restored it.
-        Mutation::TrustLostDisk => among(options, &[Fault::RestoreBackup, Fault::Partition], Durability::Os),
-        Mutation::JudgeByNewDurability => among(options, &[Fault::PowerLoss, Fault::Partition], Durability::Os),
-        Mutation::OverlookCopies => {
-            among(options, &[Fault::RestoreBackup, Fault::CloneDisk, Fault::Partition], Durability::Os);
+        SimBug::TrustLostDisk => with_faults(options, &[Fault::RestoreBackup, Fault::Partition], Durability::Os),
+        SimBug::JudgeByNewDurability => with_faults(options, &[Fault::PowerLoss, Fault::Partition], Durability::Os),
+        SimBug::OverlookCopies => {
+            with_faults(options, &[Fault::RestoreBackup, Fault::CloneDisk, Fault::Partition], Durability::Os);
         }
         // A link that comes up again is heard of without gossip: only what leaves links alone needs the rule.
-        Mutation::ForgetUnreachable => {
-            among(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
-            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (100, 2_000);
+        SimBug::ForgetUnreachable => {
+            with_faults(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 2_000);
         }
         // Owners that are cut off for longer than a writer that is gone is waited for.
-        Mutation::CollectByMajority => {
-            among(options, &[Fault::Partition], options.durability);
+        SimBug::CollectByMajority => {
+            with_faults(options, &[Fault::Partition], options.durability);
             (options.n, options.r, options.w) = (3, 2, 2);
-            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (4_000, 45_000);
-            (options.load.keepers, options.load.attempts_max, options.nemesis.wall_ms_max) = (6, 1, 50);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (4_000, 45_000);
+            (options.load.object_clients, options.load.attempts_max, options.nemesis.clock_skew_ms_max) = (6, 1, 50);
             (options.load.operations, options.load.answer_loss, options.load.sloppy) = (100, 0, 0);
         }
-        Mutation::Shard(rule) => provoke_shard(options, rule),
+        SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}
     }
 }
 
 /// The same for rules that the shards themselves break.
-fn provoke_shard(options: &mut Options, rule: Broken) {
-    match rule {
-        Broken::CompareBeforeFsync => {
-            among(options, &[Fault::LoseDisk, Fault::PowerLoss], Durability::Sync);
+fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
+    match shard_bug {
+        InjectedBug::CompareBeforeFsync => {
+            with_faults(options, &[Fault::LoseDisk, Fault::PowerLoss], Durability::Sync);
             (options.disk.sync_us_max, options.load.budget_ms_min, options.load.budget_ms_max) =
                 (1_000_000, 2_000, 4_000);
         }
         // Writes whose contexts a coordinator does not know have it look twice.
-        Broken::PassLatch => {
-            among(options, &[Fault::Partition, Fault::Reset], options.durability);
-            (options.disk.pending, options.disk.read_us_max) = (600_000, 20_000);
+        InjectedBug::PassLatch => {
+            with_faults(options, &[Fault::Partition, Fault::Reset], options.durability);
+            (options.disk.async_read, options.disk.read_us_max) = (600_000, 20_000);
             (options.load.keys, options.load.blind_writers, options.load.chain_writers) = (3, 4, 4);
         }
         // Owners that lack what the others have, where nothing else is wrong; and writes that come again when something
         // else stands in their place.
-        Broken::ReplaceOwnCopy | Broken::ForgetWrites => {
-            among(options, &[], options.durability);
-            options.gossip.calm();
-            (options.network.lane_full, options.network.garbage, options.network.loss) = (0, 0, 50_000);
-            (options.log_bytes_max, options.nemesis.wall_ms_max) = (LOG_BYTES_MAX, 50);
+        InjectedBug::ReplaceOwnCopy | InjectedBug::ForgetWrites => {
+            with_faults(options, &[], options.durability);
+            options.gossip.disable_faults();
+            (options.network.stream_full, options.network.garbage, options.network.loss) = (0, 0, 50_000);
+            (options.log_bytes_max, options.nemesis.clock_skew_ms_max) = (LOG_BYTES_MAX, 50);
             (options.load.keys, options.load.blind_writers, options.load.late_retries) = (10, 4, 500_000);
-            (options.load.replacing, options.load.sloppy) = (1_000_000, 0);
+            (options.load.overwrite, options.load.sloppy) = (1_000_000, 0);
         }
         // Tables that change all the time, under writes that do not know of each other.
-        Broken::JoinByNewPolicy => {
-            among(options, &[Fault::Table, Fault::OneWayCut], options.durability);
-            (options.load.keys, options.load.blind_writers, options.load.replacing) = (10, 4, 0);
+        InjectedBug::JoinByNewPolicy => {
+            with_faults(options, &[Fault::Table, Fault::OneWayCut], options.durability);
+            (options.load.keys, options.load.blind_writers, options.load.overwrite) = (10, 4, 0);
         }
-        Broken::TrustOwnPage => {
-            among(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
-            (options.load.keys, options.load.rangers, options.network.loss) = (10, 4, 50_000);
+        InjectedBug::TrustOwnPage => {
+            with_faults(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
+            (options.load.keys, options.load.range_readers, options.network.loss) = (10, 4, 50_000);
         }
-        Broken::ListByOneOwner => {
-            among(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
+        InjectedBug::ListByOneOwner => {
+            with_faults(options, &[Fault::OneWayCut, Fault::Clog], options.durability);
             (options.load.keys, options.load.scanners, options.network.loss) = (200, 4, 50_000);
         }
-        Broken::KeepActorOfLostRecord => {
-            among(options, &[Fault::BitRot, Fault::HeaderRot, Fault::Reset], options.durability);
-            (options.nemesis.every_ms, options.load.keys, options.load.blind_writers) = (20, 3, 4);
+        InjectedBug::KeepActorOfLostRecord => {
+            with_faults(options, &[Fault::BitRot, Fault::HeaderRot, Fault::Reset], options.durability);
+            (options.nemesis.interval_ms, options.load.keys, options.load.blind_writers) = (20, 3, 4);
         }
         // A settlement that was meant for one process reaches the next, on an older disk.
-        Broken::SettleOtherLife => {
-            among(options, &[Fault::RestoreBackup, Fault::Clog, Fault::Reset], options.durability);
+        InjectedBug::SettleOtherLife => {
+            with_faults(options, &[Fault::RestoreBackup, Fault::Clog, Fault::Reset], options.durability);
             (options.network.resent, options.network.loss) = (1_000_000, 20_000);
-            (options.nemesis.every_ms, options.nemesis.duration_ms_max, options.load.think_us_max) =
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max, options.load.think_us_max) =
                 (100, 500, 300_000);
         }
-        Broken::ObsoleteOverGaps => {
-            among(options, &[Fault::OneWayCut, Fault::Clog, Fault::Reset], options.durability);
+        InjectedBug::ObsoleteOverGaps => {
+            with_faults(options, &[Fault::OneWayCut, Fault::Clog, Fault::Reset], options.durability);
             (options.load.keys, options.load.blind_writers) = (3, 4);
         }
         // Writes that wait for an answer for so long that another owner is asked, and the next write is made.
-        Broken::ConsultOnce => {
-            straggling(options, &[], 300_000);
-            (options.nodes, options.founders, options.shards) = (6, 6, vec![1; 6]);
-            (options.log_bytes_max, options.nemesis.wall_ms_max) = (LOG_BYTES_MAX, 50);
+        InjectedBug::ConsultOnce => {
+            with_stragglers(options, &[], 300_000);
+            (options.nodes, options.initial_nodes, options.shards) = (6, 6, vec![1; 6]);
+            (options.log_bytes_max, options.nemesis.clock_skew_ms_max) = (LOG_BYTES_MAX, 50);
             (options.load.keys, options.load.blind_writers, options.load.think_us_max) = (3, 20, 500_000);
             options.load.batch_max = 1;
         }
         // First attempts that reach no other owner, and are replaced before their retries come.
-        Broken::ConfirmNameless => {
-            options.calm();
-            among(options, &[], options.durability);
-            (options.log_bytes_max, options.nemesis.wall_ms_max, options.network.loss) = (LOG_BYTES_MAX, 50, 250_000);
+        InjectedBug::ConfirmNameless => {
+            options.disable_faults();
+            with_faults(options, &[], options.durability);
+            (options.log_bytes_max, options.nemesis.clock_skew_ms_max, options.network.loss) =
+                (LOG_BYTES_MAX, 50, 250_000);
             let load = &mut options.load;
-            (load.keys, load.blind_writers, load.replacing, load.sloppy) = (1, 10, 1_000_000, 0);
+            (load.keys, load.blind_writers, load.overwrite, load.sloppy) = (1, 10, 1_000_000, 0);
             (load.attempts_max, load.late_retries, load.batch_max) = (4, 1_000_000, 1);
         }
         // Writes that wait for their last copy for longer than it takes to notice that the holder of another is gone.
-        Broken::CountGoneCopies => {
-            straggling(options, &[Fault::LoseDisk], 500_000);
-            (options.nodes, options.founders, options.shards) = (5, 5, vec![1; 5]);
+        InjectedBug::CountGoneCopies => {
+            with_stragglers(options, &[Fault::LoseDisk], 500_000);
+            (options.nodes, options.initial_nodes, options.shards) = (5, 5, vec![1; 5]);
             (options.n, options.r, options.w) = (5, 3, 3);
-            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (1_000, 3_000);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (1_000, 3_000);
         }
-        Broken::ExpireLocally => {
-            (options.load.expiring, options.load.ttl_ms_max, options.nemesis.wall_ms_max) = (500_000, 1_000, 50);
+        InjectedBug::ExpireLocally => {
+            (options.load.expiring, options.load.ttl_ms_max, options.nemesis.clock_skew_ms_max) = (500_000, 1_000, 50);
         }
-        Broken::KeepStandInActor => {
-            among(options, &[Fault::Partition, Fault::OneWayCut, Fault::Crash], options.durability);
+        InjectedBug::KeepStandInActor => {
+            with_faults(options, &[Fault::Partition, Fault::OneWayCut, Fault::Crash], options.durability);
             (options.load.keys, options.load.sloppy) = (3, 1_000_000);
         }
-        _ => provoke_deletes(options, rule),
+        _ => delete_scenario(options, shard_bug),
     }
 }
 
 /// The same for rules by which what is deleted stays so.
-fn provoke_deletes(options: &mut Options, rule: Broken) {
-    match rule {
+fn delete_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
+    match shard_bug {
         // Items that are deleted while something old is on its way, or kept for somebody.
-        Broken::ReapTooEarly | Broken::ReapDespiteHints | Broken::TakeObsoleteBack => {
-            among(options, &[Fault::Clog, Fault::OneWayCut, Fault::Crash], options.durability);
-            options.settling_ms = 0;
+        InjectedBug::ReapTooEarly | InjectedBug::ReapDespiteHints | InjectedBug::TakeObsoleteBack => {
+            with_faults(options, &[Fault::Clog, Fault::OneWayCut, Fault::Crash], options.durability);
+            options.reap_delay_ms = 0;
             (options.load.keys, options.load.deleters) = (10, 4);
-            options.load.sloppy = if rule == Broken::ReapDespiteHints { 1_000_000 } else { 0 };
+            options.load.sloppy = if shard_bug == InjectedBug::ReapDespiteHints { 1_000_000 } else { 0 };
         }
         // Reads that wait for their second copy for longer than it takes to reap a delete.
-        Broken::TrustEarlyCopies => {
-            straggling(options, &[], 500_000);
-            (options.settling_ms, options.nemesis.wall_ms_max) = (0, 0);
-            sessions(options, (100, 6, 6));
+        InjectedBug::TrustEarlyCopies => {
+            with_stragglers(options, &[], 500_000);
+            (options.reap_delay_ms, options.nemesis.clock_skew_ms_max) = (0, 0);
+            with_sessions(options, (100, 6, 6));
             let load = &mut options.load;
             (load.keys, load.hot, load.think_us_max, load.operations, load.batch_max) = (3, 0, 1_500_000, 3_000, 1);
         }
         // Values that are on their way for longer than it takes to delete and reap them, to owners whose disks rot.
-        Broken::ForgetWholeClock => {
-            straggling(options, &[Fault::BitRot], 100_000);
-            (options.settling_ms, options.nemesis.wall_ms_max, options.nemesis.every_ms) = (0, 0, 100);
-            sessions(options, (30, 6, 6));
+        InjectedBug::ForgetWholeClock => {
+            with_stragglers(options, &[Fault::BitRot], 100_000);
+            (options.reap_delay_ms, options.nemesis.clock_skew_ms_max, options.nemesis.interval_ms) = (0, 0, 100);
+            with_sessions(options, (30, 6, 6));
             let load = &mut options.load;
             (load.keys, load.hot, load.think_us_max, load.operations, load.sloppy) = (40, 0, 300_000, 3_000, 1_000_000);
             options.partitions = 8;
         }
         // Hints that come after their keeper was asked whether it has any, read by owners whose disks fail.
-        Broken::ShowBesideUnreadable => {
-            straggling(options, &[Fault::ReadErrors, Fault::OneWayCut], 100_000);
-            (options.nodes, options.founders, options.shards) = (4, 4, vec![1; 4]);
+        InjectedBug::ShowBesideUnreadable => {
+            with_stragglers(options, &[Fault::ReadErrors, Fault::OneWayCut], 100_000);
+            (options.nodes, options.initial_nodes, options.shards) = (4, 4, vec![1; 4]);
             (options.n, options.r, options.w, options.partitions) = (2, 2, 2, 8);
-            (options.settling_ms, options.nemesis.wall_ms_max, options.network.loss) = (0, 0, 0);
-            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (1_000, 2_000);
-            sessions(options, (30, 6, 6));
+            (options.reap_delay_ms, options.nemesis.clock_skew_ms_max, options.network.loss) = (0, 0, 0);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (1_000, 2_000);
+            with_sessions(options, (30, 6, 6));
             let load = &mut options.load;
             (load.keys, load.hot, load.think_us_max, load.operations, load.sloppy) =
                 (3, 0, 1_500_000, 3_000, 1_000_000);
         }
         // Last writes on old disks, deleted as siblings, of which one owner still has the tombstones.
-        Broken::KeepLastWrite => {
-            options.calm();
-            among(options, &[Fault::RestoreBackup, Fault::Clog, Fault::Table], options.durability);
-            three_that_reap(options);
-            sessions(options, (2, 6, 6));
-            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (700, 1_000);
+        InjectedBug::KeepLastWrite => {
+            options.disable_faults();
+            with_faults(options, &[Fault::RestoreBackup, Fault::Clog, Fault::Table], options.durability);
+            with_immediate_reaping(options);
+            with_sessions(options, (2, 6, 6));
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (700, 1_000);
             (options.load.keys, options.load.think_us_max, options.load.operations) = (20, 1_000_000, 1_500);
             options.network.half_reaped = 1_000_000;
         }
         // Hints of writes that were made again elsewhere, which get home while a round of reaping waits for an fsync.
-        Broken::AskByWholePast => {
-            straggling(options, &[Fault::Partition, Fault::OneWayCut], 0);
-            three_that_reap(options);
-            sessions(options, (0, 6, 3));
+        InjectedBug::AskByWholePast => {
+            with_stragglers(options, &[Fault::Partition, Fault::OneWayCut], 0);
+            with_immediate_reaping(options);
+            with_sessions(options, (0, 6, 3));
             (options.n, options.durability, options.disk.interval_ms) = (2, Durability::Interval, 1_500);
-            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (500, 1_000);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (500, 1_000);
             let load = &mut options.load;
             (load.keys, load.think_us_max, load.operations, load.sloppy) = (40, 100_000, 2_000, 1_000_000);
             (load.budget_ms_min, load.budget_ms_max, load.attempts_max) = (300, 600, 3);
         }
         // Two old disks with the same value, which was deleted and reaped since: each is the other's witness.
-        Broken::ConfirmUnverified | Broken::ShowUnjudged => {
-            among(options, &[Fault::RestoreBackup], options.durability);
-            (options.nodes, options.founders, options.shards) = (5, 5, vec![1; 5]);
+        InjectedBug::ConfirmUnverified | InjectedBug::ShowUnjudged => {
+            with_faults(options, &[Fault::RestoreBackup], options.durability);
+            (options.nodes, options.initial_nodes, options.shards) = (5, 5, vec![1; 5]);
             (options.n, options.r, options.w, options.partitions) = (5, 3, 3, 8);
-            (options.settling_ms, options.nemesis.every_ms, options.nemesis.duration_ms_max) = (0, 1_000, 3_000);
+            (options.reap_delay_ms, options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (0, 1_000, 3_000);
             (options.load.keys, options.load.deleters, options.load.think_us_max) = (10, 6, 1_000_000);
         }
-        _ => provoke_moves(options, rule),
+        _ => rebalance_scenario(options, shard_bug),
     }
 }
 
 /// The same for rules of partitions on the move.
-fn provoke_moves(options: &mut Options, rule: Broken) {
-    match rule {
+fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
+    match shard_bug {
         // Partitions that move all the time, under writes and deletes of few items.
-        Broken::AnswerUnderAnyName
-        | Broken::CountOldCrewOnly
-        | Broken::SettleUncompared
-        | Broken::KeepHintsOfFormerOwners
-        | Broken::LeaveAtOnce => {
-            moving(options, &[Fault::Change, Fault::OneWayCut, Fault::Partition]);
-            (options.nemesis.every_ms, options.load.keys, options.load.chain_writers) = (500, 10, 4);
+        InjectedBug::AnswerUnderAnyName
+        | InjectedBug::CountOldCrewOnly
+        | InjectedBug::SettleUncompared
+        | InjectedBug::KeepHintsOfFormerOwners
+        | InjectedBug::LeaveAtOnce => {
+            with_rebalancing(options, &[Fault::Change, Fault::OneWayCut, Fault::Partition]);
+            (options.nemesis.interval_ms, options.load.keys, options.load.chain_writers) = (500, 10, 4);
         }
         // An owner of before hears late that the new ones have settled, and is a read quorum by itself.
-        Broken::ReadOldCrewOnly => {
-            moving(options, &[Fault::Change, Fault::Partition, Fault::Clog]);
-            (options.nemesis.every_ms, options.nemesis.duration_ms_max, options.partitions) = (100, 300, 8);
+        InjectedBug::ReadOldCrewOnly => {
+            with_rebalancing(options, &[Fault::Change, Fault::Partition, Fault::Clog]);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max, options.partitions) = (100, 300, 8);
             (options.n, options.r, options.w) = (2, 1, 2);
             (options.load.keys, options.load.sloppy, options.load.think_us_max) = (3, 0, 100_000);
         }
         // With one copy no two crews have an owner in common, who would make up for what the others lack.
-        Broken::StoreMergeOnOldCrewOnly => {
-            options.calm();
-            moving_alone(options, &[Fault::Change]);
-            (options.nemesis.every_ms, options.network.loss) = (500, 150_000);
+        InjectedBug::StoreMergeOnOldCrewOnly => {
+            options.disable_faults();
+            with_single_replica_rebalancing(options, &[Fault::Change]);
+            (options.nemesis.interval_ms, options.network.loss) = (500, 150_000);
             (options.load.keys, options.load.readers, options.load.blind_writers) = (3, 30, 10);
             (options.load.attempts_max, options.load.late_retries, options.load.operations) = (1, 0, 5_000);
         }
         // One newcomer is cut off while it waits for its fsync, settles and takes writes; the next one is not told.
-        Broken::CompareSettledCrewOnly => {
-            options.calm();
-            moving_alone(options, &[Fault::Change, Fault::Change, Fault::Partition]);
-            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (300, 3_000);
+        InjectedBug::CompareSettledCrewOnly => {
+            options.disable_faults();
+            with_single_replica_rebalancing(options, &[Fault::Change, Fault::Change, Fault::Partition]);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (300, 3_000);
             (options.partitions, options.disk.sync_us_max) = (64, 100_000);
             let load = &mut options.load;
             (load.keys, load.blind_writers, load.think_us_max, load.operations) = (40, 20, 300_000, 3_000);
         }
         // A partition is given back and taken again while an exchange with its earlier copy is on a slow way.
-        Broken::TakeLateSettle => {
-            straggling(options, &[], 150_000);
-            moving_alone(options, &[Fault::Change]);
-            (options.nemesis.every_ms, options.load.keys, options.load.blind_writers) = (200, 200, 20);
+        InjectedBug::TakeLateSettle => {
+            with_stragglers(options, &[], 150_000);
+            with_single_replica_rebalancing(options, &[Fault::Change]);
+            (options.nemesis.interval_ms, options.load.keys, options.load.blind_writers) = (200, 200, 20);
         }
-        Broken::KeepActorOnMove => {
-            moving(options, &[Fault::Change, Fault::Partition, Fault::OneWayCut, Fault::Crash]);
-            (options.nemesis.every_ms, options.load.keys, options.load.sloppy) = (200, 3, 1_000_000);
+        InjectedBug::KeepActorOnMove => {
+            with_rebalancing(options, &[Fault::Change, Fault::Partition, Fault::OneWayCut, Fault::Crash]);
+            (options.nemesis.interval_ms, options.load.keys, options.load.sloppy) = (200, 3, 1_000_000);
             // A stand-in coordinates when no owner answers: with one owner that is often.
             (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
             (options.nemesis.duration_ms_max, options.load.think_us_max) = (1_500, 300_000);
         }
         // Writes that one owner confirms alone, while the others move on without it.
-        Broken::DropBeforeLastExchange => {
-            moving(options, &[Fault::Change, Fault::Partition]);
+        InjectedBug::DropBeforeLastExchange => {
+            with_rebalancing(options, &[Fault::Change, Fault::Partition]);
             (options.r, options.w, options.absent_ms) = (1, 1, 0);
-            (options.nemesis.every_ms, options.nemesis.duration_ms_max) = (2_000, 10_000);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (2_000, 10_000);
             (options.load.keys, options.load.sloppy, options.load.think_us_max) = (200, 0, 300_000);
         }
-        Broken::ForgetHolding => {
-            moving(options, &[Fault::Change, Fault::Crash, Fault::Partition]);
-            (options.nemesis.every_ms, options.load.keys) = (500, 10);
+        InjectedBug::ForgetHolding => {
+            with_rebalancing(options, &[Fault::Change, Fault::Crash, Fault::Partition]);
+            (options.nemesis.interval_ms, options.load.keys) = (500, 10);
         }
         // Values that are deleted, and left so, between a guest's copy and the moment at which it counts.
-        Broken::JoinerJudges | Broken::KeepReaped => {
-            if rule == Broken::KeepReaped {
-                moving(options, &[Fault::Change, Fault::Clog]);
+        InjectedBug::JoinerJudges | InjectedBug::KeepReaped => {
+            if shard_bug == InjectedBug::KeepReaped {
+                with_rebalancing(options, &[Fault::Change, Fault::Clog]);
             } else {
                 // A strict read learns of it when its write-back is refused. A sloppy one has this rule alone.
-                options.calm();
-                moving(options, &[Fault::Change]);
+                options.disable_faults();
+                with_rebalancing(options, &[Fault::Change]);
                 options.load.sloppy = 1_000_000;
             }
-            (options.nemesis.every_ms, options.settling_ms, options.partitions) = (500, 0, 8);
+            (options.nemesis.interval_ms, options.reap_delay_ms, options.partitions) = (500, 0, 8);
             let load = &mut options.load;
             (load.keys, load.hot, load.think_us_max, load.operations) = (5, 0, 200_000, 2_000);
-            (load.readers, load.deleters, load.modifiers, load.chain_writers, load.blind_writers) = (12, 2, 0, 0, 1);
+            (load.readers, load.deleters, load.rmw_writers, load.chain_writers, load.blind_writers) = (12, 2, 0, 0, 1);
         }
-        Broken::ReadyWithoutClock | Broken::ReapBySettledCrew => {
-            moving(options, &[Fault::Change, Fault::Clog, Fault::OneWayCut]);
-            options.settling_ms = 0;
-            (options.nemesis.every_ms, options.load.keys, options.load.deleters) = (500, 10, 4);
+        InjectedBug::ReadyWithoutClock | InjectedBug::ReapBySettledCrew => {
+            with_rebalancing(options, &[Fault::Change, Fault::Clog, Fault::OneWayCut]);
+            options.reap_delay_ms = 0;
+            (options.nemesis.interval_ms, options.load.keys, options.load.deleters) = (500, 10, 4);
             options.load.late_retries = 200_000;
         }
         _ => {}
@@ -289,45 +290,45 @@ fn provoke_moves(options: &mut Options, rule: Broken) {
 }
 
 /// Six nodes, of which some own everything, and then others.
-fn moving(options: &mut Options, kinds: &[Fault]) {
+fn with_rebalancing(options: &mut SimOptions, kinds: &[Fault]) {
     (options.nodes, options.shards) = (6, vec![1; 6]);
-    among(options, kinds, options.durability);
+    with_faults(options, kinds, options.durability);
 }
 
 /// The same with one copy of each of few partitions, under strict requests that come for half a minute.
-fn moving_alone(options: &mut Options, kinds: &[Fault]) {
-    moving(options, kinds);
+fn with_single_replica_rebalancing(options: &mut SimOptions, kinds: &[Fault]) {
+    with_rebalancing(options, kinds);
     (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
     (options.load.sloppy, options.load.think_us_max, options.load.batch_max) = (0, 100_000, 1);
 }
 
 /// Three nodes that reap at once.
-fn three_that_reap(options: &mut Options) {
-    (options.nodes, options.founders, options.shards) = (3, 3, vec![1; 3]);
-    (options.partitions, options.settling_ms, options.nemesis.wall_ms_max) = (8, 0, 0);
+fn with_immediate_reaping(options: &mut SimOptions) {
+    (options.nodes, options.initial_nodes, options.shards) = (3, 3, vec![1; 3]);
+    (options.partitions, options.reap_delay_ms, options.nemesis.clock_skew_ms_max) = (8, 0, 0);
     options.load.hot = 0;
 }
 
 /// So many readers, deleters and blind writers, and nobody else who writes.
-fn sessions(options: &mut Options, counts: (u16, u16, u16)) {
+fn with_sessions(options: &mut SimOptions, counts: (u16, u16, u16)) {
     let load = &mut options.load;
     (load.readers, load.deleters, load.blind_writers) = counts;
-    (load.modifiers, load.chain_writers) = (0, 0);
+    (load.rmw_writers, load.chain_writers) = (0, 0);
 }
 
 /// A fast network on which some frames straggle, and clients that wait for those.
-fn straggling(options: &mut Options, kinds: &[Fault], chance: u32) {
-    options.calm();
-    among(options, kinds, options.durability);
+fn with_stragglers(options: &mut SimOptions, kinds: &[Fault], chance: u32) {
+    options.disable_faults();
+    with_faults(options, kinds, options.durability);
     (options.network.latency_us_min, options.network.latency_us_max, options.network.straggle) = (20, 200, chance);
     (options.load.budget_ms_min, options.load.budget_ms_max, options.load.sloppy) = (8_000, 8_000, 0);
 }
 
 /// Two of three copies, and these faults only.
-fn among(options: &mut Options, kinds: &[Fault], durability: Durability) {
+fn with_faults(options: &mut SimOptions, kinds: &[Fault], durability: Durability) {
     if options.nodes >= 3 {
         (options.n, options.r, options.w) = (3, 2, 2);
-        options.founders = options.founders.max(3);
+        options.initial_nodes = options.initial_nodes.max(3);
     }
     options.nemesis.kinds = kinds.to_vec();
     options.durability = durability;

@@ -22,12 +22,12 @@ use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, Durability, Nod
 
 use crate::database::Database;
 use crate::meta;
-use crate::meta::{DiskIdentity, Meta, MetaError};
+use crate::meta::{DiskIdentity, MetaError, MetaStore};
 
 /// How this process comes to its data directory.
 #[expect(clippy::struct_excessive_bools, reason = "things to find out, each of which may be so or not")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Boot {
+pub struct BootInfo {
     /// This boot's number, on the disk.
     pub generation: BootGeneration,
     /// The directory's name.
@@ -43,7 +43,7 @@ pub struct Boot {
     /// The directory lies elsewhere than during the boot before: it is a copy.
     pub moved: bool,
     /// The durability that the node had during the boot before.
-    pub durability_before: Durability,
+    pub previous_durability: Durability,
 }
 
 /// The data directory is not this node's to use. Nothing in it changed, unless it says that the disk failed.
@@ -72,7 +72,7 @@ pub enum BootError {
 
 /// Who wants the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Claim {
+pub(crate) struct BootParams {
     pub(crate) node: NodeId,
     pub(crate) cluster: ClusterId,
     /// The name that the directory gets when it has none.
@@ -84,76 +84,83 @@ pub(crate) struct Claim {
     /// What it will do before it acknowledges a write.
     pub(crate) durability: Durability,
     /// Where the directory is.
-    pub(crate) place: Vec<u8>,
+    pub(crate) dir_identity: Vec<u8>,
 }
 
 /// Checks whose directory it is, and counts the boot.
-pub(crate) fn begin(database: &Database, path: &std::path::Path, claim: Claim) -> Result<(Boot, Traces), BootError> {
-    let meta = Meta::new(database);
+pub(crate) fn start(
+    database: &Database,
+    path: &std::path::Path,
+    params: BootParams,
+) -> Result<(BootInfo, BootState), BootError> {
+    let meta = MetaStore::new(database);
     let failed = |source| BootError::Meta { path: path.to_owned(), source };
     let found = meta.identity().map_err(failed)?;
     let identity = match found {
-        None => DiskIdentity { disk: claim.fresh_disk, node: claim.node, cluster: claim.cluster },
-        Some(found) if found.node != claim.node => {
-            return Err(BootError::ForeignNode { path: path.to_owned(), found: found.node, expected: claim.node });
+        None => DiskIdentity { disk: params.fresh_disk, node: params.node, cluster: params.cluster },
+        Some(found) if found.node != params.node => {
+            return Err(BootError::ForeignNode { path: path.to_owned(), found: found.node, expected: params.node });
         }
-        Some(found) if found.cluster != claim.cluster => {
-            let (found, expected) = (found.cluster, claim.cluster);
+        Some(found) if found.cluster != params.cluster => {
+            let (found, expected) = (found.cluster, params.cluster);
             return Err(BootError::ForeignCluster { path: path.to_owned(), found, expected });
         }
         Some(found) => found,
     };
     let last = meta.generation().map_err(failed)?.map_or(0, BootGeneration::as_u64);
     // Only a damaged record is so high; nothing above it is left.
-    let spent = MetaError::Malformed { record: meta::GENERATION, found: size_of::<u64>() };
-    let generation = last.checked_add(1).ok_or_else(|| failed(spent))?;
-    let kernel = kernel_boot().into_bytes();
+    let exhausted = MetaError::Malformed { record: meta::GENERATION, found: size_of::<u64>() };
+    let generation = last.checked_add(1).ok_or_else(|| failed(exhausted))?;
+    let boot_id = kernel_boot_id().into_bytes();
     let same_kernel_boot =
-        !kernel.is_empty() && meta.record(meta::KERNEL_BOOT).map_err(failed)? == Some(kernel.clone().into());
+        !boot_id.is_empty() && meta.record(meta::KERNEL_BOOT).map_err(failed)? == Some(boot_id.clone().into());
     // A version that did not keep its place yet may have left the directory.
-    let moved = meta.record(meta::PLACE).map_err(failed)?.is_some_and(|place| place != claim.place);
-    let durability_before = durability_of(meta.record(meta::DURABILITY).map_err(failed)?.as_deref());
+    let moved = meta
+        .record(meta::DIR_IDENTITY)
+        .map_err(failed)?
+        .is_some_and(|stored_identity| stored_identity != params.dir_identity);
+    let previous_durability = parse_durability(meta.record(meta::DURABILITY).map_err(failed)?.as_deref());
     meta.apply(&[
         (meta::GENERATION, Some(generation.to_be_bytes().to_vec())),
         (meta::IDENTITY, Some(meta::encode_identity(identity))),
     ])
     .map_err(failed)?;
-    let traces = Traces([
-        (meta::KERNEL_BOOT, Some(kernel)),
-        (meta::DURABILITY, Some(claim.durability.as_str().as_bytes().to_vec())),
-        (meta::PLACE, Some(claim.place)),
+    let boot_state = BootState([
+        (meta::KERNEL_BOOT, Some(boot_id)),
+        (meta::DURABILITY, Some(params.durability.as_str().as_bytes().to_vec())),
+        (meta::DIR_IDENTITY, Some(params.dir_identity)),
     ]);
-    let boot = Boot {
+    let boot = BootInfo {
         generation: BootGeneration::new(generation),
         disk: identity.disk,
         fresh: found.is_none(),
-        clean: found.is_none() || claim.clean,
+        clean: found.is_none() || params.clean,
         same_kernel_boot,
-        unsynced: claim.unsynced,
+        unsynced: params.unsynced,
         moved,
-        durability_before,
+        previous_durability,
     };
-    Ok((boot, traces))
+    Ok((boot, boot_state))
 }
 
 /// What the next boot judges this one by. It takes the place of what this one has judged by, and so may be written only
 /// when that judgement is on the disk.
 #[derive(Debug)]
-pub(crate) struct Traces([meta::Change; 3]);
+pub(crate) struct BootState([meta::MetaChange; 3]);
 
-impl Traces {
-    pub(crate) fn leave(&self, database: &Database, path: &std::path::Path) -> Result<(), BootError> {
-        Meta::new(database).apply(&self.0).map_err(|source| BootError::Meta { path: path.to_owned(), source })
+impl BootState {
+    pub(crate) fn persist(&self, database: &Database, path: &std::path::Path) -> Result<(), BootError> {
+        MetaStore::new(database).apply(&self.0).map_err(|source| BootError::Meta { path: path.to_owned(), source })
     }
 }
 
 /// The durability of a record. One that is not there, or says something else, promises the least.
-fn durability_of(record: Option<&[u8]>) -> Durability {
-    let named = |durability: &Durability| record == Some(durability.as_str().as_bytes());
-    [Durability::Sync, Durability::Interval].into_iter().find(named).unwrap_or(Durability::Os)
+fn parse_durability(record: Option<&[u8]>) -> Durability {
+    let matches_record = |durability: &Durability| record == Some(durability.as_str().as_bytes());
+    [Durability::Sync, Durability::Interval].into_iter().find(matches_record).unwrap_or(Durability::Os)
 }
 
 /// The kernel's id of its own boot; empty when there is none to read.
-fn kernel_boot() -> String {
+fn kernel_boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned()).unwrap_or_default()
 }

@@ -25,11 +25,11 @@ impl fmt::Debug for ShardCallbacks {
     }
 }
 
-/// What became of a read that was `Pending`, of a scan, or of a place for a partition.
+/// What became of a read that was `PendingTransfer`, of a scan, or of a place for a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadCompletion {
     /// There is an empty place for a partition that was asked for.
-    Placed(PartitionId),
+    PartitionCreated(PartitionId),
     /// A lookup: the item's record, `None` when there is none, or an error, which is never "none".
     Read {
         /// The shard's name for it.

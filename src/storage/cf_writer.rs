@@ -5,7 +5,7 @@
 //! one range tombstone takes them all. A process that finds some trims them again.
 //!
 //! *Invariant.* The rows of a log follow each other without a hole. Beside the log there are trimmed ones for about
-//! [`LOGGED_BETWEEN_TRIMS`] at most, however often the process ends.
+//! [`LOG_TRIM_INTERVAL_BYTES`] at most, however often the process ends.
 //!
 //! *Caveats.* Iterators leap over what a range tombstone covers, and meet no damage there (`watch`).
 
@@ -14,48 +14,49 @@ use std::sync::Arc;
 use quorate_protocol::replica::{LOG_BYTES_MAX, Mutation, change_key, change_sequence};
 use rocksdb::{BoundColumnFamily, WriteBatch};
 
-use crate::column_family::{Family, FamilyName};
+use crate::column_family::{CfName, ColumnFamily};
 use crate::database::Database;
 
 /// Bytes of new entries before trimmed ones are deleted: a thousand small writes, and a dozen range tombstones in a
 /// memtable. Each lookup there goes through those.
-pub(crate) const LOGGED_BETWEEN_TRIMS: usize = LOG_BYTES_MAX / 8;
+pub(crate) const LOG_TRIM_INTERVAL_BYTES: usize = LOG_BYTES_MAX / 8;
 
 /// A column family, resolved.
-pub(crate) struct Column<'seat> {
+pub(crate) struct CfWriter<'seat> {
     pub(crate) handle: Arc<BoundColumnFamily<'seat>>,
-    pub(crate) family: Arc<Family>,
+    pub(crate) family: Arc<ColumnFamily>,
     /// The change log has no row before this sequence. Tombstones that overlapped would be cut into many.
-    log_from: u64,
+    log_start: u64,
     /// Bytes of entries since rows were deleted last.
-    logged: usize,
+    logged_bytes: usize,
     /// At how many they are deleted next: as many as this process had logged by then, up to the bound. So one that
     /// lives shortly deletes more than it leaves behind.
-    logged_max: usize,
+    trim_threshold: usize,
 }
 
-impl<'seat> Column<'seat> {
+impl<'seat> CfWriter<'seat> {
     /// None where there is no such family.
-    pub(crate) fn resolve(database: &'seat Database, name: FamilyName) -> Option<Self> {
+    pub(crate) fn resolve(database: &'seat Database, name: CfName) -> Option<Self> {
         let family = database.family(name)?;
         let handle = database.db().cf_handle(family.as_str())?;
-        Some(Self { handle, family, log_from: 0, logged: 0, logged_max: 0 })
+        Some(Self { handle, family, log_start: 0, logged_bytes: 0, trim_threshold: 0 })
     }
 
     /// Adds a mutation to a batch.
     pub(crate) fn write(&mut self, Mutation { key, value, .. }: &Mutation, batch: &mut WriteBatch) {
         match (change_sequence(key), value) {
             (sequence, Some(value)) => {
-                self.logged = self.logged.saturating_add(sequence.map_or(0, |_| value.len()));
+                self.logged_bytes = self.logged_bytes.saturating_add(sequence.map_or(0, |_| value.len()));
                 batch.put_cf(&self.handle, key, value);
             }
             (None, None) => batch.delete_cf(&self.handle, key),
-            (Some(trimmed), None) if self.logged >= self.logged_max => {
+            (Some(trimmed), None) if self.logged_bytes >= self.trim_threshold => {
                 let until = trimmed.saturating_add(1);
                 // RocksDB refuses a range that ends before it begins, and the node would end of that.
-                batch.delete_range_cf(&self.handle, change_key(self.log_from.min(trimmed)), change_key(until));
-                self.logged_max = self.logged_max.saturating_add(self.logged).min(LOGGED_BETWEEN_TRIMS);
-                (self.log_from, self.logged) = (until, 0);
+                batch.delete_range_cf(&self.handle, change_key(self.log_start.min(trimmed)), change_key(until));
+                self.trim_threshold =
+                    self.trim_threshold.saturating_add(self.logged_bytes).min(LOG_TRIM_INTERVAL_BYTES);
+                (self.log_start, self.logged_bytes) = (until, 0);
             }
             (Some(_), None) => {}
         }

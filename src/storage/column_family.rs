@@ -7,7 +7,7 @@ use quorate_protocol::types::PartitionId;
 
 /// Which column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum FamilyName {
+pub(crate) enum CfName {
     /// Identity, boot generation, the cluster's creation.
     Meta,
     /// Writes kept for unreachable owners.
@@ -16,7 +16,7 @@ pub(crate) enum FamilyName {
     Partition(PartitionId),
 }
 
-impl FamilyName {
+impl CfName {
     /// The family with this name; `None` for one that no quorate known to us makes.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         match name {
@@ -31,7 +31,7 @@ impl FamilyName {
     }
 }
 
-impl fmt::Display for FamilyName {
+impl fmt::Display for CfName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Meta => f.write_str("meta"),
@@ -43,21 +43,21 @@ impl fmt::Display for FamilyName {
 
 /// One column family of the open database, shared by all who write to it.
 #[derive(Debug)]
-pub(crate) struct Family {
-    name: FamilyName,
+pub(crate) struct ColumnFamily {
+    name: CfName,
     text: String,
     /// The flusher's tick at the first write since the last flush; 0 when there was none.
     first_unflushed: AtomicU32,
     /// Entries of memtables that listings have sorted since a flush was last asked for.
-    sorted: AtomicU64,
+    sorted_entries: AtomicU64,
 }
 
-impl Family {
-    pub(crate) fn new(name: FamilyName) -> Self {
-        Self { name, text: name.to_string(), first_unflushed: AtomicU32::new(0), sorted: AtomicU64::new(0) }
+impl ColumnFamily {
+    pub(crate) fn new(name: CfName) -> Self {
+        Self { name, text: name.to_string(), first_unflushed: AtomicU32::new(0), sorted_entries: AtomicU64::new(0) }
     }
 
-    pub(crate) fn name(&self) -> FamilyName {
+    pub(crate) fn name(&self) -> CfName {
         self.name
     }
 
@@ -68,7 +68,7 @@ impl Family {
 
     /// Notes a write at `tick`. Called AFTER the write: a mark made before it could be taken by a flush that does not
     /// contain it, and the write would then pin the log for ever.
-    pub(crate) fn mark_written(&self, tick: u32) {
+    pub(crate) fn mark_dirty(&self, tick: u32) {
         assert!(tick > 0, "tick 0 means that nothing is unflushed");
         if self.first_unflushed.load(Ordering::Relaxed) == 0 {
             self.first_unflushed.store(tick, Ordering::Release);
@@ -82,13 +82,13 @@ impl Family {
     }
 
     /// A listing sorts so many entries. How many that makes in all.
-    pub(crate) fn note_sorted(&self, entries: u64) -> u64 {
-        self.sorted.fetch_add(entries, Ordering::Relaxed) + entries
+    pub(crate) fn add_sorted_entries(&self, entries: u64) -> u64 {
+        self.sorted_entries.fetch_add(entries, Ordering::Relaxed) + entries
     }
 
     /// Forgets the mark. Called BEFORE the flush begins, so that a write during it marks the family again.
-    pub(crate) fn unmark(&self) {
-        self.sorted.store(0, Ordering::Relaxed);
+    pub(crate) fn clear_dirty(&self) {
+        self.sorted_entries.store(0, Ordering::Relaxed);
         self.first_unflushed.store(0, Ordering::Release);
     }
 }

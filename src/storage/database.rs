@@ -27,11 +27,11 @@ use rocksdb::{
     AsColumnFamilyRef, BoundColumnFamily, DB, DBRawIterator, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions,
 };
 
-use crate::column_family::{FORMAT, FORMAT_KEY, Family, FamilyName};
-use crate::directory::note_unsynced;
-use crate::stats::Published;
-use crate::sync_queue::Board;
-use crate::tuning::FamilyOptions;
+use crate::column_family::{CfName, ColumnFamily, FORMAT, FORMAT_KEY};
+use crate::directory::mark_unsynced;
+use crate::stats::SharedStats;
+use crate::sync_queue::SyncQueue;
+use crate::tuning::CfOptions;
 
 /// How the log is made durable: RocksDB's `SyncWAL`, or a test's idea of a broken disk.
 pub(crate) type SyncFn = Arc<dyn Fn(&DB) -> Result<(), String> + Send + Sync>;
@@ -39,48 +39,48 @@ pub(crate) type SyncFn = Arc<dyn Fn(&DB) -> Result<(), String> + Send + Sync>;
 /// The open database.
 pub(crate) struct Database {
     db: DB,
-    families: RwLock<BTreeMap<FamilyName, Arc<Family>>>,
-    family_options: FamilyOptions,
+    families: RwLock<BTreeMap<CfName, Arc<ColumnFamily>>>,
+    family_options: CfOptions,
     sync: SyncFn,
     /// Held by the commit that is under way.
-    committing: Mutex<()>,
+    commit_lock: Mutex<()>,
     /// The number of the last commit; 0 before the first.
     committed: AtomicU64,
     failure: OnceLock<String>,
-    board: Board,
+    sync_queue: SyncQueue,
     /// The flusher's time; it starts at 1.
     tick: AtomicU32,
     /// Column families in which a read has met a damaged block.
-    damaged: Mutex<BTreeSet<FamilyName>>,
-    published: Arc<Published>,
+    corrupt_families: Mutex<BTreeSet<CfName>>,
+    stats: Arc<SharedStats>,
 }
 
 /// Why nothing is committed or synced any more.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failed(pub(crate) String);
+pub(crate) struct DiskFailure(pub(crate) String);
 
 impl Database {
     /// The database that was opened with these column families.
     pub(crate) fn new(
         db: DB,
-        names: Vec<FamilyName>,
-        family_options: FamilyOptions,
+        names: Vec<CfName>,
+        family_options: CfOptions,
         sync: SyncFn,
-        published: Arc<Published>,
+        stats: Arc<SharedStats>,
     ) -> Self {
-        published.damaged(0);
+        stats.set_corrupt_families(0);
         Self {
             db,
-            families: RwLock::new(names.into_iter().map(|name| (name, Arc::new(Family::new(name)))).collect()),
+            families: RwLock::new(names.into_iter().map(|name| (name, Arc::new(ColumnFamily::new(name)))).collect()),
             family_options,
             sync,
-            committing: Mutex::default(),
+            commit_lock: Mutex::default(),
             committed: AtomicU64::new(0),
             failure: OnceLock::new(),
-            board: Board::default(),
+            sync_queue: SyncQueue::default(),
             tick: AtomicU32::new(1),
-            damaged: Mutex::default(),
-            published,
+            corrupt_families: Mutex::default(),
+            stats,
         }
     }
 
@@ -95,94 +95,98 @@ impl Database {
     }
 
     /// How a column family is set up.
-    pub(crate) fn family_options(&self, name: FamilyName) -> &Options {
-        self.family_options.of(name)
+    pub(crate) fn family_options(&self, name: CfName) -> &Options {
+        self.family_options.get(name)
     }
 
     /// Where requests to the syncer go.
-    pub(crate) fn board(&self) -> &Board {
-        &self.board
+    pub(crate) fn sync_queue(&self) -> &SyncQueue {
+        &self.sync_queue
     }
 
     /// The handle of a column family, looked up by name: a lock, a search among strings and a reference count. For
     /// threads that touch the disk anyway; shards resolve theirs once.
-    pub(crate) fn handle(&self, name: FamilyName) -> Option<Arc<BoundColumnFamily<'_>>> {
+    pub(crate) fn cf_handle(&self, name: CfName) -> Option<Arc<BoundColumnFamily<'_>>> {
         let family = self.family(name)?;
         self.db.cf_handle(family.as_str())
     }
 
     /// Rows that have kind and hash in common with the first that is sought, in key order, and forwards only: see
     /// `range` for what is lost backwards.
-    pub(crate) fn rows_of_key(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
+    pub(crate) fn iter_prefix(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
         options.set_prefix_same_as_start(true);
         self.db.raw_iterator_cf_opt(handle, options)
     }
 
     /// Rows of a column family in key order. The only way to get those of several keys: see `tuning` for what an
     /// iterator that did not ask for the total order would show of a partition.
-    pub(crate) fn rows(&self, handle: &impl AsColumnFamilyRef, mut options: ReadOptions) -> DBRawIterator<'_> {
+    pub(crate) fn iter_total_order(
+        &self,
+        handle: &impl AsColumnFamilyRef,
+        mut options: ReadOptions,
+    ) -> DBRawIterator<'_> {
         options.set_total_order_seek(true);
         self.db.raw_iterator_cf_opt(handle, options)
     }
 
     /// What all writers of a column family share.
-    pub(crate) fn family(&self, name: FamilyName) -> Option<Arc<Family>> {
+    pub(crate) fn family(&self, name: CfName) -> Option<Arc<ColumnFamily>> {
         self.families.read().unwrap_or_else(PoisonError::into_inner).get(&name).cloned()
     }
 
     /// Every column family, in name order.
-    pub(crate) fn families(&self) -> Vec<Arc<Family>> {
+    pub(crate) fn families(&self) -> Vec<Arc<ColumnFamily>> {
         self.families.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
     /// The partitions that live here, in order.
     pub(crate) fn partitions(&self) -> Vec<PartitionId> {
-        let partition = |family: &Arc<Family>| match family.name() {
-            FamilyName::Partition(partition) => Some(partition),
-            FamilyName::Meta | FamilyName::Hints => None,
+        let partition = |family: &Arc<ColumnFamily>| match family.name() {
+            CfName::Partition(partition) => Some(partition),
+            CfName::Meta | CfName::Hints => None,
         };
         self.families().iter().filter_map(partition).collect()
     }
 
     /// Adds one column family to the open database, format record and all, durably.
-    pub(crate) fn create(&self, name: FamilyName) -> Result<(), Failed> {
+    pub(crate) fn create_family(&self, name: CfName) -> Result<(), DiskFailure> {
         if self.family(name).is_some() {
             return Ok(());
         }
-        self.add(name).map_err(|error| Failed(error.into_string()))?;
+        self.add_family(name).map_err(|error| DiskFailure(error.into_string()))?;
         self.write_formats(&[name])?;
         self.sync().map(|_| ())
     }
 
     /// Adds one column family with nothing in it, not even its format.
-    pub(crate) fn add(&self, name: FamilyName) -> Result<(), rocksdb::Error> {
-        self.db.create_cf(name.to_string(), self.family_options.of(name))?;
-        self.families.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::new(Family::new(name)));
+    pub(crate) fn add_family(&self, name: CfName) -> Result<(), rocksdb::Error> {
+        self.db.create_cf(name.to_string(), self.family_options.get(name))?;
+        self.families.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::new(ColumnFamily::new(name)));
         Ok(())
     }
 
     /// Removes a column family with everything in it. Its files go with the last handle.
-    pub(crate) fn remove(&self, name: FamilyName) -> Result<(), Failed> {
+    pub(crate) fn drop_family(&self, name: CfName) -> Result<(), DiskFailure> {
         if self.families.write().unwrap_or_else(PoisonError::into_inner).remove(&name).is_none() {
             return Ok(());
         }
         // What was damaged of it is gone, too.
-        let mut damaged = self.damaged.lock().unwrap_or_else(PoisonError::into_inner);
-        damaged.remove(&name);
-        self.published.damaged(damaged.len());
-        drop(damaged);
-        self.db.drop_cf(&name.to_string()).map_err(|error| Failed(error.into_string()))
+        let mut corrupt = self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner);
+        corrupt.remove(&name);
+        self.stats.set_corrupt_families(corrupt.len());
+        drop(corrupt);
+        self.db.drop_cf(&name.to_string()).map_err(|error| DiskFailure(error.into_string()))
     }
 
     /// Writes a batch and gives it the next sequence number. See the head of this file for the order.
-    pub(crate) fn write(&self, batch: WriteBatch, options: &WriteOptions) -> Result<u64, Failed> {
+    pub(crate) fn write(&self, batch: WriteBatch, options: &WriteOptions) -> Result<u64, DiskFailure> {
         self.commit(|| self.db.write_opt(batch, options).map_err(rocksdb::Error::into_string))
     }
 
     /// The same with another way to write, as a test has one.
-    pub(crate) fn commit(&self, write: impl FnOnce() -> Result<(), String>) -> Result<u64, Failed> {
-        let _turn = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.check()?;
+    pub(crate) fn commit(&self, write: impl FnOnce() -> Result<(), String>) -> Result<u64, DiskFailure> {
+        let _guard = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.check_failure()?;
         // Disk full and input/output errors leave the log in a state that only a restart sorts out.
         write().map_err(|message| self.fail(message))?;
         Ok(self.committed.fetch_add(1, Ordering::AcqRel) + 1)
@@ -194,40 +198,40 @@ impl Database {
     }
 
     /// Makes everything durable that was committed when it began; the number of the last commit that is covered.
-    pub(crate) fn sync(&self) -> Result<u64, Failed> {
-        self.check()?;
+    pub(crate) fn sync(&self) -> Result<u64, DiskFailure> {
+        self.check_failure()?;
         let covered = self.committed();
-        let began = std::time::Instant::now();
+        let start_time = std::time::Instant::now();
         (self.sync)(&self.db).map_err(|message| {
             // What was acknowledged without an fsync may be gone: the next process has to know.
-            note_unsynced(self.db.path().parent().unwrap_or(self.db.path()));
+            mark_unsynced(self.db.path().parent().unwrap_or(self.db.path()));
             self.fail(message)
         })?;
-        self.published.fsynced(began.elapsed());
+        self.stats.record_fsync(start_time.elapsed());
         // Another thread may have failed meanwhile, and taken dirty pages with it.
-        self.check()?;
+        self.check_failure()?;
         Ok(covered)
     }
 
     /// The failure, once there is one.
-    pub(crate) fn check(&self) -> Result<(), Failed> {
+    pub(crate) fn check_failure(&self) -> Result<(), DiskFailure> {
         match self.failure.get() {
-            Some(message) => Err(Failed(message.clone())),
+            Some(message) => Err(DiskFailure(message.clone())),
             None => Ok(()),
         }
     }
 
     /// Writes the failure down, the first one for good, and has every shard told.
-    fn fail(&self, message: String) -> Failed {
-        let first = Failed(self.failure.get_or_init(|| message).clone());
-        self.board.report_failure();
+    fn fail(&self, message: String) -> DiskFailure {
+        let first = DiskFailure(self.failure.get_or_init(|| message).clone());
+        self.sync_queue.report_failure();
         first
     }
 
     /// A number that RocksDB has for a column family; 0 for one that is gone.
-    pub(crate) fn number(&self, name: FamilyName, property: &PropName) -> u64 {
-        let number = |handle| self.db.property_int_value_cf(&handle, property).ok().flatten();
-        self.handle(name).and_then(number).unwrap_or_default()
+    pub(crate) fn int_property(&self, name: CfName, property: &PropName) -> u64 {
+        let read_property = |handle| self.db.property_int_value_cf(&handle, property).ok().flatten();
+        self.cf_handle(name).and_then(read_property).unwrap_or_default()
     }
 
     /// The flusher's time.
@@ -236,20 +240,20 @@ impl Database {
     }
 
     /// A read failed: notes the family if that is because a block of it is damaged. What the reader is told.
-    pub(crate) fn unreadable(&self, name: FamilyName, error: rocksdb::Error) -> ReadError {
-        let is_damage = is_damage(&error);
+    pub(crate) fn read_error(&self, name: CfName, error: rocksdb::Error) -> ReadError {
+        let is_corrupt = is_corruption(&error);
         let message = error.into_string();
-        if is_damage {
-            self.note_damage(name, &message);
+        if is_corrupt {
+            self.record_corruption(name, &message);
         }
         ReadError(message)
     }
 
     /// Notes that a family has a damaged block. The first time it is said aloud; the flusher does the rest.
-    pub(crate) fn note_damage(&self, name: FamilyName, message: &str) {
-        let mut names = self.damaged.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn record_corruption(&self, name: CfName, message: &str) {
+        let mut names = self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner);
         let first = names.insert(name);
-        self.published.damaged(names.len());
+        self.stats.set_corrupt_families(names.len());
         drop(names);
         if first {
             tracing::error!(
@@ -262,13 +266,13 @@ impl Database {
     }
 
     /// What operators are told.
-    pub(crate) fn published(&self) -> &Arc<Published> {
-        &self.published
+    pub(crate) fn stats(&self) -> &Arc<SharedStats> {
+        &self.stats
     }
 
     /// The damaged families.
-    pub(crate) fn damaged(&self) -> BTreeSet<FamilyName> {
-        self.damaged.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn corrupt_families(&self) -> BTreeSet<CfName> {
+        self.corrupt_families.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Moves the flusher's time on. At four a second it lasts for 34 years.
@@ -277,16 +281,16 @@ impl Database {
     }
 
     /// Says of new column families in which format they are.
-    pub(crate) fn write_formats(&self, names: &[FamilyName]) -> Result<(), Failed> {
+    pub(crate) fn write_formats(&self, names: &[CfName]) -> Result<(), DiskFailure> {
         let mut batch = WriteBatch::default();
         for name in names {
-            let handle = self.handle(*name).ok_or_else(|| Failed(format!("column family {name} is gone")))?;
+            let handle = self.cf_handle(*name).ok_or_else(|| DiskFailure(format!("column family {name} is gone")))?;
             batch.put_cf(&handle, FORMAT_KEY, FORMAT.to_be_bytes());
         }
         self.write(batch, &WriteOptions::default())?;
         for name in names {
             if let Some(family) = self.family(*name) {
-                family.mark_written(self.tick());
+                family.mark_dirty(self.tick());
             }
         }
         Ok(())
@@ -303,13 +307,13 @@ impl std::fmt::Debug for Database {
 }
 
 /// Syncs the log with the operating system and the disk.
-pub(crate) fn sync_log(db: &DB) -> Result<(), String> {
+pub(crate) fn sync_wal(db: &DB) -> Result<(), String> {
     db.flush_wal(true).map_err(rocksdb::Error::into_string)
 }
 
 /// Whether a read failed because of what lies on the disk. A table file that is gone is as damaged as one can be; other
 /// input/output errors may pass.
-pub(crate) fn is_damage(error: &rocksdb::Error) -> bool {
+pub(crate) fn is_corruption(error: &rocksdb::Error) -> bool {
     let kind = error.kind();
     kind == ErrorKind::Corruption || (kind == ErrorKind::IOError && error.to_string().contains("No such file"))
 }

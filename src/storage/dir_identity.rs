@@ -15,12 +15,13 @@ use std::time::UNIX_EPOCH;
 use crate::directory::DataDirectory;
 
 /// The place of a directory, to be compared with what was kept in it.
-pub(crate) fn place_of(directory: &DataDirectory) -> io::Result<Vec<u8>> {
-    let marks = [fs::metadata(directory.lock())?, fs::metadata(directory.database())?].map(|file| mark(&file));
-    Ok(marks.join(" ").into_bytes())
+pub(crate) fn dir_identity(directory: &DataDirectory) -> io::Result<Vec<u8>> {
+    let identities = [fs::metadata(directory.lock_path())?, fs::metadata(directory.database_path())?]
+        .map(|file| file_identity(&file));
+    Ok(identities.join(" ").into_bytes())
 }
 
-fn mark(file: &Metadata) -> String {
-    let born = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
-    format!("{}@{}", file.ino(), born.as_nanos())
+fn file_identity(file: &Metadata) -> String {
+    let birth_time = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+    format!("{}@{}", file.ino(), birth_time.as_nanos())
 }

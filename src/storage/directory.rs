@@ -48,8 +48,8 @@ impl DataDirectory {
     pub(crate) fn open(path: &Path) -> Result<Self, DirectoryError> {
         let failed = |source| DirectoryError::Unusable { path: path.to_owned(), source };
         let created = !path.exists();
-        DirBuilder::new().recursive(true).mode(MODE).create(path).map_err(failed)?;
-        close_to_others(path)?;
+        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path).map_err(failed)?;
+        restrict_permissions(path)?;
         let mut lock = OpenOptions::new()
             .read(true)
             .write(true)
@@ -61,13 +61,13 @@ impl DataDirectory {
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(DirectoryError::InUse { path: path.to_owned(), holder: holder(&mut lock) });
+                return Err(DirectoryError::InUse { path: path.to_owned(), holder: lock_holder(&mut lock) });
             }
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }
-        sign(&mut lock).map_err(failed)?;
+        write_pid(&mut lock).map_err(failed)?;
         if created {
-            sync_entry(path).map_err(failed)?;
+            sync_dir_entry(path).map_err(failed)?;
         }
         Ok(Self { path: path.to_owned(), _lock: lock })
     }
@@ -78,7 +78,7 @@ impl DataDirectory {
     }
 
     /// The file that is locked. It is made with the directory, and never again.
-    pub(crate) fn lock(&self) -> PathBuf {
+    pub(crate) fn lock_path(&self) -> PathBuf {
         self.path.join(LOCK_FILE)
     }
 
@@ -88,7 +88,7 @@ impl DataDirectory {
     }
 
     /// Somebody has taken note.
-    pub(crate) fn forget_unsynced(&self) -> io::Result<()> {
+    pub(crate) fn clear_unsynced(&self) -> io::Result<()> {
         match fs::remove_file(self.path.join(UNSYNCED_FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => File::open(&self.path)?.sync_all(),
@@ -96,32 +96,32 @@ impl DataDirectory {
     }
 
     /// RocksDB's directory inside it.
-    pub(crate) fn database(&self) -> PathBuf {
+    pub(crate) fn database_path(&self) -> PathBuf {
         self.path.join("rocksdb")
     }
 }
 
 /// Files that this process makes from now on are its user's alone, whatever mode they are asked for with.
-pub fn keep_files_private() {
+pub fn set_private_umask() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
 /// Takes a directory that others may look into from them. Not one with other things in it: it may be everybody's.
-fn close_to_others(path: &Path) -> Result<(), DirectoryError> {
+fn restrict_permissions(path: &Path) -> Result<(), DirectoryError> {
     let failed = |source| DirectoryError::Unusable { path: path.to_owned(), source };
-    let found = fs::metadata(path).map_err(failed)?;
-    let mode = found.mode() & 0o777;
-    if mode & !MODE == 0 {
+    let metadata = fs::metadata(path).map_err(failed)?;
+    let mode = metadata.mode() & 0o777;
+    if mode & !DIRECTORY_MODE == 0 {
         return Ok(());
     }
     let user = rustix::process::geteuid().as_raw();
     // Who is not its owner cannot close it, and `chmod` by its owner would close it to this node.
-    let chown = if found.uid() == user { String::new() } else { format!("chown {user} {} && ", path.display()) };
-    let open = || DirectoryError::OpenToOthers { path: path.to_owned(), mode, chown: chown.clone() };
+    let chown = if metadata.uid() == user { String::new() } else { format!("chown {user} {} && ", path.display()) };
+    let open_to_others = || DirectoryError::OpenToOthers { path: path.to_owned(), mode, chown: chown.clone() };
     if !path.join(LOCK_FILE).exists() && !is_empty(path).map_err(failed)? {
-        return Err(open());
+        return Err(open_to_others());
     }
-    fs::set_permissions(path, Permissions::from_mode(mode & MODE)).map_err(|_| open())?;
+    fs::set_permissions(path, Permissions::from_mode(mode & DIRECTORY_MODE)).map_err(|_| open_to_others())?;
     let was = format!("{mode:04o}");
     tracing::warn!(path = %path.display(), was, "the data directory was open to others; it is not now");
     Ok(())
@@ -139,20 +139,20 @@ fn is_empty(path: &Path) -> io::Result<bool> {
 
 /// An fsync failed in the data directory. A file beside the database says so, for the database takes nothing more; a
 /// disk that does not take this either is doubted for other reasons soon.
-pub(crate) fn note_unsynced(path: &Path) {
+pub(crate) fn mark_unsynced(path: &Path) {
     if let Err(error) = File::create(path.join(UNSYNCED_FILE)).and_then(|file| file.sync_all()) {
         tracing::error!(%error, "it could not be noted that an fsync failed");
     }
 }
 
 /// Writes our process id into the lock file, for whoever meets the lock.
-fn sign(lock: &mut File) -> io::Result<()> {
+fn write_pid(lock: &mut File) -> io::Result<()> {
     lock.set_len(0)?;
     writeln!(lock, "{}", std::process::id())
 }
 
 /// Who has the lock, as far as the lock file tells.
-fn holder(lock: &mut File) -> String {
+fn lock_holder(lock: &mut File) -> String {
     let mut text = String::new();
     let read = lock.take(HOLDER_BYTES_MAX).read_to_string(&mut text);
     match (read, text.trim().parse::<u32>()) {
@@ -162,7 +162,7 @@ fn holder(lock: &mut File) -> String {
 }
 
 /// Makes a new directory's own entry durable: an fsync of a file does not cover the name of its directory.
-fn sync_entry(path: &Path) -> io::Result<()> {
+fn sync_dir_entry(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()?;
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),
@@ -171,7 +171,7 @@ fn sync_entry(path: &Path) -> io::Result<()> {
 }
 
 /// Its owner may do everything, nobody else anything.
-const MODE: u32 = 0o700;
+const DIRECTORY_MODE: u32 = 0o700;
 const LOCK_FILE: &str = "lock";
 const UNSYNCED_FILE: &str = "unsynced";
 /// A process id has at most ten digits; whatever else is in the file is not ours.

@@ -20,58 +20,60 @@ use rocksdb::FlushOptions;
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
 use crate::callbacks::{ReadCompletion, ShardCallbacks};
-use crate::column_family::{Family, FamilyName};
-use crate::corruption_monitor::Watch;
-use crate::database::{Database, Failed};
-use crate::sampling::{log_files, sample};
+use crate::column_family::{CfName, ColumnFamily};
+use crate::corruption_monitor::CorruptionMonitor;
+use crate::database::{Database, DiskFailure};
+use crate::sampling::{sample, wal_file_count};
 use crate::tuning::MEMTABLES_MAX;
 
 /// The flusher's thread.
 #[derive(Debug)]
 pub(crate) struct Flusher {
-    errands: Sender<Errand>,
+    tasks: Sender<FlusherTask>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// What the thread does between its ticks.
 #[derive(Debug)]
-pub(crate) enum Errand {
+pub(crate) enum FlusherTask {
     /// Makes a place for a partition, and says so.
-    Place(PartitionId, Arc<ShardCallbacks>),
+    CreatePartition(PartitionId, Arc<ShardCallbacks>),
     /// Gives the place of a partition back. Nobody uses it any more.
-    Remove(PartitionId, Arc<ShardCallbacks>),
+    DropPartition(PartitionId, Arc<ShardCallbacks>),
     Stop,
 }
 
-impl Errand {
+impl FlusherTask {
     fn run(self, database: &Database) {
-        let done = match &self {
-            Self::Place(partition, _) => database.create(FamilyName::Partition(*partition)),
-            Self::Remove(partition, _) => database.remove(FamilyName::Partition(*partition)),
+        let result = match &self {
+            Self::CreatePartition(partition, _) => database.create_family(CfName::Partition(*partition)),
+            Self::DropPartition(partition, _) => database.drop_family(CfName::Partition(*partition)),
             Self::Stop => Ok(()),
         };
-        match (self, done) {
-            (Self::Place(partition, callbacks), Ok(())) => (callbacks.completed)(ReadCompletion::Placed(partition)),
-            (Self::Place(_, callbacks) | Self::Remove(_, callbacks), Err(Failed(reason))) => {
+        match (self, result) {
+            (Self::CreatePartition(partition, callbacks), Ok(())) => {
+                (callbacks.completed)(ReadCompletion::PartitionCreated(partition))
+            }
+            (Self::CreatePartition(_, callbacks) | Self::DropPartition(_, callbacks), Err(DiskFailure(reason))) => {
                 (callbacks.failed)(&reason);
             }
-            (Self::Remove(..) | Self::Stop, _) => {}
+            (Self::DropPartition(..) | Self::Stop, _) => {}
         }
     }
 }
 
 impl Flusher {
     pub(crate) fn spawn(database: Arc<Database>) -> Result<Self, std::io::Error> {
-        let (errands, asked) = mpsc::channel();
+        let (tasks, task_rx) = mpsc::channel();
         let run = move || {
             let mut round = 0_u32;
-            let mut watch = Watch::default();
+            let mut monitor = CorruptionMonitor::default();
             let mut next_tick = Instant::now() + TICK;
             loop {
-                match asked.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
+                match task_rx.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
                     Err(RecvTimeoutError::Timeout) => {}
-                    Err(RecvTimeoutError::Disconnected) | Ok(Errand::Stop) => return,
-                    Ok(errand) => errand.run(&database),
+                    Err(RecvTimeoutError::Disconnected) | Ok(FlusherTask::Stop) => return,
+                    Ok(task) => task.run(&database),
                 }
                 // Also between errands: a node that is given a thousand partitions has them for minutes.
                 if Instant::now() < next_tick {
@@ -81,25 +83,25 @@ impl Flusher {
                 round = round.wrapping_add(1);
                 database.advance_tick();
                 flush_round(&database, round);
-                watch.round(&database, round);
+                monitor.tick(&database, round);
                 if round % ROUNDS_PER_SAMPLE == 1 {
-                    database.published().sampled(sample(&database));
+                    database.stats().set_sample(sample(&database));
                 }
             }
         };
         let thread = thread::Builder::new().name("flusher".to_owned()).spawn(run)?;
-        Ok(Self { errands, thread: Some(thread) })
+        Ok(Self { tasks, thread: Some(thread) })
     }
 
     /// Where to send errands.
-    pub(crate) fn errands(&self) -> Sender<Errand> {
-        self.errands.clone()
+    pub(crate) fn task_sender(&self) -> Sender<FlusherTask> {
+        self.tasks.clone()
     }
 
     /// Ends the thread.
     pub(crate) fn stop(&mut self) {
         // A thread that has ended needs no telling.
-        drop(self.errands.send(Errand::Stop));
+        drop(self.tasks.send(FlusherTask::Stop));
         if let Some(thread) = self.thread.take() {
             thread.join().expect("the flusher does not panic");
         }
@@ -115,101 +117,101 @@ impl Drop for Flusher {
 /// What a tick may flush: one old family, or a few of whatever age when there are many log files.
 fn flush_round(database: &Database, round: u32) {
     // Before anything is flushed, whose memtable would wait for a moment.
-    if round.is_multiple_of(ROUNDS_PER_REMINDER) {
-        mark_waiting(database);
+    if round.is_multiple_of(ROUNDS_PER_STALL_CHECK) {
+        mark_stalled_flushes(database);
     }
     // Counting log files reads the directory: once a second.
-    let crowded =
-        round.is_multiple_of(ROUNDS_PER_COUNT) && log_files(database) > database.families().len() + LOG_FILES_SPARE;
+    let wal_pressure = round.is_multiple_of(ROUNDS_PER_WAL_COUNT)
+        && wal_file_count(database) > database.families().len() + WAL_FILES_SLACK;
     let now = database.tick();
-    let (age, count) = if crowded { (0, FLUSHES_CROWDED) } else { (AGE_TICKS, 1) };
-    for family in oldest(database, now, age).into_iter().take(count) {
+    let (age, count) = if wal_pressure { (0, FLUSHES_UNDER_WAL_PRESSURE) } else { (FLUSH_AGE_TICKS, 1) };
+    for family in oldest_unflushed(database, now, age).into_iter().take(count) {
         flush(database, &family, false);
     }
 }
 
 /// The families whose oldest unflushed write is at least `age` ticks old, oldest first.
-pub(crate) fn oldest(database: &Database, now: u32, age: u32) -> Vec<Arc<Family>> {
-    let mut marked: Vec<_> =
+pub(crate) fn oldest_unflushed(database: &Database, now: u32, age: u32) -> Vec<Arc<ColumnFamily>> {
+    let mut dirty: Vec<_> =
         database.families().into_iter().filter_map(|family| Some((family.unflushed_since()?, family))).collect();
-    marked.retain(|(since, _)| now.wrapping_sub(*since) >= age);
-    marked.sort_by_key(|(since, family)| (*since, family.name()));
-    marked.into_iter().map(|(_, family)| family).collect()
+    dirty.retain(|(since, _)| now.wrapping_sub(*since) >= age);
+    dirty.sort_by_key(|(since, family)| (*since, family.name()));
+    dirty.into_iter().map(|(_, family)| family).collect()
 }
 
 /// Marks families that have memtables waiting to be flushed. RocksDB forgets a flush that has failed, and they would
 /// pin the log until somebody fills another one.
-fn mark_waiting(database: &Database) {
+fn mark_stalled_flushes(database: &Database) {
     for family in database.families() {
-        if database.number(family.name(), NUM_IMMUTABLE_MEM_TABLE) > 0 {
-            family.mark_written(database.tick());
+        if database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE) > 0 {
+            family.mark_dirty(database.tick());
         }
     }
 }
 
 /// Whether RocksDB would not begin a flush before others of the family are done (`WaitUntilFlushWouldNotStallWrites`).
 /// If they have failed, nobody does them, and whoever asked would wait for ever.
-fn is_held_back(database: &Database, family: &Family) -> bool {
-    let active = database.number(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE).min(1);
-    let waiting = database.number(family.name(), NUM_IMMUTABLE_MEM_TABLE);
+fn would_stall(database: &Database, family: &ColumnFamily) -> bool {
+    let active = database.int_property(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE).min(1);
+    let waiting = database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE);
     active + waiting >= u64::from(MEMTABLES_MAX) - 1
 }
 
 /// Begins to flush a family, and waits for the end if asked to.
-pub(crate) fn flush(database: &Database, family: &Family, wait: bool) {
-    let Some(handle) = database.handle(family.name()) else {
+pub(crate) fn flush(database: &Database, family: &ColumnFamily, wait: bool) {
+    let Some(handle) = database.cf_handle(family.name()) else {
         return;
     };
     let mut options = FlushOptions::default();
     options.set_wait(wait);
-    family.unmark();
-    if !wait && is_held_back(database, family) {
-        family.mark_written(database.tick());
+    family.clear_dirty();
+    if !wait && would_stall(database, family) {
+        family.mark_dirty(database.tick());
         return;
     }
     if let Err(error) = database.db().flush_cf_opt(&handle, &options) {
-        // It could not even begin. What fails later is found by `mark_waiting`; the memtable is kept in both cases.
+        // It could not even begin. What fails later is found by `mark_stalled_flushes`; the memtable is kept in both cases.
         tracing::warn!(family = family.as_str(), error = %error.into_string(), "a flush failed");
-        family.mark_written(database.tick());
+        family.mark_dirty(database.tick());
     }
 }
 
 /// Flushes every family that has something to flush. On a disk that fails that has no end, so nobody waits for it
 /// longer than the log would take to read.
 pub(crate) fn flush_all(database: &Database) {
-    let unflushed = oldest(database, database.tick(), 0);
+    let unflushed = oldest_unflushed(database, database.tick(), 0);
     for family in &unflushed {
         flush(database, family, false);
     }
-    let until = Instant::now() + FLUSHED_WITHIN;
-    let is_flushing = |family: &Arc<Family>| database.number(family.name(), NUM_IMMUTABLE_MEM_TABLE) > 0;
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    let is_flushing = |family: &Arc<ColumnFamily>| database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE) > 0;
     while unflushed.iter().any(is_flushing) {
-        if Instant::now() >= until {
-            let seconds = FLUSHED_WITHIN.as_secs();
+        if Instant::now() >= deadline {
+            let seconds = FLUSH_TIMEOUT.as_secs();
             tracing::warn!(seconds, "memtables are not on the disk yet; the next start reads them from the log");
             return;
         }
-        thread::sleep(LOOK_AGAIN);
+        thread::sleep(FLUSH_POLL_INTERVAL);
     }
 }
 
 /// How long the end of a store waits for its memtables.
-const FLUSHED_WITHIN: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two looks at them.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The clock of the marks. Commits read it instead of asking the operating system for the time.
 const TICK: Duration = Duration::from_millis(250);
 /// A minute: short enough that a quiet family pins little of the log, long enough that its files are not tiny.
-const AGE_TICKS: u32 = 240;
+const FLUSH_AGE_TICKS: u32 = 240;
 /// Log files are counted once a second.
-const ROUNDS_PER_COUNT: u32 = 4;
+const ROUNDS_PER_WAL_COUNT: u32 = 4;
 /// Memtables that wait are looked for every two seconds. Their flush is due a minute later.
-const ROUNDS_PER_REMINDER: u32 = 8;
+const ROUNDS_PER_STALL_CHECK: u32 = 8;
 /// Numbers for operators are sampled every two seconds.
 const ROUNDS_PER_SAMPLE: u32 = 8;
 /// More log files than column families and these are in the way: restart time, open files. Each flush of any family
 /// makes one, and where all are written alike and flushed in turn, there are as many as families: that is no crowd, and
 /// to flush for it makes more of them than it removes.
-const LOG_FILES_SPARE: usize = 32;
+const WAL_FILES_SLACK: usize = 32;
 /// Flushes begun at once when there are too many log files. RocksDB does one at a time; more only wait in its queue.
-const FLUSHES_CROWDED: usize = 8;
+const FLUSHES_UNDER_WAL_PRESSURE: usize = 8;

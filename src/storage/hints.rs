@@ -4,43 +4,43 @@ use bytes::Bytes;
 use quorate_protocol::replica::{HintPage, HintRange, ItemKey, KeyKind, ReadError, hint_prefix};
 use rocksdb::{AsColumnFamilyRef, ReadOptions};
 
-use crate::column_family::FamilyName;
+use crate::column_family::CfName;
 use crate::database::Database;
 
 /// Shows every hint's key and the bytes of its record.
-pub(crate) fn all_hints(
+pub(crate) fn visit_hints(
     database: &Database,
     handle: &impl AsColumnFamilyRef,
     visit: &mut dyn FnMut(&ItemKey, usize),
 ) -> Result<(), ReadError> {
-    let mut rows = database.rows(handle, options());
-    rows.seek([KeyKind::Hint as u8]);
-    while let Some((key, record)) = rows.item() {
-        visit(&parse(key)?, record.len());
-        rows.next();
+    let mut iter = database.iter_total_order(handle, read_options());
+    iter.seek([KeyKind::Hint as u8]);
+    while let Some((key, record)) = iter.item() {
+        visit(&parse_hint_key(key)?, record.len());
+        iter.next();
     }
-    rows.status().map_err(|error| database.unreadable(FamilyName::Hints, error))
+    iter.status().map_err(|error| database.read_error(CfName::Hints, error))
 }
 
 /// Reads a page: what lies before the first damaged block of its range, as long as there is something. Touches the
 /// disk.
-pub(crate) fn page_of_hints(database: &Database, range: &HintRange) -> Result<HintPage, ReadError> {
-    let gone = || ReadError("the column family of hints is gone".to_owned());
-    let handle = database.handle(FamilyName::Hints).ok_or_else(gone)?;
-    let prefix = hint_prefix(range.home, range.partition);
-    let mut rows = database.rows(&handle, options());
+pub(crate) fn read_hint_page(database: &Database, range: &HintRange) -> Result<HintPage, ReadError> {
+    let missing_cf = || ReadError("the column family of hints is gone".to_owned());
+    let handle = database.cf_handle(CfName::Hints).ok_or_else(missing_cf)?;
+    let prefix = hint_prefix(range.target, range.partition);
+    let mut iter = database.iter_total_order(&handle, read_options());
     match &range.after {
-        None => rows.seek(&prefix),
+        None => iter.seek(&prefix),
         Some(after) => {
-            rows.seek(after.as_bytes());
-            if rows.key() == Some(after.as_bytes().as_ref()) {
-                rows.next();
+            iter.seek(after.as_bytes());
+            if iter.key() == Some(after.as_bytes().as_ref()) {
+                iter.next();
             }
         }
     }
     let mut page = HintPage::default();
     let mut bytes = 0;
-    while let Some((key, record)) = rows.item() {
+    while let Some((key, record)) = iter.item() {
         if !key.starts_with(&prefix) {
             break;
         }
@@ -49,12 +49,12 @@ pub(crate) fn page_of_hints(database: &Database, range: &HintRange) -> Result<Hi
             break;
         }
         bytes += record.len();
-        page.hints.push((parse(key)?, Bytes::copy_from_slice(record)));
-        rows.next();
+        page.hints.push((parse_hint_key(key)?, Bytes::copy_from_slice(record)));
+        iter.next();
     }
     // An iterator that meets a broken block becomes invalid, just as at the end.
-    if let Err(error) = rows.status() {
-        let error = database.unreadable(FamilyName::Hints, error);
+    if let Err(error) = iter.status() {
+        let error = database.read_error(CfName::Hints, error);
         if page.hints.is_empty() {
             return Err(error);
         }
@@ -64,14 +64,14 @@ pub(crate) fn page_of_hints(database: &Database, range: &HintRange) -> Result<Hi
 }
 
 /// Hints are read once, on their way out: they would push what is read often out of the cache.
-fn options() -> ReadOptions {
+fn read_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options.set_iterate_upper_bound([KeyKind::Hint as u8 + 1]);
     options
 }
 
-fn parse(key: &[u8]) -> Result<ItemKey, ReadError> {
-    let damaged = || ReadError(format!("a hint's key of {} bytes cannot be taken apart", key.len()));
-    ItemKey::from_hint_bytes(Bytes::copy_from_slice(key)).ok_or_else(damaged)
+fn parse_hint_key(key: &[u8]) -> Result<ItemKey, ReadError> {
+    let malformed = || ReadError(format!("a hint's key of {} bytes cannot be taken apart", key.len()));
+    ItemKey::from_hint_bytes(Bytes::copy_from_slice(key)).ok_or_else(malformed)
 }

@@ -36,8 +36,8 @@
 //!
 //! # Caveats
 //! A column family handle borrows its database, and we keep no `unsafe` and no leaked database. So a shard gets its
-//! disk in two steps: [`Store::shard_seat`] gives a [`ShardSeat`] that can be sent to the shard's thread, and there
-//! [`ShardSeat::storage`] gives the [`ShardStorage`] that borrows it and has its handles resolved. The compiler then
+//! disk in two steps: [`Store::shard_handle`] gives a [`ShardHandle`] that can be sent to the shard's thread, and there
+//! [`ShardHandle::storage`] gives the [`ShardStorage`] that borrows it and has its handles resolved. The compiler then
 //! proves that no handle outlives the database, and [`Store::close`] can tell whether a shard is still running.
 //!
 //! RocksDB may stall a commit when compaction falls behind; a shard then waits inside `commit`.
@@ -70,13 +70,13 @@ mod syncer;
 mod tests;
 mod tuning;
 
-pub use boot::{Boot, BootError};
+pub use boot::{BootError, BootInfo};
 pub use callbacks::{ReadCompletion, ShardCallbacks};
-pub use directory::{DirectoryError, keep_files_private};
-pub use meta::{DiskIdentity, Meta, MetaError, MetaKeeper};
+pub use directory::{DirectoryError, set_private_umask};
+pub use meta::{DiskIdentity, MetaError, MetaStore, MetaWriter};
 pub use open::OpenError;
 pub use options::StoreOptions;
-pub use rebuild::{RebuildError, Rebuilt};
-pub use shard::{CommitError, ShardSeat, ShardStorage};
-pub use stats::{DiskNumbers, ItemCacheNumbers, Published, StorageNumbers};
+pub use rebuild::{RebuildError, RebuildReport};
+pub use shard::{CommitError, ShardHandle, ShardStorage};
+pub use stats::{DiskStats, ItemCacheStats, SharedStats, StorageStats};
 pub use store::{CloseError, Store};

@@ -24,8 +24,8 @@ use bytes::Bytes;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use rocksdb::{WriteBatch, WriteOptions};
 
-use crate::column_family::FamilyName;
-use crate::database::{Database, Failed};
+use crate::column_family::CfName;
+use crate::database::{Database, DiskFailure};
 
 /// A record could not be read or written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -55,15 +55,15 @@ pub struct DiskIdentity {
 
 /// Typed access to the `meta` column family.
 #[derive(Debug, Clone, Copy)]
-pub struct Meta<'store> {
+pub struct MetaStore<'store> {
     database: &'store Database,
 }
 
 /// Keeps opaque records from another thread than the store's. The database stays open for as long as there is one.
 #[derive(Debug)]
-pub struct MetaKeeper(Arc<Database>);
+pub struct MetaWriter(Arc<Database>);
 
-impl MetaKeeper {
+impl MetaWriter {
     pub(crate) fn new(database: Arc<Database>) -> Self {
         Self(database)
     }
@@ -73,21 +73,21 @@ impl MetaKeeper {
     /// # Panics
     /// As [`Meta::put_record`].
     pub fn put_records(self, records: Vec<(&'static str, Bytes)>) -> Result<(), MetaError> {
-        let changes: Vec<Change> = records.into_iter().map(|(name, value)| opaque(name, &value)).collect();
-        Meta::new(&self.0).apply(&changes)
+        let changes: Vec<MetaChange> = records.into_iter().map(|(name, value)| opaque_change(name, &value)).collect();
+        MetaStore::new(&self.0).apply(&changes)
     }
 }
 
 /// A change to an opaque record.
-fn opaque(name: &'static str, value: &[u8]) -> Change {
+fn opaque_change(name: &'static str, value: &[u8]) -> MetaChange {
     assert!(name.starts_with(|first: char| first.is_ascii_lowercase()), "a record's name begins with a letter");
     (name, Some(value.to_vec()))
 }
 
 /// One change to `meta`: a record's name, and what it gets (`None` deletes it).
-pub(crate) type Change = (&'static str, Option<Vec<u8>>);
+pub(crate) type MetaChange = (&'static str, Option<Vec<u8>>);
 
-impl<'store> Meta<'store> {
+impl<'store> MetaStore<'store> {
     pub(crate) fn new(database: &'store Database) -> Self {
         Self { database }
     }
@@ -115,19 +115,19 @@ impl<'store> Meta<'store> {
     }
 
     /// How the cluster was created, as it was put.
-    pub fn creation(&self) -> Result<Option<Bytes>, MetaError> {
-        self.record(CREATION)
+    pub fn cluster_spec(&self) -> Result<Option<Bytes>, MetaError> {
+        self.record(CLUSTER_SPEC)
     }
 
     /// Keeps how the cluster was created.
-    pub fn put_creation(&self, creation: &[u8]) -> Result<(), MetaError> {
-        self.put_record(CREATION, creation)
+    pub fn put_cluster_spec(&self, spec: &[u8]) -> Result<(), MetaError> {
+        self.put_record(CLUSTER_SPEC, spec)
     }
 
     /// An opaque record of the control thread's, by its name in lower case.
     pub fn record(&self, name: &'static str) -> Result<Option<Bytes>, MetaError> {
         let unreadable = |message| MetaError::Unreadable { record: name, message };
-        let handle = self.database.handle(FamilyName::Meta).ok_or_else(|| unreadable(GONE.to_owned()))?;
+        let handle = self.database.cf_handle(CfName::Meta).ok_or_else(|| unreadable(MISSING_CF_MESSAGE.to_owned()))?;
         let found = self.database.db().get_pinned_cf(&handle, name);
         let found = found.map_err(|error| unreadable(error.into_string()))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
@@ -138,21 +138,21 @@ impl<'store> Meta<'store> {
     /// # Panics
     /// When the name does not begin with a letter a to z: the kinds are control characters.
     pub fn put_record(&self, name: &'static str, value: &[u8]) -> Result<(), MetaError> {
-        self.apply(&[opaque(name, value)])
+        self.apply(&[opaque_change(name, value)])
     }
 
     /// Writes all of the changes or none, and syncs.
-    pub(crate) fn apply(self, changes: &[Change]) -> Result<(), MetaError> {
+    pub(crate) fn apply(self, changes: &[MetaChange]) -> Result<(), MetaError> {
         let Some((record, _)) = changes.first() else {
             return Ok(());
         };
-        self.write(changes).map_err(|Failed(message)| MetaError::Failed { record, message })
+        self.write(changes).map_err(|DiskFailure(message)| MetaError::Failed { record, message })
     }
 
-    fn write(self, changes: &[Change]) -> Result<(), Failed> {
-        let gone = || Failed(GONE.to_owned());
-        let handle = self.database.handle(FamilyName::Meta).ok_or_else(gone)?;
-        let family = self.database.family(FamilyName::Meta).ok_or_else(gone)?;
+    fn write(self, changes: &[MetaChange]) -> Result<(), DiskFailure> {
+        let missing_cf = || DiskFailure(MISSING_CF_MESSAGE.to_owned());
+        let handle = self.database.cf_handle(CfName::Meta).ok_or_else(missing_cf)?;
+        let family = self.database.family(CfName::Meta).ok_or_else(missing_cf)?;
         let mut batch = WriteBatch::default();
         for (name, value) in changes {
             match value {
@@ -161,7 +161,7 @@ impl<'store> Meta<'store> {
             }
         }
         self.database.write(batch, &WriteOptions::default())?;
-        family.mark_written(self.database.tick());
+        family.mark_dirty(self.database.tick());
         self.database.sync().map(|_| ())
     }
 }
@@ -191,10 +191,10 @@ pub(crate) const IDENTITY: &str = "identity";
 pub(crate) const GENERATION: &str = "generation";
 pub(crate) const KERNEL_BOOT: &str = "kernel-boot";
 pub(crate) const DURABILITY: &str = "durability";
-pub(crate) const PLACE: &str = "place";
+pub(crate) const DIR_IDENTITY: &str = "place";
 pub(crate) const CLEAN: &str = "clean";
-pub(crate) const DAMAGED: &str = "damaged";
+pub(crate) const CORRUPT_FAMILIES: &str = "damaged";
 pub(crate) const REBUILT: &str = "rebuilt";
-const CREATION: &str = "creation";
+const CLUSTER_SPEC: &str = "creation";
 const IDENTITY_FORMAT: u8 = 1;
-const GONE: &str = "the meta column family is gone";
+const MISSING_CF_MESSAGE: &str = "the meta column family is gone";

@@ -2,7 +2,7 @@
 //!
 //! Memtables of partitions are hash tables, with a bucket for each key (`tuning`). An iterator that stays within one
 //! key reads its bucket and nothing else: some 10 us for a hundred items, where the one for all keys first copies and
-//! sorts the memtable, for milliseconds. That is why this is not done with `Database::rows`.
+//! sorts the memtable, for milliseconds. That is why this is not done with `Database::iter_total_order`.
 //!
 //! **It must never go backwards.** A bucket has no way back: RocksDB's iterator then becomes invalid as at the end, and
 //! says that all is well, so the items of the memtable would be missing without a word. A range in falling order is
@@ -13,64 +13,64 @@
 //! ```
 
 use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadError};
-use quorate_protocol::version::shows_nothing;
+use quorate_protocol::version::has_no_live_value;
 use rocksdb::ReadOptions;
 
-use crate::column_family::FamilyName;
+use crate::column_family::CfName;
 use crate::database::Database;
-use crate::scan::missing;
+use crate::scan::missing_partition;
 
 /// Reads a page. Touches the disk.
-pub(crate) fn page_of_key(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
-    let name = FamilyName::Partition(range.partition);
-    let handle = database.handle(name).ok_or_else(|| missing(range.partition))?;
-    let mut rows = database.rows_of_key(&handle, bounds(range));
-    rows.seek(&range.from);
-    let mut kept = Kept::new(range);
-    let mut passed = 0;
-    while let Some((key, record)) = rows.item() {
-        if !range.reverse && kept.is_full() {
-            kept.page.more = true;
+pub(crate) fn read_range_page(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
+    let name = CfName::Partition(range.partition);
+    let handle = database.cf_handle(name).ok_or_else(|| missing_partition(range.partition))?;
+    let mut iter = database.iter_prefix(&handle, bounded_options(range));
+    iter.seek(&range.from);
+    let mut builder = PageBuilder::new(range);
+    let mut scanned = 0;
+    while let Some((key, record)) = iter.item() {
+        if !range.reverse && builder.is_full() {
+            builder.page.more = true;
             break;
         }
-        if range.reverse && passed == RANGE_ROWS_MAX {
-            return backwards(database, range);
+        if range.reverse && scanned == RANGE_ROWS_MAX {
+            return read_reverse_page(database, range);
         }
-        passed += 1;
-        kept.take(key, record);
+        scanned += 1;
+        builder.push(key, record);
         if range.reverse {
-            kept.make_room();
+            builder.trim_front();
         }
-        rows.next();
+        iter.next();
     }
     // An iterator that meets a broken block becomes invalid, just as at the end.
-    rows.status().map_err(|error| database.unreadable(name, error))?;
+    iter.status().map_err(|error| database.read_error(name, error))?;
     if range.reverse {
-        kept.page.turn_round();
+        builder.page.reverse();
     }
-    Ok(kept.page)
+    Ok(builder.page)
 }
 
 /// The same from the upper bound down, in the total order.
-fn backwards(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
-    let name = FamilyName::Partition(range.partition);
-    let handle = database.handle(name).ok_or_else(|| missing(range.partition))?;
-    let mut rows = database.rows(&handle, bounds(range));
-    rows.seek_to_last();
-    let mut kept = Kept::new(range);
-    while let Some((key, record)) = rows.item() {
-        if kept.is_full() {
-            kept.page.more = true;
+fn read_reverse_page(database: &Database, range: &KeyRange) -> Result<RangePage, ReadError> {
+    let name = CfName::Partition(range.partition);
+    let handle = database.cf_handle(name).ok_or_else(|| missing_partition(range.partition))?;
+    let mut iter = database.iter_total_order(&handle, bounded_options(range));
+    iter.seek_to_last();
+    let mut builder = PageBuilder::new(range);
+    while let Some((key, record)) = iter.item() {
+        if builder.is_full() {
+            builder.page.more = true;
             break;
         }
-        kept.take(key, record);
-        rows.prev();
+        builder.push(key, record);
+        iter.prev();
     }
-    rows.status().map_err(|error| database.unreadable(name, error))?;
-    Ok(kept.page)
+    iter.status().map_err(|error| database.read_error(name, error))?;
+    Ok(builder.page)
 }
 
-fn bounds(range: &KeyRange) -> ReadOptions {
+fn bounded_options(range: &KeyRange) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(range.from.to_vec());
     options.set_iterate_upper_bound(range.until.to_vec());
@@ -78,55 +78,55 @@ fn bounds(range: &KeyRange) -> ReadOptions {
 }
 
 /// A page in the order in which its rows are met, within its bounds.
-struct Kept<'a> {
+struct PageBuilder<'a> {
     range: &'a KeyRange,
     page: RangePage,
-    weight: Weight,
+    size: PageSize,
 }
 
 /// What counts for the bounds of a page.
 #[derive(Clone, Copy, Default)]
-struct Weight {
-    shown: usize,
+struct PageSize {
+    visible: usize,
     bytes: usize,
 }
 
-impl Weight {
+impl PageSize {
     /// Of a row. Where hashes are enough there is nothing to be shown.
     fn of(range: &KeyRange, record: &[u8]) -> Self {
         match range.only_hashes {
             true => Self::default(),
-            false => Self { shown: usize::from(!shows_nothing(record, range.now)), bytes: record.len() },
+            false => Self { visible: usize::from(!has_no_live_value(record, range.now)), bytes: record.len() },
         }
     }
 }
 
-impl<'a> Kept<'a> {
+impl<'a> PageBuilder<'a> {
     fn new(range: &'a KeyRange) -> Self {
-        Self { range, page: RangePage::default(), weight: Weight::default() }
+        Self { range, page: RangePage::default(), size: PageSize::default() }
     }
 
     fn is_full(&self) -> bool {
-        is_full(self.range, self.page.len(), self.weight)
+        is_full(self.range, self.page.len(), self.size)
     }
 
-    fn take(&mut self, key: &[u8], record: &[u8]) {
-        let Weight { shown, bytes } = Weight::of(self.range, record);
-        self.weight.shown += shown;
-        self.weight.bytes += bytes;
+    fn push(&mut self, key: &[u8], record: &[u8]) {
+        let PageSize { visible, bytes } = PageSize::of(self.range, record);
+        self.size.visible += visible;
+        self.size.bytes += bytes;
         self.page.push(key, record, self.range.only_hashes);
     }
 
     /// Drops the first rows that the page has no room for any more.
-    fn make_room(&mut self) {
+    fn trim_front(&mut self) {
         loop {
-            let first = self.page.rows().next().map(|first| Weight::of(self.range, first.record));
+            let first = self.page.rows().next().map(|first| PageSize::of(self.range, first.record));
             let Some(first) = first else { break };
-            let rest = Weight { shown: self.weight.shown - first.shown, bytes: self.weight.bytes - first.bytes };
+            let rest = PageSize { visible: self.size.visible - first.visible, bytes: self.size.bytes - first.bytes };
             if !is_full(self.range, self.page.len() - 1, rest) {
                 break;
             }
-            self.weight = rest;
+            self.size = rest;
             self.page.drop_first();
             self.page.more = true;
         }
@@ -134,6 +134,6 @@ impl<'a> Kept<'a> {
 }
 
 /// Whether a page with so much in it takes nothing more. The first item always fits.
-fn is_full(range: &KeyRange, rows: usize, Weight { shown, bytes }: Weight) -> bool {
-    shown >= range.limit || rows >= RANGE_ROWS_MAX || rows > 0 && bytes >= range.bytes
+fn is_full(range: &KeyRange, rows: usize, PageSize { visible, bytes }: PageSize) -> bool {
+    visible >= range.limit || rows >= RANGE_ROWS_MAX || rows > 0 && bytes >= range.bytes
 }

@@ -13,24 +13,24 @@ use quorate_protocol::replica::{HintRange, ItemKey, ItemRange, KeyRange, ReadErr
 use quorate_protocol::types::PartitionId;
 
 use crate::callbacks::{ReadCompletion, ShardCallbacks};
-use crate::column_family::FamilyName;
+use crate::column_family::CfName;
 use crate::database::Database;
-use crate::hints::page_of_hints;
-use crate::range::page_of_key;
-use crate::scan::{Scan, Step, missing, page_of_items};
+use crate::hints::read_hint_page;
+use crate::range::read_range_page;
+use crate::scan::{KeyScan, ScanStep, missing_partition, read_item_page};
 
 /// Work for the pool.
 #[derive(Debug)]
-pub(crate) struct Job {
+pub(crate) struct ReadJob {
     pub(crate) id: ReadId,
-    pub(crate) task: Task,
+    pub(crate) task: ReadTask,
     pub(crate) callbacks: Arc<ShardCallbacks>,
 }
 
 #[derive(Debug)]
-pub(crate) enum Task {
+pub(crate) enum ReadTask {
     Read { partition: PartitionId, key: ItemKey },
-    Scan(Scan),
+    Scan(KeyScan),
     Hints(HintRange),
     Items(ItemRange),
     Range(KeyRange),
@@ -39,20 +39,20 @@ pub(crate) enum Task {
 /// The pool's threads.
 #[derive(Debug)]
 pub(crate) struct ReadPool {
-    queue: Arc<Queue>,
+    queue: Arc<ReadQueue>,
     threads: Vec<JoinHandle<()>>,
 }
 
 /// Jobs that wait for a thread.
 #[derive(Debug, Default)]
-pub(crate) struct Queue {
-    state: Mutex<State>,
-    filled: Condvar,
+pub(crate) struct ReadQueue {
+    state: Mutex<ReadQueueState>,
+    not_empty: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    jobs: VecDeque<Job>,
+struct ReadQueueState {
+    jobs: VecDeque<ReadJob>,
     stopping: bool,
 }
 
@@ -63,7 +63,7 @@ impl ReadPool {
         for index in 0..threads.clamp(1, THREADS_MAX) {
             let (database, queue) = (Arc::clone(database), Arc::clone(&pool.queue));
             let run = move || {
-                while let Some(job) = queue.take() {
+                while let Some(job) = queue.pop() {
                     job.run(&database, &queue);
                 }
             };
@@ -72,7 +72,7 @@ impl ReadPool {
         Ok(pool)
     }
 
-    pub(crate) fn queue(&self) -> &Arc<Queue> {
+    pub(crate) fn queue(&self) -> &Arc<ReadQueue> {
         &self.queue
     }
 
@@ -83,9 +83,9 @@ impl ReadPool {
             state.stopping = true;
             std::mem::take(&mut state.jobs)
         };
-        self.queue.filled.notify_all();
+        self.queue.not_empty.notify_all();
         for job in abandoned {
-            job.refuse(&stopped());
+            job.reject(&stopped_error());
         }
         for thread in self.threads.drain(..) {
             thread.join().expect("a read thread does not panic");
@@ -99,37 +99,37 @@ impl Drop for ReadPool {
     }
 }
 
-impl Queue {
+impl ReadQueue {
     /// Puts a job at the end, or says why not.
-    pub(crate) fn push(&self, job: Job) -> Result<(), ReadError> {
+    pub(crate) fn push(&self, job: ReadJob) -> Result<(), ReadError> {
         let mut state = self.lock();
         if state.stopping {
-            return Err(stopped());
+            return Err(stopped_error());
         }
         if state.jobs.len() >= JOBS_MAX {
             return Err(ReadError(format!("{JOBS_MAX} reads wait for the disk already; try another replica")));
         }
         state.jobs.push_back(job);
         drop(state);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
         Ok(())
     }
 
     /// Puts back the rest of a job that a thread has just taken. Over the bound by the number of threads at most.
-    fn put_back(&self, job: Job) {
+    fn requeue(&self, job: ReadJob) {
         let mut state = self.lock();
         if state.stopping {
             drop(state);
-            job.refuse(&stopped());
+            job.reject(&stopped_error());
             return;
         }
         state.jobs.push_back(job);
         drop(state);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
     }
 
     /// The next job; `None` when the pool stops.
-    fn take(&self) -> Option<Job> {
+    fn pop(&self) -> Option<ReadJob> {
         let mut state = self.lock();
         loop {
             if state.stopping {
@@ -138,52 +138,52 @@ impl Queue {
             if let Some(job) = state.jobs.pop_front() {
                 return Some(job);
             }
-            state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self.not_empty.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ReadQueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Job {
-    fn run(self, database: &Database, queue: &Queue) {
+impl ReadJob {
+    fn run(self, database: &Database, queue: &ReadQueue) {
         let Self { id, task, callbacks } = self;
         match task {
-            Task::Read { partition, key } => {
+            ReadTask::Read { partition, key } => {
                 let result = lookup(database, partition, &key);
                 (callbacks.completed)(ReadCompletion::Read { id, result });
             }
-            Task::Items(range) => {
-                let result = page_of_items(database, &range);
+            ReadTask::Items(range) => {
+                let result = read_item_page(database, &range);
                 (callbacks.completed)(ReadCompletion::Items { id, result });
             }
-            Task::Range(range) => {
-                let result = page_of_key(database, &range);
+            ReadTask::Range(range) => {
+                let result = read_range_page(database, &range);
                 (callbacks.completed)(ReadCompletion::Range { id, result });
             }
-            Task::Hints(range) => {
-                let result = page_of_hints(database, &range);
+            ReadTask::Hints(range) => {
+                let result = read_hint_page(database, &range);
                 (callbacks.completed)(ReadCompletion::Hints { id, result });
             }
-            Task::Scan(scan) => match scan.step(database) {
-                Ok(Step::Page(page)) => (callbacks.completed)(ReadCompletion::Scan { id, result: Ok(page) }),
-                Ok(Step::Again(scan)) => queue.put_back(Self { id, task: Task::Scan(scan), callbacks }),
+            ReadTask::Scan(scan) => match scan.step(database) {
+                Ok(ScanStep::Page(page)) => (callbacks.completed)(ReadCompletion::Scan { id, result: Ok(page) }),
+                Ok(ScanStep::Continue(scan)) => queue.requeue(Self { id, task: ReadTask::Scan(scan), callbacks }),
                 Err(error) => (callbacks.completed)(ReadCompletion::Scan { id, result: Err(error) }),
             },
         }
     }
 
     /// Answers with an error instead of running.
-    pub(crate) fn refuse(self, error: &ReadError) {
+    pub(crate) fn reject(self, error: &ReadError) {
         let (id, error) = (self.id, error.clone());
         let completion = match self.task {
-            Task::Read { .. } => ReadCompletion::Read { id, result: Err(error) },
-            Task::Scan(_) => ReadCompletion::Scan { id, result: Err(error) },
-            Task::Hints(_) => ReadCompletion::Hints { id, result: Err(error) },
-            Task::Items(_) => ReadCompletion::Items { id, result: Err(error) },
-            Task::Range(_) => ReadCompletion::Range { id, result: Err(error) },
+            ReadTask::Read { .. } => ReadCompletion::Read { id, result: Err(error) },
+            ReadTask::Scan(_) => ReadCompletion::Scan { id, result: Err(error) },
+            ReadTask::Hints(_) => ReadCompletion::Hints { id, result: Err(error) },
+            ReadTask::Items(_) => ReadCompletion::Items { id, result: Err(error) },
+            ReadTask::Range(_) => ReadCompletion::Range { id, result: Err(error) },
         };
         (self.callbacks.completed)(completion);
     }
@@ -191,14 +191,14 @@ impl Job {
 
 /// Reads an item, from the disk if need be.
 fn lookup(database: &Database, partition: PartitionId, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
-    let name = if key.is_hint() { FamilyName::Hints } else { FamilyName::Partition(partition) };
-    let handle = database.handle(name).ok_or_else(|| missing(partition))?;
+    let name = if key.is_hint() { CfName::Hints } else { CfName::Partition(partition) };
+    let handle = database.cf_handle(name).ok_or_else(|| missing_partition(partition))?;
     let found = database.db().get_pinned_cf(&handle, key.as_bytes());
-    let found = found.map_err(|error| database.unreadable(name, error))?;
+    let found = found.map_err(|error| database.read_error(name, error))?;
     Ok(found.map(|value| Bytes::copy_from_slice(&value)))
 }
 
-fn stopped() -> ReadError {
+fn stopped_error() -> ReadError {
     ReadError("the store is closing".to_owned())
 }
 

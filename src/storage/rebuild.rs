@@ -1,7 +1,7 @@
 //! Rot: a column family some of whose blocks cannot be read is rebuilt from those that can.
 //!
 //! **While the node runs**, a block whose checksum is wrong is an error of each read that needs it, and nothing else:
-//! the item is "unreadable", never "absent" (rule 4). Whoever meets it notes the family (`Database::note_damage`); the
+//! the item is "unreadable", never "absent" (rule 4). Whoever meets it notes the family (`Database::record_corruption`); the
 //! flusher writes that down, durably, and stops the family's compactions, which would fail on the block for ever. The
 //! others go on: see `tuning` for why a failed compaction does not stop the writes of all.
 //!
@@ -20,7 +20,7 @@
 //! A crash before the rename of 2 leaves the damaged family as it was; after it, the next open goes on at 4, as often
 //! as need be, because nothing writes to the family before the rename of 6. What is called `.part` is never swapped in.
 //! The record `rebuilt` stays until the caller has noted, on the disk, that these partitions are incomplete
-//! ([`crate::Store::forget_rebuilt`]).
+//! ([`crate::Store::clear_rebuild_reports`]).
 //!
 //! Why not under running shards: they hold the family's handle, have reads in flight, and trust the partition clock in
 //! memory, which a rebuilt partition must not have. A restart of the node drops all of that by the one way that is
@@ -48,14 +48,14 @@ use quorate_protocol::replica::KeyKind;
 use quorate_protocol::types::PartitionId;
 use rocksdb::{DBRawIterator, IngestExternalFileOptions, ReadOptions, SstFileWriter};
 
-use crate::column_family::{FORMAT, FORMAT_KEY, FamilyName};
+use crate::column_family::{CfName, FORMAT, FORMAT_KEY};
 use crate::database::Database;
 use crate::meta;
-use crate::meta::{Meta, MetaError};
+use crate::meta::{MetaError, MetaStore};
 
 /// What a rebuild kept of a family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rebuilt {
+pub struct RebuildReport {
     /// Which partition; none for the hints.
     pub partition: Option<PartitionId>,
     /// Items, or hints, that could be read.
@@ -86,14 +86,14 @@ impl From<rocksdb::Error> for RebuildError {
 }
 
 /// A family that can be rebuilt, and the places for it.
-pub(crate) struct Rebuild<'a> {
+pub(crate) struct Rebuilder<'a> {
     database: &'a Database,
-    data: &'a Path,
+    data_dir: &'a Path,
 }
 
 /// Keys from the first to the last, both included, that were read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Stretch {
+struct ReadableRange {
     first: Vec<u8>,
     last: Vec<u8>,
 }
@@ -107,39 +107,39 @@ struct Gap {
 
 /// Where a walk goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
-    Ahead,
-    Back,
+enum ScanDirection {
+    Forward,
+    Backward,
 }
 
 /// What is to be found of a family.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
-    stretches: Vec<Stretch>,
+pub(crate) struct ProbeResult {
+    readable: Vec<ReadableRange>,
     gaps: Vec<Gap>,
     errors: BTreeSet<String>,
 }
 
-impl<'a> Rebuild<'a> {
-    pub(crate) fn new(database: &'a Database, data: &'a Path) -> Self {
-        Self { database, data }
+impl<'a> Rebuilder<'a> {
+    pub(crate) fn new(database: &'a Database, data_dir: &'a Path) -> Self {
+        Self { database, data_dir }
     }
 
     /// Finishes what an earlier open began, and rebuilds what was noted as damaged. `unreadable` are those that no
     /// shard could start with.
-    pub(crate) fn run(&self, unreadable: &[FamilyName]) -> Result<(), RebuildError> {
-        let meta = Meta::new(self.database);
-        let mut damaged = parse_names(meta.record(meta::DAMAGED)?.as_deref().unwrap_or_default());
-        damaged.extend(unreadable);
+    pub(crate) fn run(&self, unreadable: &[CfName]) -> Result<(), RebuildError> {
+        let meta = MetaStore::new(self.database);
+        let mut corrupt = parse_names(meta.record(meta::CORRUPT_FAMILIES)?.as_deref().unwrap_or_default());
+        corrupt.extend(unreadable);
         // Who the node is is nothing that could be half there.
-        damaged.remove(&FamilyName::Meta);
-        for name in self.staged()? {
-            damaged.remove(&name);
+        corrupt.remove(&CfName::Meta);
+        for name in self.staged_families()? {
+            corrupt.remove(&name);
             let report = self.read_report(name)?;
             self.swap(name)?;
             self.finish(name, report)?;
         }
-        for name in damaged {
+        for name in corrupt {
             if self.database.family(name).is_none() {
                 continue;
             }
@@ -153,20 +153,20 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Families whose staged copy is complete. What else a crash has left is removed.
-    fn staged(&self) -> Result<Vec<FamilyName>, RebuildError> {
-        let place = self.data.join(REBUILD);
-        let entries = match fs::read_dir(&place) {
+    fn staged_families(&self) -> Result<Vec<CfName>, RebuildError> {
+        let dir = self.data_dir.join(REBUILD_DIR);
+        let entries = match fs::read_dir(&dir) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(source) => return Err(RebuildError::Io { path: place, source }),
+            Err(source) => return Err(RebuildError::Io { path: dir, source }),
         };
         let mut names = Vec::new();
         for entry in entries {
-            let entry = entry.map_err(|source| RebuildError::Io { path: place.clone(), source })?;
+            let entry = entry.map_err(|source| RebuildError::Io { path: dir.clone(), source })?;
             let path = entry.path();
-            match entry.file_name().to_str().and_then(FamilyName::parse) {
+            match entry.file_name().to_str().and_then(CfName::parse) {
                 // Version 0.1 removed a copy file by file under its name: without a report it is what was left of one.
-                Some(name) if path.join(REPORT).exists() => names.push(name),
+                Some(name) if path.join(REPORT_FILE).exists() => names.push(name),
                 _ if path.is_dir() => fs::remove_dir_all(&path).map_err(|source| RebuildError::Io { path, source })?,
                 _ => {}
             }
@@ -176,162 +176,162 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Steps 1 to 3.
-    pub(crate) fn stage(&self, name: FamilyName) -> Result<Rebuilt, RebuildError> {
-        self.stage_found(name, self.find(name)?)
+    pub(crate) fn stage(&self, name: CfName) -> Result<RebuildReport, RebuildError> {
+        self.stage_probed(name, self.find_readable(name)?)
     }
 
     /// Steps 2 and 3. What can no longer be read when it is copied is looked for again: else everything after it would
     /// be left out.
-    pub(crate) fn stage_found(&self, name: FamilyName, mut found: Found) -> Result<Rebuilt, RebuildError> {
-        let part = self.part(name);
-        let at = |path: &Path| {
+    pub(crate) fn stage_probed(&self, name: CfName, mut probed: ProbeResult) -> Result<RebuildReport, RebuildError> {
+        let partial_dir = self.partial_dir(name);
+        let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| RebuildError::Io { path, source }
         };
         let mut attempt = 1;
         let kept = loop {
-            if part.exists() {
-                fs::remove_dir_all(&part).map_err(at(&part))?;
+            if partial_dir.exists() {
+                fs::remove_dir_all(&partial_dir).map_err(io_error(&partial_dir))?;
             }
-            fs::create_dir_all(&part).map_err(at(&part))?;
-            let gaps = found.gaps.len();
-            let kept = self.write(name, &part, &mut found)?;
-            if found.gaps.len() == gaps || attempt == ATTEMPTS_MAX {
+            fs::create_dir_all(&partial_dir).map_err(io_error(&partial_dir))?;
+            let gaps = probed.gaps.len();
+            let kept = self.write_sst_files(name, &partial_dir, &mut probed)?;
+            if probed.gaps.len() == gaps || attempt == ATTEMPTS_MAX {
                 break kept;
             }
             attempt += 1;
-            let again = self.find(name)?;
-            found.stretches = again.stretches;
-            found.errors.extend(again.errors);
+            let again = self.find_readable(name)?;
+            probed.readable = again.readable;
+            probed.errors.extend(again.errors);
             // If all can be read this time, the gap stays: such a disk is not asked for a clock (see the head).
             if !again.gaps.is_empty() {
-                found.gaps = again.gaps;
+                probed.gaps = again.gaps;
             }
         };
-        self.set_aside(name, &found.errors)?;
-        let gaps = u64::try_from(found.gaps.len()).unwrap_or(u64::MAX);
-        let report = part.join(REPORT);
-        fs::write(&report, format!("{kept} {gaps}")).map_err(at(&report))?;
-        sync(&report).and_then(|()| sync(&part)).map_err(at(&part))?;
-        let whole = self.data.join(REBUILD).join(name.to_string());
-        fs::rename(&part, &whole).map_err(at(&whole))?;
-        let place = self.data.join(REBUILD);
-        sync(&place).and_then(|()| sync(self.data)).map_err(at(&place))?;
-        Ok(Rebuilt { partition: partition_of(name), kept, gaps })
+        self.quarantine(name, &probed.errors)?;
+        let gaps = u64::try_from(probed.gaps.len()).unwrap_or(u64::MAX);
+        let report = partial_dir.join(REPORT_FILE);
+        fs::write(&report, format!("{kept} {gaps}")).map_err(io_error(&report))?;
+        sync(&report).and_then(|()| sync(&partial_dir)).map_err(io_error(&partial_dir))?;
+        let staged_dir = self.data_dir.join(REBUILD_DIR).join(name.to_string());
+        fs::rename(&partial_dir, &staged_dir).map_err(io_error(&staged_dir))?;
+        let dir = self.data_dir.join(REBUILD_DIR);
+        sync(&dir).and_then(|()| sync(self.data_dir)).map_err(io_error(&dir))?;
+        Ok(RebuildReport { partition: partition_of(name), kept, gaps })
     }
 
-    fn read_report(&self, name: FamilyName) -> Result<Rebuilt, RebuildError> {
-        let path = self.data.join(REBUILD).join(name.to_string()).join(REPORT);
+    fn read_report(&self, name: CfName) -> Result<RebuildReport, RebuildError> {
+        let path = self.data_dir.join(REBUILD_DIR).join(name.to_string()).join(REPORT_FILE);
         let text = fs::read_to_string(&path).map_err(|source| RebuildError::Io { path: path.clone(), source })?;
-        let mut numbers = text.split(' ').map(str::parse::<u64>);
-        let (Some(Ok(kept)), Some(Ok(gaps))) = (numbers.next(), numbers.next()) else {
+        let mut fields = text.split(' ').map(str::parse::<u64>);
+        let (Some(Ok(kept)), Some(Ok(gaps))) = (fields.next(), fields.next()) else {
             let source = io::Error::new(io::ErrorKind::InvalidData, "not the report of a rebuild");
             return Err(RebuildError::Io { path, source });
         };
-        Ok(Rebuilt { partition: partition_of(name), kept, gaps })
+        Ok(RebuildReport { partition: partition_of(name), kept, gaps })
     }
 
     /// Step 1: the stretches of keys that can be read.
-    pub(crate) fn find(&self, name: FamilyName) -> Result<Found, RebuildError> {
-        let mut found = Found::default();
+    pub(crate) fn find_readable(&self, name: CfName) -> Result<ProbeResult, RebuildError> {
+        let mut probed = ProbeResult::default();
         // All but the format record, which is written anew.
-        let all = Gap { from: vec![1], to: END.to_vec() };
+        let all = Gap { from: vec![1], to: KEY_MAX.to_vec() };
         let mut gaps = VecDeque::from([all]);
         let mut probes = 0;
         while let Some(gap) = gaps.pop_front() {
             probes += 1;
-            let Some(rest) = self.probe(name, gap, &mut found)? else { continue };
-            match rest.halves().filter(|_| probes < PROBES_MAX) {
+            let Some(rest) = self.probe(name, gap, &mut probed)? else { continue };
+            match rest.bisect().filter(|_| probes < PROBES_MAX) {
                 Some(halves) => gaps.extend(halves),
-                None => found.gaps.push(rest),
+                None => probed.gaps.push(rest),
             }
         }
-        found.stretches.sort_by(|a, b| a.first.cmp(&b.first));
-        found.gaps.sort_by(|a, b| a.from.cmp(&b.from));
+        probed.readable.sort_by(|a, b| a.first.cmp(&b.first));
+        probed.gaps.sort_by(|a, b| a.from.cmp(&b.from));
         // Halves that were given up meet where nothing was ever found.
-        found.gaps.dedup_by(|next, gap| {
-            let meet = gap.to == next.from;
-            if meet {
+        probed.gaps.dedup_by(|next, gap| {
+            let adjacent = gap.to == next.from;
+            if adjacent {
                 gap.to.clone_from(&next.to);
             }
-            meet
+            adjacent
         });
-        Ok(found)
+        Ok(probed)
     }
 
     /// Walks into a gap from both ends; what is left of it, unless nothing is.
-    fn probe(&self, name: FamilyName, gap: Gap, found: &mut Found) -> Result<Option<Gap>, RebuildError> {
+    fn probe(&self, name: CfName, gap: Gap, probed: &mut ProbeResult) -> Result<Option<Gap>, RebuildError> {
         let Gap { mut from, mut to } = gap;
-        let mut rows = self.rows(name, &from, &to)?;
-        rows.seek(&from);
-        let ahead = walk(&mut rows, Way::Ahead).map(|(first, last)| Stretch { first, last });
-        let status = rows.status();
-        if let Some(stretch) = ahead {
-            from.clone_from(&stretch.last);
+        let mut iter = self.iter_range(name, &from, &to)?;
+        iter.seek(&from);
+        let forward = walk(&mut iter, ScanDirection::Forward).map(|(first, last)| ReadableRange { first, last });
+        let status = iter.status();
+        if let Some(range) = forward {
+            from.clone_from(&range.last);
             from.push(0);
-            found.stretches.push(stretch);
+            probed.readable.push(range);
         }
         let Err(error) = status else { return Ok(None) };
-        found.errors.insert(error.into_string());
-        let mut rows = self.rows(name, &from, &to)?;
-        rows.seek_to_last();
-        let back = walk(&mut rows, Way::Back).map(|(last, first)| Stretch { first, last });
-        let status = rows.status();
-        if let Some(stretch) = back {
-            to.clone_from(&stretch.first);
-            found.stretches.push(stretch);
+        probed.errors.insert(error.into_string());
+        let mut iter = self.iter_range(name, &from, &to)?;
+        iter.seek_to_last();
+        let backward = walk(&mut iter, ScanDirection::Backward).map(|(last, first)| ReadableRange { first, last });
+        let status = iter.status();
+        if let Some(range) = backward {
+            to.clone_from(&range.first);
+            probed.readable.push(range);
         }
         let Err(error) = status else { return Ok(None) };
-        found.errors.insert(error.into_string());
+        probed.errors.insert(error.into_string());
         Ok(Some(Gap { from, to }))
     }
 
-    fn rows(&self, name: FamilyName, from: &[u8], to: &[u8]) -> Result<DBRawIterator<'_>, RebuildError> {
-        let gone = || RebuildError::RocksDb(format!("column family {name} is gone"));
-        let handle = self.database.handle(name).ok_or_else(gone)?;
+    fn iter_range(&self, name: CfName, from: &[u8], to: &[u8]) -> Result<DBRawIterator<'_>, RebuildError> {
+        let missing_cf = || RebuildError::RocksDb(format!("column family {name} is gone"));
+        let handle = self.database.cf_handle(name).ok_or_else(missing_cf)?;
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         options.set_iterate_lower_bound(from);
         options.set_iterate_upper_bound(to);
-        Ok(self.database.rows(&handle, options))
+        Ok(self.database.iter_total_order(&handle, options))
     }
 
     /// Step 2: the stretches in order, as table files. How many items they have.
-    fn write(&self, name: FamilyName, part: &Path, found: &mut Found) -> Result<u64, RebuildError> {
+    fn write_sst_files(&self, name: CfName, partial_dir: &Path, probed: &mut ProbeResult) -> Result<u64, RebuildError> {
         let mut kept = 0;
         let mut files = 0_u32;
-        let begin = |files: u32| -> Result<SstFileWriter<'_>, RebuildError> {
+        let new_writer = |files: u32| -> Result<SstFileWriter<'_>, RebuildError> {
             let writer = SstFileWriter::create(self.database.family_options(name));
-            writer.open(part.join(format!("{files:06}.sst")))?;
+            writer.open(partial_dir.join(format!("{files:06}.sst")))?;
             Ok(writer)
         };
-        let mut writer = begin(files)?;
+        let mut writer = new_writer(files)?;
         // Before every other key; the old one may have been in a damaged block.
         writer.put(FORMAT_KEY, FORMAT.to_be_bytes())?;
-        let limit = end_of(name, &found.gaps);
-        for stretch in &found.stretches {
-            let mut end = stretch.last.clone();
+        let limit = copy_limit(name, &probed.gaps);
+        for range in &probed.readable {
+            let mut end = range.last.clone();
             end.push(0);
             let end = end.min(limit.clone());
-            if stretch.first >= end {
+            if range.first >= end {
                 break;
             }
-            let mut rows = self.rows(name, &stretch.first, &end)?;
-            rows.seek(&stretch.first);
-            while let Some((key, value)) = rows.item() {
+            let mut iter = self.iter_range(name, &range.first, &end)?;
+            iter.seek(&range.first);
+            while let Some((key, value)) = iter.item() {
                 if writer.file_size() > STAGED_FILE_BYTES {
                     writer.finish()?;
                     files += 1;
-                    writer = begin(files)?;
+                    writer = new_writer(files)?;
                 }
                 writer.put(key, value)?;
                 kept += u64::from(is_counted(name, key));
-                rows.next();
+                iter.next();
             }
-            if let Err(error) = rows.status() {
+            if let Err(error) = iter.status() {
                 // It could be read a moment ago: the disk goes on failing.
-                found.errors.insert(error.into_string());
-                found.gaps.push(Gap { from: stretch.first.clone(), to: end.clone() });
+                probed.errors.insert(error.into_string());
+                probed.gaps.push(Gap { from: range.first.clone(), to: end.clone() });
             }
         }
         writer.finish()?;
@@ -339,7 +339,7 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Step 3: links the files that the errors name; all of the family's when they name none.
-    fn set_aside(&self, name: FamilyName, errors: &BTreeSet<String>) -> Result<(), RebuildError> {
+    fn quarantine(&self, name: CfName, errors: &BTreeSet<String>) -> Result<(), RebuildError> {
         if errors.is_empty() {
             return Ok(());
         }
@@ -354,15 +354,15 @@ impl<'a> Rebuild<'a> {
             .collect();
         let named: Vec<&String> =
             files.iter().filter(|file| errors.iter().any(|e| e.contains(file.as_str()))).collect();
-        let aside = if named.is_empty() { files.iter().collect() } else { named };
-        let place = self.data.join(QUARANTINE).join(&text);
-        let at = |path: &Path| {
+        let quarantined = if named.is_empty() { files.iter().collect() } else { named };
+        let dir = self.data_dir.join(QUARANTINE_DIR).join(&text);
+        let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| RebuildError::Io { path, source }
         };
-        fs::create_dir_all(&place).map_err(at(&place))?;
-        for file in aside {
-            let link = place.join(file);
+        fs::create_dir_all(&dir).map_err(io_error(&dir))?;
+        for file in quarantined {
+            let link = dir.join(file);
             match fs::hard_link(self.database.db().path().join(file), &link) {
                 Ok(()) => {}
                 // An attempt before this one has set it aside already; or the damage is that the file is gone.
@@ -370,23 +370,23 @@ impl<'a> Rebuild<'a> {
                 Err(source) => return Err(RebuildError::Io { path: link, source }),
             }
         }
-        let reasons = place.join(REASONS);
+        let reasons = dir.join(REASONS_FILE);
         let lines: String = errors.iter().flat_map(|error| [error.as_str(), "\n"]).collect();
-        fs::write(&reasons, lines).map_err(at(&reasons))
+        fs::write(&reasons, lines).map_err(io_error(&reasons))
     }
 
     /// Step 4. May be repeated.
-    pub(crate) fn swap(&self, name: FamilyName) -> Result<(), RebuildError> {
+    pub(crate) fn swap(&self, name: CfName) -> Result<(), RebuildError> {
         let (db, text) = (self.database.db(), name.to_string());
-        let place = self.data.join(REBUILD).join(&text);
-        let entries = fs::read_dir(&place).map_err(|source| RebuildError::Io { path: place.clone(), source })?;
+        let dir = self.data_dir.join(REBUILD_DIR).join(&text);
+        let entries = fs::read_dir(&dir).map_err(|source| RebuildError::Io { path: dir.clone(), source })?;
         let mut files: Vec<PathBuf> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();
         files.retain(|file| file.extension().is_some_and(|extension| extension == "sst"));
         files.sort();
         if db.cf_handle(&text).is_some() {
             db.drop_cf(&text)?;
         }
-        self.database.add(name)?;
+        self.database.add_family(name)?;
         let handle = db.cf_handle(&text).ok_or_else(|| RebuildError::RocksDb(format!("{text} was not created")))?;
         let mut options = IngestExternalFileOptions::default();
         // Copies: the staged files are what a repetition starts from.
@@ -396,51 +396,51 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Steps 5 and 6.
-    fn finish(&self, name: FamilyName, report: Rebuilt) -> Result<(), RebuildError> {
-        self.record(name, report)?;
-        let part = self.retire(name)?;
-        fs::remove_dir_all(&part).map_err(|source| RebuildError::Io { path: part, source })
+    fn finish(&self, name: CfName, report: RebuildReport) -> Result<(), RebuildError> {
+        self.record_report(name, report)?;
+        let partial_dir = self.retire_staged(name)?;
+        fs::remove_dir_all(&partial_dir).map_err(|source| RebuildError::Io { path: partial_dir, source })
     }
 
     /// Step 5: says on the disk that it is done. May be repeated.
-    pub(crate) fn record(&self, name: FamilyName, report: Rebuilt) -> Result<(), RebuildError> {
-        let meta = Meta::new(self.database);
-        let mut damaged = parse_names(meta.record(meta::DAMAGED)?.as_deref().unwrap_or_default());
-        damaged.remove(&name);
+    pub(crate) fn record_report(&self, name: CfName, report: RebuildReport) -> Result<(), RebuildError> {
+        let meta = MetaStore::new(self.database);
+        let mut corrupt = parse_names(meta.record(meta::CORRUPT_FAMILIES)?.as_deref().unwrap_or_default());
+        corrupt.remove(&name);
         let mut rebuilt = meta.record(meta::REBUILT)?.map(|record| record.to_vec()).unwrap_or_default();
         let line = format!("{name} {} {}\n", report.kept, report.gaps);
         if !rebuilt.ends_with(line.as_bytes()) {
             rebuilt.extend_from_slice(line.as_bytes());
         }
-        meta.apply(&[(meta::DAMAGED, Some(encode_names(&damaged))), (meta::REBUILT, Some(rebuilt))])?;
+        meta.apply(&[(meta::CORRUPT_FAMILIES, Some(encode_names(&corrupt))), (meta::REBUILT, Some(rebuilt))])?;
         Ok(())
     }
 
     /// The end of a staged copy, at once and for good: after a power loss, too, it must not come back and replace what
     /// was written since. Where it is to be removed from.
-    pub(crate) fn retire(&self, name: FamilyName) -> Result<PathBuf, RebuildError> {
-        let (place, part) = (self.data.join(REBUILD), self.part(name));
-        let renamed = fs::rename(place.join(name.to_string()), &part).and_then(|()| sync(&place));
-        renamed.map_err(|source| RebuildError::Io { path: place, source })?;
-        Ok(part)
+    pub(crate) fn retire_staged(&self, name: CfName) -> Result<PathBuf, RebuildError> {
+        let (dir, partial_dir) = (self.data_dir.join(REBUILD_DIR), self.partial_dir(name));
+        let renamed = fs::rename(dir.join(name.to_string()), &partial_dir).and_then(|()| sync(&dir));
+        renamed.map_err(|source| RebuildError::Io { path: dir, source })?;
+        Ok(partial_dir)
     }
 
     /// Where a copy is that is not complete, or not needed any more.
-    fn part(&self, name: FamilyName) -> PathBuf {
-        self.data.join(REBUILD).join(format!("{name}.part"))
+    fn partial_dir(&self, name: CfName) -> PathBuf {
+        self.data_dir.join(REBUILD_DIR).join(format!("{name}.part"))
     }
 }
 
 /// Goes on from a valid position until there is none; the first and the last key passed.
-fn walk(rows: &mut DBRawIterator<'_>, way: Way) -> Option<(Vec<u8>, Vec<u8>)> {
-    let first = rows.key()?.to_vec();
+fn walk(iter: &mut DBRawIterator<'_>, direction: ScanDirection) -> Option<(Vec<u8>, Vec<u8>)> {
+    let first = iter.key()?.to_vec();
     let mut last = first.clone();
-    while let Some(key) = rows.key() {
+    while let Some(key) = iter.key() {
         last.clear();
         last.extend_from_slice(key);
-        match way {
-            Way::Ahead => rows.next(),
-            Way::Back => rows.prev(),
+        match direction {
+            ScanDirection::Forward => iter.next(),
+            ScanDirection::Backward => iter.prev(),
         }
     }
     Some((first, last))
@@ -449,12 +449,12 @@ fn walk(rows: &mut DBRawIterator<'_>, way: Way) -> Option<(Vec<u8>, Vec<u8>)> {
 impl Gap {
     /// Two gaps that meet in the middle: in the middle of the numbers that the 16 bytes after the common beginning are.
     /// `None` when nothing lies between the ends.
-    fn halves(&self) -> Option<[Self; 2]> {
+    fn bisect(&self) -> Option<[Self; 2]> {
         let common = self.from.iter().zip(&self.to).take_while(|(a, b)| a == b).count();
         let number = |key: &[u8]| {
             let mut bytes = [0; 16];
-            for (byte, found) in bytes.iter_mut().zip(key.iter().skip(common)) {
-                *byte = *found;
+            for (byte, key_byte) in bytes.iter_mut().zip(key.iter().skip(common)) {
+                *byte = *key_byte;
             }
             u128::from_be_bytes(bytes)
         };
@@ -468,44 +468,44 @@ impl Gap {
 }
 
 /// The end of the keys that are taken over of a family with gaps.
-fn end_of(name: FamilyName, gaps: &[Gap]) -> Vec<u8> {
+fn copy_limit(name: CfName, gaps: &[Gap]) -> Vec<u8> {
     match name {
         // Items only: see the head of this file.
-        FamilyName::Partition(_) if !gaps.is_empty() => vec![KeyKind::Item as u8 + 1],
-        FamilyName::Partition(_) | FamilyName::Hints | FamilyName::Meta => END.to_vec(),
+        CfName::Partition(_) if !gaps.is_empty() => vec![KeyKind::Item as u8 + 1],
+        CfName::Partition(_) | CfName::Hints | CfName::Meta => KEY_MAX.to_vec(),
     }
 }
 
 /// Whether a key is one of those that people count.
-fn is_counted(name: FamilyName, key: &[u8]) -> bool {
-    let counted = if name == FamilyName::Hints { KeyKind::Hint } else { KeyKind::Item };
+fn is_counted(name: CfName, key: &[u8]) -> bool {
+    let counted = if name == CfName::Hints { KeyKind::Hint } else { KeyKind::Item };
     key.first() == Some(&(counted as u8))
 }
 
-fn partition_of(name: FamilyName) -> Option<PartitionId> {
+fn partition_of(name: CfName) -> Option<PartitionId> {
     match name {
-        FamilyName::Partition(partition) => Some(partition),
-        FamilyName::Hints | FamilyName::Meta => None,
+        CfName::Partition(partition) => Some(partition),
+        CfName::Hints | CfName::Meta => None,
     }
 }
 
 /// The names in a record, one a line. A line that is none belongs to another version and is left out.
-pub(crate) fn parse_names(record: &[u8]) -> BTreeSet<FamilyName> {
-    String::from_utf8_lossy(record).lines().filter_map(FamilyName::parse).collect()
+pub(crate) fn parse_names(record: &[u8]) -> BTreeSet<CfName> {
+    String::from_utf8_lossy(record).lines().filter_map(CfName::parse).collect()
 }
 
 /// The record of some names.
-pub(crate) fn encode_names(names: &BTreeSet<FamilyName>) -> Vec<u8> {
+pub(crate) fn encode_names(names: &BTreeSet<CfName>) -> Vec<u8> {
     names.iter().flat_map(|name| [name.to_string(), "\n".to_owned()]).collect::<String>().into_bytes()
 }
 
 /// The reports in the record of rebuilt families.
-pub(crate) fn parse_reports(record: &[u8]) -> Vec<Rebuilt> {
+pub(crate) fn parse_reports(record: &[u8]) -> Vec<RebuildReport> {
     let report = |line: &str| {
-        let mut words = line.split(' ');
-        let name = FamilyName::parse(words.next()?)?;
-        let (kept, gaps) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-        Some(Rebuilt { partition: partition_of(name), kept, gaps })
+        let mut fields = line.split(' ');
+        let name = CfName::parse(fields.next()?)?;
+        let (kept, gaps) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        Some(RebuildReport { partition: partition_of(name), kept, gaps })
     };
     String::from_utf8_lossy(record).lines().filter_map(report).collect()
 }
@@ -515,15 +515,15 @@ fn sync(path: &Path) -> io::Result<()> {
 }
 
 /// No key of ours begins with so many FF.
-const END: [u8; 17] = [0xff; 17];
+const KEY_MAX: [u8; 17] = [0xff; 17];
 /// Staged copies, in the data directory.
-const REBUILD: &str = "rebuild";
+const REBUILD_DIR: &str = "rebuild";
 /// Damaged files, in the data directory. For the operator, who may remove them.
-const QUARANTINE: &str = "quarantine";
+const QUARANTINE_DIR: &str = "quarantine";
 /// In a staged copy: how many items, how many gaps.
-const REPORT: &str = "report";
+const REPORT_FILE: &str = "report";
 /// In a quarantine: what RocksDB said.
-const REASONS: &str = "reasons.txt";
+const REASONS_FILE: &str = "reasons.txt";
 /// Probes of one family. A damaged block of 8 KiB takes about thirty; a whole file that is lost is found out to be so
 /// to a four-thousandth of its range.
 const PROBES_MAX: u32 = 4096;
@@ -539,7 +539,7 @@ mod tests {
     #[test]
     fn halves_of_a_gap_meet_and_end() {
         let gap = |from: &[u8], to: &[u8]| Gap { from: from.to_vec(), to: to.to_vec() };
-        let [low, high] = gap(&[1], &[2]).halves().unwrap();
+        let [low, high] = gap(&[1], &[2]).bisect().unwrap();
         assert_eq!((low.from, high.to), (vec![1], vec![2]));
         assert_eq!(low.to, high.from);
         assert_eq!(low.to.get(..2).unwrap(), [1, 128]);
@@ -547,13 +547,13 @@ mod tests {
         let (mut from, mut to) = (vec![7; 40], vec![7; 40]);
         from.push(1);
         to.push(3);
-        let [low, _] = gap(&from, &to).halves().unwrap();
+        let [low, _] = gap(&from, &to).bisect().unwrap();
         assert_eq!(low.to.get(..41).unwrap(), [&[7; 40][..], &[2]].concat());
         // Nothing fits between a key and the next one, and halving ends.
-        assert_eq!(gap(&[5], &[5, 0]).halves(), None);
+        assert_eq!(gap(&[5], &[5, 0]).bisect(), None);
         let mut rest = gap(&[1], &[2]);
         let mut steps = 0;
-        while let Some([low, _]) = rest.halves() {
+        while let Some([low, _]) = rest.bisect() {
             rest = low;
             steps += 1;
             assert!(steps < 1000, "halving does not end");
@@ -562,11 +562,11 @@ mod tests {
 
     #[test]
     fn records_of_names_and_reports_are_read_back() {
-        let names = BTreeSet::from([FamilyName::Hints, FamilyName::Partition(PartitionId::new(7))]);
+        let names = BTreeSet::from([CfName::Hints, CfName::Partition(PartitionId::new(7))]);
         assert_eq!(parse_names(&encode_names(&names)), names);
-        assert_eq!(parse_names(b"p0007\nwhat is this\n"), BTreeSet::from([FamilyName::Partition(PartitionId::new(7))]));
-        let seven = Rebuilt { partition: Some(PartitionId::new(7)), kept: 12, gaps: 1 };
-        let hints = Rebuilt { partition: None, kept: 0, gaps: 0 };
+        assert_eq!(parse_names(b"p0007\nwhat is this\n"), BTreeSet::from([CfName::Partition(PartitionId::new(7))]));
+        let seven = RebuildReport { partition: Some(PartitionId::new(7)), kept: 12, gaps: 1 };
+        let hints = RebuildReport { partition: None, kept: 0, gaps: 0 };
         assert_eq!(parse_reports(b"p0007 12 1\nhints 0 0\nnonsense\n"), [seven, hints]);
     }
 }

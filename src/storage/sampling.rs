@@ -11,44 +11,44 @@ use rocksdb::properties::{
     NUM_RUNNING_FLUSHES,
 };
 
-use crate::column_family::FamilyName;
+use crate::column_family::CfName;
 use crate::database::Database;
-use crate::{DiskNumbers, StorageNumbers};
+use crate::{DiskStats, StorageStats};
 
 /// Asks the database. Not for a shard's thread.
-pub(crate) fn sample(database: &Database) -> StorageNumbers {
+pub(crate) fn sample(database: &Database) -> StorageStats {
     let db = database.db();
-    let whole = |name| db.property_int_value(name).ok().flatten().unwrap_or_default();
-    let (log_files, log_bytes) = log_sizes(database);
-    let mut numbers = StorageNumbers {
-        compactions: whole(NUM_RUNNING_COMPACTIONS),
-        flushes: whole(NUM_RUNNING_FLUSHES),
-        writes_stopped: whole(IS_WRITE_STOPPED) > 0,
-        background_errors: whole(BACKGROUND_ERRORS),
+    let db_property = |name| db.property_int_value(name).ok().flatten().unwrap_or_default();
+    let (log_files, log_bytes) = wal_sizes(database);
+    let mut stats = StorageStats {
+        compactions: db_property(NUM_RUNNING_COMPACTIONS),
+        flushes: db_property(NUM_RUNNING_FLUSHES),
+        writes_stopped: db_property(IS_WRITE_STOPPED) > 0,
+        background_errors: db_property(BACKGROUND_ERRORS),
         log_files: log_files as u64,
         log_bytes,
-        disk: disk_of(db.path()),
-        ..StorageNumbers::default()
+        disk: disk_stats(db.path()),
+        ..StorageStats::default()
     };
     for family in database.families() {
         let name = family.name();
-        let Some(handle) = database.handle(name) else { continue };
-        let of = |property| db.property_int_value_cf(&handle, property).ok().flatten().unwrap_or_default();
-        let (tables, memtables) = (of(LIVE_SST_FILES_SIZE), of(CUR_SIZE_ALL_MEM_TABLES));
-        numbers.table_bytes += tables;
-        numbers.memtable_bytes += memtables;
-        numbers.compaction_pending_bytes += of(ESTIMATE_PENDING_COMPACTION_BYTES);
+        let Some(handle) = database.cf_handle(name) else { continue };
+        let cf_property = |property| db.property_int_value_cf(&handle, property).ok().flatten().unwrap_or_default();
+        let (tables, memtables) = (cf_property(LIVE_SST_FILES_SIZE), cf_property(CUR_SIZE_ALL_MEM_TABLES));
+        stats.table_bytes += tables;
+        stats.memtable_bytes += memtables;
+        stats.compaction_pending_bytes += cf_property(ESTIMATE_PENDING_COMPACTION_BYTES);
         let (delays, stops) = stalls(database, &handle);
-        numbers.write_delays += delays;
-        numbers.write_stops += stops;
-        if let FamilyName::Partition(partition) = name {
-            numbers.partitions.push((partition, tables + memtables));
+        stats.write_delays += delays;
+        stats.write_stops += stops;
+        if let CfName::Partition(partition) = name {
+            stats.partitions.push((partition, tables + memtables));
         }
         // One cache for all of them: any family tells.
-        numbers.cache_bytes = of(BLOCK_CACHE_USAGE);
-        numbers.cache_capacity_bytes = of(BLOCK_CACHE_CAPACITY);
+        stats.cache_bytes = cf_property(BLOCK_CACHE_USAGE);
+        stats.cache_capacity_bytes = cf_property(BLOCK_CACHE_CAPACITY);
     }
-    numbers
+    stats
 }
 
 /// How often a family's writes were slowed down, and stopped, since the database was opened.
@@ -67,27 +67,27 @@ fn parse_stalls(text: &str) -> (u64, u64) {
 }
 
 /// Log files on the disk, live or about to go.
-pub(crate) fn log_files(database: &Database) -> usize {
-    log_entries(database).count()
+pub(crate) fn wal_file_count(database: &Database) -> usize {
+    wal_entries(database).count()
 }
 
 /// Log files, and their bytes.
-fn log_sizes(database: &Database) -> (usize, u64) {
+fn wal_sizes(database: &Database) -> (usize, u64) {
     let bytes = |entry: DirEntry| entry.metadata().map_or(0, |metadata| metadata.len());
-    log_entries(database).map(bytes).fold((0, 0), |(count, sum), bytes| (count + 1, sum + bytes))
+    wal_entries(database).map(bytes).fold((0, 0), |(count, sum), bytes| (count + 1, sum + bytes))
 }
 
-fn log_entries(database: &Database) -> impl Iterator<Item = DirEntry> {
+fn wal_entries(database: &Database) -> impl Iterator<Item = DirEntry> {
     let is_log = |entry: &DirEntry| entry.file_name().as_encoded_bytes().ends_with(b".log");
     fs::read_dir(database.db().path()).into_iter().flatten().filter_map(Result::ok).filter(is_log)
 }
 
 /// The file system that a directory is on.
-fn disk_of(path: &Path) -> Option<DiskNumbers> {
+fn disk_stats(path: &Path) -> Option<DiskStats> {
     let found = rustix::fs::statvfs(path).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
     // What is kept for the superuser is not free for a service.
-    Some(DiskNumbers { free_bytes: bytes(found.f_bavail), size_bytes: bytes(found.f_blocks) })
+    Some(DiskStats { free_bytes: bytes(found.f_bavail), size_bytes: bytes(found.f_blocks) })
 }
 
 /// Stalls of one column family; the crate has no name for it.

@@ -11,20 +11,20 @@
 //! scan for longer than a step.
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{Listed, item_hash};
+use quorate_protocol::merkle::{ListedItem, item_hash};
 use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError, ScanPage, ScanRange};
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::version::{first_expiry, is_reapable};
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 use rocksdb::{DBRawIterator, ReadOptions};
 
-use crate::column_family::FamilyName;
+use crate::column_family::CfName;
 use crate::database::Database;
 use crate::flusher;
 
 /// A scan that is under way.
 #[derive(Debug)]
-pub(crate) struct Scan {
+pub(crate) struct KeyScan {
     partition: PartitionId,
     /// Table and its end mark; empty for all tables.
     table: Vec<u8>,
@@ -35,58 +35,58 @@ pub(crate) struct Scan {
 
 /// What came of a step.
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum ScanStep {
     /// A page for the caller.
     Page(ScanPage),
     /// Nothing found yet; another step is to be taken from where this one stopped.
-    Again(Scan),
+    Continue(KeyScan),
 }
 
-impl Scan {
+impl KeyScan {
     pub(crate) fn new(partition: PartitionId, range: &ScanRange) -> Self {
         let mut table = range.table.to_vec();
         if !table.is_empty() {
             table.push(0);
         }
-        let cursor = range.after.as_ref().map_or_else(|| vec![KeyKind::Item as u8], |key| after(key.as_bytes()));
+        let cursor = range.after.as_ref().map_or_else(|| vec![KeyKind::Item as u8], |key| successor(key.as_bytes()));
         Self { partition, table, limit: range.limit.clamp(1, PAGE_KEYS_MAX), cursor }
     }
 
     /// Takes a step. Touches the disk.
-    pub(crate) fn step(mut self, database: &Database) -> Result<Step, ReadError> {
+    pub(crate) fn step(mut self, database: &Database) -> Result<ScanStep, ReadError> {
         let mut options = ReadOptions::default();
         // Pages of a scan would push what is read often out of the cache.
         options.fill_cache(false);
         options.set_iterate_upper_bound([KeyKind::Item as u8 + 1]);
-        let mut rows = listing(database, self.partition, options)?;
-        rows.seek(&self.cursor);
+        let mut iter = iter_partition(database, self.partition, options)?;
+        iter.seek(&self.cursor);
         let mut keys = Vec::new();
         let mut skipped = 0;
-        while let Some(key) = rows.key() {
+        while let Some(key) = iter.key() {
             if keys.len() == self.limit || skipped == SKIPPED_MAX {
                 break;
             }
-            if self.wants(key) {
+            if self.matches_table(key) {
                 keys.push(Bytes::copy_from_slice(key));
                 skipped = 0;
             } else {
                 skipped += 1;
             }
-            rows.next();
+            iter.next();
         }
         // An iterator that meets a broken block becomes invalid, just as at the end.
-        rows.status().map_err(|error| database.unreadable(FamilyName::Partition(self.partition), error))?;
-        match rows.key() {
+        iter.status().map_err(|error| database.read_error(CfName::Partition(self.partition), error))?;
+        match iter.key() {
             Some(next) if keys.is_empty() => {
                 self.cursor = next.to_vec();
-                Ok(Step::Again(self))
+                Ok(ScanStep::Continue(self))
             }
-            next => Ok(Step::Page(ScanPage { keys, more: next.is_some() })),
+            next => Ok(ScanStep::Page(ScanPage { keys, more: next.is_some() })),
         }
     }
 
     /// Whether an item key belongs to the table.
-    fn wants(&self, key: &[u8]) -> bool {
+    fn matches_table(&self, key: &[u8]) -> bool {
         key.get(TABLE_OFFSET..).is_some_and(|rest| rest.starts_with(&self.table))
     }
 }
@@ -94,53 +94,57 @@ impl Scan {
 /// Keys and values whose key begins with `kind`, in key order, all of them.
 pub(crate) fn rows_of_kind(
     database: &Database,
-    name: FamilyName,
+    name: CfName,
     handle: &impl rocksdb::AsColumnFamilyRef,
     kind: KeyKind,
 ) -> Result<Vec<(Bytes, Bytes)>, ReadError> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options.set_iterate_upper_bound([kind as u8 + 1]);
-    let mut rows = database.rows(handle, options);
-    rows.seek([kind as u8]);
+    let mut iter = database.iter_total_order(handle, options);
+    iter.seek([kind as u8]);
     let mut out = Vec::new();
-    while let Some((key, value)) = rows.item() {
+    while let Some((key, value)) = iter.item() {
         out.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        rows.next();
+        iter.next();
     }
-    rows.status().map_err(|error| database.unreadable(name, error))?;
+    iter.status().map_err(|error| database.read_error(name, error))?;
     Ok(out)
 }
 
 /// A partition's rows in key order, for a page. They are sorted anew for each page as far as they are in memtables (see
 /// `tuning`), so that one with many is flushed, for the pages after this one.
-fn listing(database: &Database, partition: PartitionId, options: ReadOptions) -> Result<DBRawIterator<'_>, ReadError> {
-    let family = database.family(FamilyName::Partition(partition)).ok_or_else(|| missing(partition))?;
-    let handle = database.handle(family.name()).ok_or_else(|| missing(partition))?;
-    let entries = database.number(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE);
+fn iter_partition(
+    database: &Database,
+    partition: PartitionId,
+    options: ReadOptions,
+) -> Result<DBRawIterator<'_>, ReadError> {
+    let family = database.family(CfName::Partition(partition)).ok_or_else(|| missing_partition(partition))?;
+    let handle = database.cf_handle(family.name()).ok_or_else(|| missing_partition(partition))?;
+    let entries = database.int_property(family.name(), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     // An exchange lists leaf by leaf: what is cheap once is sorted hundreds of times.
-    let is_dear =
-        entries > LISTED_ENTRIES_MAX || entries > LISTED_ENTRIES_FREE && family.note_sorted(entries) > SORTED_MAX;
+    let is_expensive = entries > SCAN_MEMTABLE_ENTRIES_MAX
+        || entries > SCAN_MEMTABLE_ENTRIES_CHEAP && family.add_sorted_entries(entries) > SORTED_ENTRIES_MAX;
     // While one waits to be written, a listing that goes on would add a small one every few pages.
-    if is_dear && database.number(family.name(), NUM_IMMUTABLE_MEM_TABLE) == 0 {
+    if is_expensive && database.int_property(family.name(), NUM_IMMUTABLE_MEM_TABLE) == 0 {
         flusher::flush(database, &family, false);
     }
-    Ok(database.rows(&handle, options))
+    Ok(database.iter_total_order(&handle, options))
 }
 
 /// A page of items with the hashes of what is stored. Touches the disk.
-pub(crate) fn page_of_items(database: &Database, range: &ItemRange) -> Result<ItemPage, ReadError> {
+pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<ItemPage, ReadError> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     match &range.until {
         Some(until) => options.set_iterate_upper_bound(until.to_vec()),
         None => options.set_iterate_upper_bound([KeyKind::Item as u8 + 1]),
     }
-    let mut rows = listing(database, range.partition, options)?;
-    rows.seek(range.from.as_ref().max(range.after.as_ref()));
+    let mut iter = iter_partition(database, range.partition, options)?;
+    iter.seek(range.from.as_ref().max(range.after.as_ref()));
     let mut page = ItemPage::default();
     let mut bytes = 0;
-    while let Some((key, record)) = rows.item() {
+    while let Some((key, record)) = iter.item() {
         let is_full = range.record_bytes > 0 && bytes > 0 && bytes + record.len() > range.record_bytes;
         if page.items.len() == range.limit || bytes > ITEM_PAGE_BYTES || is_full {
             page.more = true;
@@ -151,38 +155,38 @@ pub(crate) fn page_of_items(database: &Database, range: &ItemRange) -> Result<It
             if range.record_bytes > 0 {
                 page.records.push(Bytes::copy_from_slice(record));
             }
-            page.items.push(Listed {
+            page.items.push(ListedItem {
                 key: Bytes::copy_from_slice(key),
                 hash: item_hash(key, record),
                 reapable: is_reapable(record),
                 expires_at: first_expiry(record),
             });
         }
-        rows.next();
+        iter.next();
     }
     // An iterator that meets a broken block becomes invalid, just as at the end.
-    let name = FamilyName::Partition(range.partition);
-    rows.status().map_err(|error| database.unreadable(name, error))?;
+    let name = CfName::Partition(range.partition);
+    iter.status().map_err(|error| database.read_error(name, error))?;
     Ok(page)
 }
 
 /// What a memtable has at most when it is listed and stays: some 2,000 records, each with its part of the change log
 /// and of the clock. Their size does not matter, for it is pointers that are sorted.
-pub(crate) const LISTED_ENTRIES_MAX: u64 = 4000;
+pub(crate) const SCAN_MEMTABLE_ENTRIES_MAX: u64 = 4000;
 /// Up to here it costs less to sort them than to go through the memtable's buckets, which no flush spares.
-const LISTED_ENTRIES_FREE: u64 = 100;
+const SCAN_MEMTABLE_ENTRIES_CHEAP: u64 = 100;
 /// Entries that listings sort in all before their memtable is flushed.
-pub(crate) const SORTED_MAX: u64 = 3 * LISTED_ENTRIES_MAX;
+pub(crate) const SORTED_ENTRIES_MAX: u64 = 3 * SCAN_MEMTABLE_ENTRIES_MAX;
 /// Bytes of records that one page of items reads, about: a few milliseconds of a disk.
 const ITEM_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// What a read of a partition without a column family says.
-pub(crate) fn missing(partition: PartitionId) -> ReadError {
+pub(crate) fn missing_partition(partition: PartitionId) -> ReadError {
     ReadError(format!("partition {partition} has no column family on this node"))
 }
 
 /// The first possible key after `key`.
-fn after(key: &[u8]) -> Vec<u8> {
+fn successor(key: &[u8]) -> Vec<u8> {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);

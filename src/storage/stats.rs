@@ -13,18 +13,18 @@ use quorate_protocol::types::{Histogram, PartitionId, Seconds};
 
 /// The newest sample, and what is counted as it happens. It outlives the database that is opened anew for partitions.
 #[derive(Debug, Default)]
-pub struct Published {
-    sample: Mutex<StorageNumbers>,
+pub struct SharedStats {
+    sample: Mutex<StorageStats>,
     fsyncs: Mutex<Histogram<Seconds>>,
-    damaged: AtomicU64,
+    corrupt_families: AtomicU64,
 }
 
-impl Published {
+impl SharedStats {
     /// The disk, as it was last sampled.
     #[must_use]
-    pub fn numbers(&self) -> StorageNumbers {
+    pub fn snapshot(&self) -> StorageStats {
         let sample = self.sample().clone();
-        StorageNumbers { fsync_times: *self.fsyncs(), damaged: self.damaged.load(Ordering::Relaxed), ..sample }
+        StorageStats { fsync_times: *self.fsyncs(), corrupt: self.corrupt_families.load(Ordering::Relaxed), ..sample }
     }
 
     /// Bytes of all partitions.
@@ -34,26 +34,26 @@ impl Published {
     }
 
     /// An fsync took so long.
-    pub(crate) fn fsynced(&self, time: Duration) {
+    pub(crate) fn record_fsync(&self, time: Duration) {
         self.fsyncs().record_time(time);
     }
 
     /// So many column families have a damaged block.
-    pub(crate) fn damaged(&self, families: usize) {
-        self.damaged.store(families as u64, Ordering::Relaxed);
+    pub(crate) fn set_corrupt_families(&self, families: usize) {
+        self.corrupt_families.store(families as u64, Ordering::Relaxed);
     }
 
     /// Takes a new sample.
-    pub(crate) fn sampled(&self, mut numbers: StorageNumbers) {
+    pub(crate) fn set_sample(&self, mut stats: StorageStats) {
         let mut sample = self.sample();
         // A counter never goes back, also when RocksDB was opened anew and counts from zero again.
-        numbers.write_delays = numbers.write_delays.max(sample.write_delays);
-        numbers.write_stops = numbers.write_stops.max(sample.write_stops);
-        numbers.background_errors = numbers.background_errors.max(sample.background_errors);
-        *sample = numbers;
+        stats.write_delays = stats.write_delays.max(sample.write_delays);
+        stats.write_stops = stats.write_stops.max(sample.write_stops);
+        stats.background_errors = stats.background_errors.max(sample.background_errors);
+        *sample = stats;
     }
 
-    fn sample(&self) -> MutexGuard<'_, StorageNumbers> {
+    fn sample(&self) -> MutexGuard<'_, StorageStats> {
         self.sample.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -65,7 +65,7 @@ impl Published {
 /// The disk, as a background thread has sampled it. Nothing of it is read when somebody scrapes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
-pub struct StorageNumbers {
+pub struct StorageStats {
     /// Bytes of each partition: its table files, and what of it is in memory only.
     pub partitions: Vec<(PartitionId, u64)>,
     pub table_bytes: u64,
@@ -82,15 +82,15 @@ pub struct StorageNumbers {
     pub log_files: u64,
     pub log_bytes: u64,
     pub fsync_times: Histogram<Seconds>,
-    pub damaged: u64,
+    pub corrupt: u64,
     /// Bytes of the file system that the data directory is on, once they are known.
-    pub disk: Option<DiskNumbers>,
+    pub disk: Option<DiskStats>,
 }
 
 /// A file system.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
-pub struct DiskNumbers {
+pub struct DiskStats {
     /// Bytes that this process may still write.
     pub free_bytes: u64,
     pub size_bytes: u64,
@@ -99,7 +99,7 @@ pub struct DiskNumbers {
 /// The items that a shard keeps in memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
-pub struct ItemCacheNumbers {
+pub struct ItemCacheStats {
     pub bytes: u64,
     pub capacity_bytes: u64,
     pub hits: u64,

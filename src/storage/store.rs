@@ -11,24 +11,24 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_protocol::replica::holding_key;
+use quorate_protocol::replica::replica_config_key;
 use quorate_protocol::types::{ClusterId, DiskId, NodeId, PartitionId};
 use rocksdb::{WriteBatch, WriteOptions};
 
-use crate::boot::{Boot, BootError, Claim, Traces};
+use crate::boot::{BootError, BootInfo, BootParams, BootState};
 use crate::callbacks::ShardCallbacks;
-use crate::column_family::FamilyName;
-use crate::database::{Database, Failed, SyncFn, sync_log};
-use crate::dir_identity::place_of;
+use crate::column_family::CfName;
+use crate::database::{Database, DiskFailure, SyncFn, sync_wal};
+use crate::dir_identity::dir_identity;
 use crate::directory::DataDirectory;
 use crate::flusher::Flusher;
-use crate::meta::{Meta, MetaError, MetaKeeper};
+use crate::meta::{MetaError, MetaStore, MetaWriter};
 use crate::open::{OpenError, open_database};
 use crate::options::StoreOptions;
 use crate::read_pool::ReadPool;
-use crate::rebuild::{Rebuilt, parse_reports};
-use crate::shard::ShardSeat;
-use crate::stats::Published;
+use crate::rebuild::{RebuildReport, parse_reports};
+use crate::shard::ShardHandle;
+use crate::stats::SharedStats;
 use crate::syncer::Syncer;
 use crate::tuning::Tuning;
 use crate::{boot, flusher, meta};
@@ -38,8 +38,8 @@ use crate::{boot, flusher, meta};
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
 pub enum CloseError {
     /// Shards still hold it, and could write after the clean marker. Programmer's fault.
-    #[error("{seats} shards still have {} open; end them before closing it", path.display())]
-    ShardsRunning { path: PathBuf, seats: usize },
+    #[error("{shards} shards still have {} open; end them before closing it", path.display())]
+    ShardsRunning { path: PathBuf, shards: usize },
     /// The disk failed, now or earlier.
     #[error("{} is not closed cleanly: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
@@ -59,16 +59,16 @@ pub struct Store {
     /// This process counted its boot.
     booted: bool,
     /// What the next boot is to find of it, and does not yet.
-    traces: Option<Traces>,
+    boot_state: Option<BootState>,
     /// Shared with each seat, to count them.
-    seats: Arc<()>,
+    handle_token: Arc<()>,
     directory: DataDirectory,
 }
 
 impl Store {
     /// Opens a data directory with everything that is in it, and creates it when it is missing.
     pub fn open(options: StoreOptions) -> Result<Self, OpenError> {
-        Self::open_with(options, Arc::new(sync_log))
+        Self::open_with(options, Arc::new(sync_wal))
     }
 
     /// Opens with another way to sync the log.
@@ -85,15 +85,15 @@ impl Store {
         options: StoreOptions,
         partitions: &[PartitionId],
         sync: SyncFn,
-        published: Arc<Published>,
+        stats: Arc<SharedStats>,
     ) -> Result<Self, OpenError> {
         let tuning = Tuning::new(&options);
-        let database = open_database(&directory.database(), &tuning, partitions, sync, published)?;
+        let database = open_database(&directory.database_path(), &tuning, partitions, sync, stats)?;
         let database = Arc::new(database);
-        let no_thread = |source| OpenError::Thread { path: options.path.clone(), source };
-        let pool = ReadPool::spawn(&database, options.read_threads).map_err(no_thread)?;
-        let syncer = Syncer::spawn(Arc::clone(&database), options.durability, options.interval).map_err(no_thread)?;
-        let flusher = Flusher::spawn(Arc::clone(&database)).map_err(no_thread)?;
+        let spawn_error = |source| OpenError::Thread { path: options.path.clone(), source };
+        let pool = ReadPool::spawn(&database, options.read_threads).map_err(spawn_error)?;
+        let syncer = Syncer::spawn(Arc::clone(&database), options.durability, options.interval).map_err(spawn_error)?;
+        let flusher = Flusher::spawn(Arc::clone(&database)).map_err(spawn_error)?;
         Ok(Self {
             pool,
             syncer,
@@ -102,8 +102,8 @@ impl Store {
             options,
             found_clean: false,
             booted: false,
-            traces: None,
-            seats: Arc::default(),
+            boot_state: None,
+            handle_token: Arc::default(),
             directory,
         })
     }
@@ -127,30 +127,34 @@ impl Store {
         if partitions.iter().all(|partition| present.binary_search(partition).is_ok()) {
             return Ok(self);
         }
-        if let Some(seats) = self.seats() {
-            return Err(OpenError::ShardsRunning { path: self.options.path, seats });
+        if let Some(shards) = self.running_shards() {
+            return Err(OpenError::ShardsRunning { path: self.options.path, shards });
         }
-        let Self { pool, syncer, flusher, database, options, found_clean, booted, traces, directory, .. } = self;
-        let (sync, published) = (database.sync_fn(), Arc::clone(database.published()));
+        let Self { pool, syncer, flusher, database, options, found_clean, booted, boot_state, directory, .. } = self;
+        let (sync, stats) = (database.sync_fn(), Arc::clone(database.stats()));
         // The threads end here, and with the last share of it the database is closed.
         drop((pool, syncer, flusher, database));
-        let reopened = Self::start(directory, options, partitions, sync, published)?;
-        Ok(Self { found_clean, booted, traces, ..reopened })
+        let reopened = Self::start(directory, options, partitions, sync, stats)?;
+        Ok(Self { found_clean, booted, boot_state, ..reopened })
     }
 
     /// Writes down who owns partitions, before any shard goes by it: of a cluster that is founded, or whose store is of
     /// a version that knew one layout only. All of it is on the disk when this returns.
-    pub fn put_holdings(&self, holdings: impl IntoIterator<Item = (PartitionId, Vec<u8>)>) -> Result<(), MetaError> {
-        let failed = |Failed(message): Failed| MetaError::Failed { record: "who owns the partitions", message };
-        let gone = || failed(Failed("the column family of hints is gone".to_owned()));
-        let handle = self.database.handle(FamilyName::Hints).ok_or_else(gone)?;
+    pub fn put_replica_configs(
+        &self,
+        configs: impl IntoIterator<Item = (PartitionId, Vec<u8>)>,
+    ) -> Result<(), MetaError> {
+        let failed =
+            |DiskFailure(message): DiskFailure| MetaError::Failed { record: "who owns the partitions", message };
+        let missing_cf = || failed(DiskFailure("the column family of hints is gone".to_owned()));
+        let handle = self.database.cf_handle(CfName::Hints).ok_or_else(missing_cf)?;
         let mut batch = WriteBatch::default();
-        for (partition, record) in holdings {
-            batch.put_cf(&handle, holding_key(partition), record);
+        for (partition, record) in configs {
+            batch.put_cf(&handle, replica_config_key(partition), record);
         }
         self.database.write(batch, &WriteOptions::default()).map_err(failed)?;
-        if let Some(family) = self.database.family(FamilyName::Hints) {
-            family.mark_written(self.database.tick());
+        if let Some(family) = self.database.family(CfName::Hints) {
+            family.mark_dirty(self.database.tick());
         }
         self.database.sync().map(|_| ()).map_err(failed)
     }
@@ -158,93 +162,93 @@ impl Store {
     /// The column families that were rebuilt because they were damaged, by this open or by earlier ones, and of which
     /// nobody has taken note. A partition with gaps lacks acknowledged writes, and has lost its clock: its answers
     /// do not count toward R until exchanges have completed it (rule 4).
-    pub fn rebuilt(&self) -> Result<Vec<Rebuilt>, MetaError> {
+    pub fn rebuild_reports(&self) -> Result<Vec<RebuildReport>, MetaError> {
         Ok(self.meta().record(meta::REBUILT)?.map(|record| parse_reports(&record)).unwrap_or_default())
     }
 
     /// Forgets them: whoever has to know does, on the disk.
-    pub fn forget_rebuilt(&self) -> Result<(), MetaError> {
+    pub fn clear_rebuild_reports(&self) -> Result<(), MetaError> {
         self.meta().apply(&[(meta::REBUILT, None)])
     }
 
     /// How many column families have a damaged block, as far as reads have met one. They are rebuilt at the next open.
     #[must_use]
-    pub fn damaged(&self) -> usize {
-        self.database.damaged().len()
+    pub fn corrupt_family_count(&self) -> usize {
+        self.database.corrupt_families().len()
     }
 
     /// What operators are told. It goes on saying it when partitions are created.
     #[must_use]
-    pub fn published(&self) -> Arc<Published> {
-        Arc::clone(self.database.published())
+    pub fn stats(&self) -> Arc<SharedStats> {
+        Arc::clone(self.database.stats())
     }
 
     /// The node's own records.
     #[must_use]
-    pub fn meta(&self) -> Meta<'_> {
-        Meta::new(&self.database)
+    pub fn meta(&self) -> MetaStore<'_> {
+        MetaStore::new(&self.database)
     }
 
     /// The same, for a thread that may wait for the disk in this one's place.
     #[must_use]
-    pub fn keeper(&self) -> MetaKeeper {
-        MetaKeeper::new(Arc::clone(&self.database))
+    pub fn meta_writer(&self) -> MetaWriter {
+        MetaWriter::new(Arc::clone(&self.database))
     }
 
     /// Takes the directory for `node` of `cluster`, under the name `fresh_disk` if it has none, and counts the boot.
     ///
     /// # Panics
     /// When this store was booted before.
-    pub fn begin_boot(&mut self, node: NodeId, cluster: ClusterId, fresh_disk: DiskId) -> Result<Boot, BootError> {
+    pub fn start_boot(&mut self, node: NodeId, cluster: ClusterId, fresh_disk: DiskId) -> Result<BootInfo, BootError> {
         assert!(!self.booted, "a store is booted once");
         let path = self.directory.path();
-        let place = place_of(&self.directory).map_err(|error| self.out_of_reach(&error))?;
+        let identity = dir_identity(&self.directory).map_err(|error| self.directory_error(&error))?;
         let (clean, durability) = (self.found_clean, self.options.durability);
         let unsynced = self.directory.is_unsynced();
-        let claim = Claim { node, cluster, fresh_disk, clean, unsynced, durability, place };
-        let (boot, traces) = boot::begin(&self.database, path, claim)?;
-        (self.booted, self.traces) = (true, Some(traces));
+        let params = BootParams { node, cluster, fresh_disk, clean, unsynced, durability, dir_identity: identity };
+        let (boot, boot_state) = boot::start(&self.database, path, params)?;
+        (self.booted, self.boot_state) = (true, Some(boot_state));
         Ok(boot)
     }
 
     /// What the boot before may have cost is noted: from here on this one is the boot before. Until then a sudden end
     /// lets the next process find what this one has found. Due before anything is acknowledged.
-    pub fn settle_boot(&mut self) -> Result<(), BootError> {
+    pub fn finish_boot(&mut self) -> Result<(), BootError> {
         let path = self.directory.path();
-        if let Some(traces) = self.traces.take() {
-            traces.leave(&self.database, path)?;
+        if let Some(boot_state) = self.boot_state.take() {
+            boot_state.persist(&self.database, path)?;
         }
         match self.directory.is_unsynced() {
-            true => self.directory.forget_unsynced().map_err(|error| self.out_of_reach(&error)),
+            true => self.directory.clear_unsynced().map_err(|error| self.directory_error(&error)),
             false => Ok(()),
         }
     }
 
-    fn out_of_reach(&self, error: &std::io::Error) -> BootError {
+    fn directory_error(&self, error: &std::io::Error) -> BootError {
         BootError::Directory { path: self.directory.path().to_owned(), message: error.to_string() }
     }
 
     /// How much was written so far: a number that rises with every record.
     #[must_use]
-    pub fn written(&self) -> u64 {
+    pub fn latest_sequence(&self) -> u64 {
         self.database.db().latest_sequence_number()
     }
 
     /// A share of the store for one shard, to be sent to its thread.
     #[must_use]
-    pub fn shard_seat(&self, callbacks: ShardCallbacks) -> ShardSeat {
-        let token = Arc::clone(&self.seats);
+    pub fn shard_handle(&self, callbacks: ShardCallbacks) -> ShardHandle {
+        let token = Arc::clone(&self.handle_token);
         let items = self.options.item_cache_bytes;
-        let helpers = (Arc::clone(self.pool.queue()), self.flusher.errands());
-        ShardSeat::new(Arc::clone(&self.database), helpers, callbacks, items, token)
+        let helpers = (Arc::clone(self.pool.queue()), self.flusher.task_sender());
+        ShardHandle::new(Arc::clone(&self.database), helpers, callbacks, items, token)
     }
 
     /// Closes the store: everything that was committed is on the disk, the next boot is a clean one and has no log to
     /// read. Every shard must have ended.
     pub fn close(mut self) -> Result<(), CloseError> {
         let path = self.options.path.clone();
-        if let Some(seats) = self.seats() {
-            return Err(CloseError::ShardsRunning { path, seats });
+        if let Some(shards) = self.running_shards() {
+            return Err(CloseError::ShardsRunning { path, shards });
         }
         self.pool.stop();
         self.flusher.stop();
@@ -256,7 +260,7 @@ impl Store {
             marked.map_err(|source| CloseError::Meta { path, source })?;
         } else {
             let synced = self.database.sync();
-            let failed = |failed: Failed| MetaError::Failed { record: meta::CLEAN, message: failed.0 };
+            let failed = |failed: DiskFailure| MetaError::Failed { record: meta::CLEAN, message: failed.0 };
             synced.map_err(|error| CloseError::Meta { path, source: failed(error) })?;
         }
         // After the marker: the data is safe in the log already, and this only spares the next boot from reading it.
@@ -265,9 +269,9 @@ impl Store {
     }
 
     /// How many shards hold the database; `None` when none does.
-    fn seats(&self) -> Option<usize> {
-        let seats = Arc::strong_count(&self.seats) - 1;
-        (seats > 0).then_some(seats)
+    fn running_shards(&self) -> Option<usize> {
+        let shards = Arc::strong_count(&self.handle_token) - 1;
+        (shards > 0).then_some(shards)
     }
 
     /// Whether the last close was clean, and forgets it.

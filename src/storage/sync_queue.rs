@@ -9,15 +9,15 @@ use crate::callbacks::ShardCallbacks;
 
 /// Where shards leave what they want, and failures are reported.
 #[derive(Debug, Default)]
-pub(crate) struct Board {
-    state: Mutex<State>,
+pub(crate) struct SyncQueue {
+    state: Mutex<SyncState>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SyncState {
     /// The highest sequence that a shard asked for.
-    asked: u64,
+    requested: u64,
     /// Everything up to here is durable.
     synced: u64,
     /// The syncer waits, so a request has to wake it.
@@ -29,15 +29,15 @@ struct State {
 
 /// What the syncer does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Duty {
+pub(crate) enum SyncAction {
     Sync,
     Fail,
     Stop,
 }
 
-impl Board {
+impl SyncQueue {
     /// A shard that is told what becomes durable, for as long as it lives.
-    pub(crate) fn enrol(&self, callbacks: &Arc<ShardCallbacks>) {
+    pub(crate) fn register(&self, callbacks: &Arc<ShardCallbacks>) {
         let mut state = self.lock();
         state.shards.retain(|shard| shard.strong_count() > 0);
         state.shards.push(Arc::downgrade(callbacks));
@@ -46,10 +46,10 @@ impl Board {
     /// Asks for everything up to `sequence` to become durable.
     pub(crate) fn request(&self, sequence: u64) {
         let mut state = self.lock();
-        if sequence <= state.asked {
+        if sequence <= state.requested {
             return;
         }
-        state.asked = sequence;
+        state.requested = sequence;
         // Waking is a system call; a syncer at work looks again before it waits.
         if state.waiting {
             self.changed.notify_one();
@@ -63,7 +63,7 @@ impl Board {
     }
 
     /// Everything up to `sequence` is on the disk.
-    pub(crate) fn note_synced(&self, sequence: u64) {
+    pub(crate) fn set_synced(&self, sequence: u64) {
         self.lock().synced = sequence;
     }
 
@@ -73,25 +73,30 @@ impl Board {
         self.changed.notify_one();
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SyncState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until something is to be done. `committed` tells the number of the last commit.
-    pub(crate) fn next(&self, committed: impl Fn() -> u64, durability: Durability, interval: Duration) -> Duty {
+    pub(crate) fn wait_for_action(
+        &self,
+        committed: impl Fn() -> u64,
+        durability: Durability,
+        interval: Duration,
+    ) -> SyncAction {
         let mut state = self.lock();
         let deadline = Instant::now() + interval;
         loop {
             if state.failed {
-                return Duty::Fail;
+                return SyncAction::Fail;
             }
             if state.stopping {
-                return Duty::Stop;
+                return SyncAction::Stop;
             }
             let now = Instant::now();
             let wait = match durability {
-                Durability::Sync | Durability::Os if state.asked > state.synced => return Duty::Sync,
-                Durability::Interval if now >= deadline && committed() > state.synced => return Duty::Sync,
+                Durability::Sync | Durability::Os if state.requested > state.synced => return SyncAction::Sync,
+                Durability::Interval if now >= deadline && committed() > state.synced => return SyncAction::Sync,
                 Durability::Interval if now >= deadline => interval,
                 Durability::Interval => deadline - now,
                 // Woken when there is something; the bound is for nothing in particular.

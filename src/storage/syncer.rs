@@ -21,7 +21,7 @@ use std::time::Duration;
 use quorate_protocol::types::Durability;
 
 use crate::database::Database;
-use crate::sync_queue::Duty;
+use crate::sync_queue::SyncAction;
 
 /// The syncer's thread.
 #[derive(Debug)]
@@ -36,16 +36,16 @@ impl Syncer {
         durability: Durability,
         interval: Duration,
     ) -> Result<Self, std::io::Error> {
-        let theirs = Arc::clone(&database);
+        let thread_database = Arc::clone(&database);
         let interval = interval.max(INTERVAL_MIN);
-        let run = move || run(&theirs, durability, interval);
+        let run = move || run(&thread_database, durability, interval);
         let thread = thread::Builder::new().name("fsync".to_owned()).spawn(run)?;
         Ok(Self { database, thread: Some(thread) })
     }
 
     /// Ends the thread, after the fsync that is under way.
     pub(crate) fn stop(&mut self) {
-        self.database.board().stop();
+        self.database.sync_queue().stop();
         if let Some(thread) = self.thread.take() {
             thread.join().expect("the syncer does not panic");
         }
@@ -59,15 +59,15 @@ impl Drop for Syncer {
 }
 
 fn run(database: &Database, durability: Durability, interval: Duration) {
-    let board = database.board();
+    let sync_queue = database.sync_queue();
     loop {
-        match board.next(|| database.committed(), durability, interval) {
-            Duty::Stop => return,
-            Duty::Fail => break,
-            Duty::Sync => match database.sync() {
+        match sync_queue.wait_for_action(|| database.committed(), durability, interval) {
+            SyncAction::Stop => return,
+            SyncAction::Fail => break,
+            SyncAction::Sync => match database.sync() {
                 Ok(covered) => {
-                    board.note_synced(covered);
-                    for shard in board.shards() {
+                    sync_queue.set_synced(covered);
+                    for shard in sync_queue.shards() {
                         (shard.durable)(covered);
                     }
                 }
@@ -75,9 +75,9 @@ fn run(database: &Database, durability: Durability, interval: Duration) {
             },
         }
     }
-    let message = database.check().err().map(|failed| failed.0).unwrap_or_default();
+    let message = database.check_failure().err().map(|failed| failed.0).unwrap_or_default();
     tracing::error!(%message, "the disk failed; this node commits nothing more");
-    for shard in board.shards() {
+    for shard in sync_queue.shards() {
         (shard.failed)(&message);
     }
 }

@@ -14,21 +14,21 @@ use rocksdb::{
     WriteBufferManager,
 };
 
-use crate::column_family::FamilyName;
+use crate::column_family::CfName;
 use crate::options::StoreOptions;
 
 /// Settings of the column families of one database.
-pub(crate) struct FamilyOptions {
+pub(crate) struct CfOptions {
     partitions: Options,
     others: Options,
 }
 
-impl FamilyOptions {
+impl CfOptions {
     /// Those of one column family.
-    pub(crate) fn of(&self, name: FamilyName) -> &Options {
+    pub(crate) fn get(&self, name: CfName) -> &Options {
         match name {
-            FamilyName::Partition(_) => &self.partitions,
-            FamilyName::Meta | FamilyName::Hints => &self.others,
+            CfName::Partition(_) => &self.partitions,
+            CfName::Meta | CfName::Hints => &self.others,
         }
     }
 }
@@ -54,19 +54,19 @@ impl Tuning {
     }
 
     /// Settings of the database as a whole.
-    pub(crate) fn database(&self) -> Options {
+    pub(crate) fn db_options(&self) -> Options {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_write_buffer_manager(&self.buffers);
-        self.set_log(&mut options);
+        self.set_wal(&mut options);
         set_threads(&mut options);
         set_files(&mut options, self.table_files_max);
         options
     }
 
     /// The write-ahead log.
-    fn set_log(&self, options: &mut Options) {
+    fn set_wal(&self, options: &mut Options) {
         // Twice the unflushed bytes: the log holds flushed column families' writes too, until the oldest is flushed.
         options.set_max_total_wal_size(u64::try_from(self.write_buffer_bytes).unwrap_or(u64::MAX).saturating_mul(2));
         // After an unclean stop: everything up to the first damaged record. Anything after it could lack a write
@@ -80,14 +80,14 @@ impl Tuning {
     }
 
     /// Settings of the column families.
-    pub(crate) fn families(&self) -> FamilyOptions {
-        let others = self.family(Options::default());
-        let mut partitions = self.family(hashed(self.memtable_bytes()));
+    pub(crate) fn cf_options(&self) -> CfOptions {
+        let others = self.base_cf_options(Options::default());
+        let mut partitions = self.base_cf_options(hash_memtable_options(self.memtable_bytes()));
         // With RocksDB's four, 64 MiB of new objects rewrite the whole last level. Eight full memtables are the 128 MiB
         // at which level 0 is merged for its size anyway, and far from the 20 files that slow writes down. A lookup
         // pays with the filters of four more files.
         partitions.set_level_zero_file_num_compaction_trigger(8);
-        FamilyOptions { partitions, others }
+        CfOptions { partitions, others }
     }
 
     /// A cap; the shared budget flushes most memtables long before it.
@@ -96,7 +96,7 @@ impl Tuning {
     }
 
     /// Settings of every column family.
-    fn family(&self, mut options: Options) -> Options {
+    fn base_cf_options(&self, mut options: Options) -> Options {
         options.set_write_buffer_size(self.memtable_bytes());
         // One being written, three being flushed: with RocksDB's two, one slow flush stalls the writer.
         options.set_max_write_buffer_number(i32::from(MEMTABLES_MAX));
@@ -109,12 +109,12 @@ impl Tuning {
         // Small files open and move quickly; there are as many column families as partitions.
         options.set_target_file_size_base(32 * MIB);
         options.set_max_bytes_for_level_base(128 * MIB);
-        options.set_block_based_table_factory(&self.table());
+        options.set_block_based_table_factory(&self.table_options());
         options
     }
 
     /// Settings of table files.
-    fn table(&self) -> BlockBasedOptions {
+    fn table_options(&self) -> BlockBasedOptions {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         table.set_block_size(8 * 1024);
@@ -137,9 +137,9 @@ impl Tuning {
 /// processor has when 64 memtables share it: two thirds of the time of a commit. A bucket is one or two such places,
 /// and one that grows (a key with many sort keys) becomes a skip list by itself. The price is paid by who wants keys in
 /// order: an iterator copies and sorts the memtable first. So a listing has a large memtable flushed (`scan`), and all
-/// iterators come through [`crate::database::Database::rows`]: one that does not ask for the total order would see one
+/// iterators come through [`crate::database::Database::iter_total_order`]: one that does not ask for the total order would see one
 /// bucket only, in silence.
-fn hashed(memtable_bytes: usize) -> Options {
+fn hash_memtable_options(memtable_bytes: usize) -> Options {
     // As text, for only so it can be told not to make a histogram of its buckets and write that to the text log, for
     // every iterator: a quarter of all CPU while owners were made equal after a cut.
     let buckets = memtable_bytes / BUCKET_PER_BYTES;
@@ -158,7 +158,7 @@ fn kind_and_hash(key: &[u8]) -> &[u8] {
 fn set_threads(options: &mut Options) {
     // One flush and one compaction at a time: the shards need the cores.
     options.set_max_background_jobs(2);
-    // Hashed memtables have one writer at a time, and commits take turns (`database`). Pipelined and unordered writes
+    // Hashed memtables have one writer at a time, and commits take turns (`db_options`). Pipelined and unordered writes
     // are for dozens of writers; they stay off.
     options.set_allow_concurrent_memtable_write(false);
     options.set_enable_pipelined_write(false);
@@ -169,11 +169,11 @@ fn set_files(options: &mut Options, table_files_max: Option<usize>) {
     // With them, a compaction that meets a damaged block stops the writes of all column families, until the process
     // ends and again after each start (error_handler.cc: kCompaction, kCorruption, paranoid -> kUnrecoverableError).
     // Without them it fails alone, its inputs stay, and blocks are verified all the same wherever they are read; a
-    // damaged one is never copied. What else they do is done elsewhere: the log is replayed with them (`database`), and
+    // damaged one is never copied. What else they do is done elsewhere: the log is replayed with them (`db_options`), and
     // a failed write of the log ends the node by our own record of it, before anything is written behind it.
     options.set_paranoid_checks(false);
     // -1 is all of them, for good. Running out of descriptors is an I/O error, and one of those ends a node.
-    options.set_max_open_files(table_files_max.map_or(-1, |most| i32::try_from(most).unwrap_or(i32::MAX)));
+    options.set_max_open_files(table_files_max.map_or(-1, |limit| i32::try_from(limit).unwrap_or(i32::MAX)));
     // Opening reads every table file's properties otherwise, for a hint to compaction.
     options.set_skip_stats_update_on_db_open(true);
     // RocksDB's own text log: for a post mortem, within 16 MiB.

@@ -11,15 +11,15 @@ use tokio::sync::Notify;
 
 /// A gate, open at first. Clones are the same gate.
 #[derive(Debug, Clone, Default)]
-pub struct Gate(Arc<State>);
+pub struct ReadGate(Arc<GateState>);
 
 #[derive(Debug, Default)]
-struct State {
-    shut: AtomicBool,
+struct GateState {
+    closed: AtomicBool,
     opened: Notify,
 }
 
-impl Gate {
+impl ReadGate {
     /// An open gate.
     #[must_use]
     pub fn new() -> Self {
@@ -27,13 +27,13 @@ impl Gate {
     }
 
     /// Readers stand still from their next batch on.
-    pub fn shut(&self) {
-        self.0.shut.store(true, Ordering::Release);
+    pub fn close(&self) {
+        self.0.closed.store(true, Ordering::Release);
     }
 
     /// Readers go on.
     pub fn open(&self) {
-        if self.0.shut.swap(false, Ordering::AcqRel) {
+        if self.0.closed.swap(false, Ordering::AcqRel) {
             self.0.opened.notify_waiters();
         }
     }
@@ -41,11 +41,11 @@ impl Gate {
     /// Whether readers may read.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        !self.0.shut.load(Ordering::Acquire)
+        !self.0.closed.load(Ordering::Acquire)
     }
 
     /// Returns when the gate is open.
-    pub async fn passed(&self) {
+    pub async fn wait_open(&self) {
         while !self.is_open() {
             let opened = self.0.opened.notified();
             // `notified` counts from here, so an opening between these two lines is not missed.

@@ -11,63 +11,63 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 /// The parts that are not finished.
-pub(crate) struct Bundle<F> {
-    parts: Vec<Part<F>>,
+pub(crate) struct FutureSet<F> {
+    entries: Vec<FutureEntry<F>>,
     /// The task that polls the bundle, once it has.
     task: Option<Waker>,
 }
 
-struct Part<F> {
+struct FutureEntry<F> {
     future: Pin<Box<F>>,
-    bell: Arc<Bell>,
+    wake_flag: Arc<WakeFlag>,
     waker: Waker,
 }
 
 /// A part's waker.
-struct Bell {
-    rung: AtomicBool,
+struct WakeFlag {
+    woken: AtomicBool,
     task: Waker,
 }
 
-impl Wake for Bell {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if !self.rung.swap(true, Ordering::AcqRel) {
+        if !self.woken.swap(true, Ordering::AcqRel) {
             self.task.wake_by_ref();
         }
     }
 }
 
-impl<F: Future> Bundle<F> {
+impl<F: Future> FutureSet<F> {
     pub(crate) const fn new() -> Self {
-        Self { parts: Vec::new(), task: None }
+        Self { entries: Vec::new(), task: None }
     }
 
     /// Adds a part; it is polled for the first time when the bundle is polled next.
-    pub(crate) fn add(&mut self, future: F) {
+    pub(crate) fn push(&mut self, future: F) {
         let task = self.task.clone().unwrap_or_else(|| Waker::noop().clone());
-        self.parts.push(Part::new(Box::pin(future), task));
+        self.entries.push(FutureEntry::new(Box::pin(future), task));
     }
 
     /// What the next part to finish returns. An empty bundle never finishes.
     pub(crate) async fn next(&mut self) -> F::Output {
-        poll_fn(|context| self.poll_next(context)).await
+        poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<F::Output> {
-        self.follow(context.waker());
-        for index in 0..self.parts.len() {
-            let Some(part) = self.parts.get_mut(index) else { break };
-            if !part.bell.rung.swap(false, Ordering::AcqRel) {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<F::Output> {
+        self.register_waker(cx.waker());
+        for index in 0..self.entries.len() {
+            let Some(entry) = self.entries.get_mut(index) else { break };
+            if !entry.wake_flag.woken.swap(false, Ordering::AcqRel) {
                 continue;
             }
-            let polled = part.future.as_mut().poll(&mut Context::from_waker(&part.waker));
+            let polled = entry.future.as_mut().poll(&mut Context::from_waker(&entry.waker));
             if let Poll::Ready(output) = polled {
                 // Whoever awaits `next` calls it again; the parts behind this one have kept their rung bells.
-                self.parts.swap_remove(index);
+                self.entries.swap_remove(index);
                 return Poll::Ready(output);
             }
         }
@@ -75,23 +75,23 @@ impl<F: Future> Bundle<F> {
     }
 
     /// Makes the bells wake the task that polls now. A task's waker stays the same, so this happens once.
-    fn follow(&mut self, task: &Waker) {
-        if self.task.as_ref().is_some_and(|known| known.will_wake(task)) {
+    fn register_waker(&mut self, task: &Waker) {
+        if self.task.as_ref().is_some_and(|current| current.will_wake(task)) {
             return;
         }
         self.task = Some(task.clone());
-        for part in &mut self.parts {
-            let bell = Arc::new(Bell { rung: AtomicBool::new(true), task: task.clone() });
-            part.waker = Waker::from(bell.clone());
-            part.bell = bell;
+        for entry in &mut self.entries {
+            let wake_flag = Arc::new(WakeFlag { woken: AtomicBool::new(true), task: task.clone() });
+            entry.waker = Waker::from(wake_flag.clone());
+            entry.wake_flag = wake_flag;
         }
     }
 }
 
-impl<F: Future> Part<F> {
+impl<F: Future> FutureEntry<F> {
     fn new(future: Pin<Box<F>>, task: Waker) -> Self {
         // Rung from the start: that is its first poll.
-        let bell = Arc::new(Bell { rung: AtomicBool::new(true), task });
-        Self { future, waker: Waker::from(bell.clone()), bell }
+        let wake_flag = Arc::new(WakeFlag { woken: AtomicBool::new(true), task });
+        Self { future, waker: Waker::from(wake_flag.clone()), wake_flag }
     }
 }

@@ -22,41 +22,41 @@ use quorate_pki::Role;
 
 /// Accounts by name: that of a certificate, unless there is another kind. Clones are the same ones.
 #[derive(Debug)]
-pub struct Accounts<A, N = Role>(Arc<Mutex<BTreeMap<N, Weak<A>>>>);
+pub struct ClientUsage<A, N = Role>(Arc<Mutex<BTreeMap<N, Weak<A>>>>);
 
-impl<A, N> Clone for Accounts<A, N> {
+impl<A, N> Clone for ClientUsage<A, N> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<A, N> Default for Accounts<A, N> {
+impl<A, N> Default for ClientUsage<A, N> {
     fn default() -> Self {
         Self(Arc::default())
     }
 }
 
-impl<A: Default, N: Ord + Clone> Accounts<A, N> {
+impl<A: Default, N: Ord + Clone> ClientUsage<A, N> {
     /// The account of a name: one and the same for as long as anybody keeps it.
     #[must_use]
-    pub fn of(&self, name: &N) -> Arc<A> {
+    pub fn get_or_create(&self, name: &N) -> Arc<A> {
         // Every change is one insertion or removal, so the map is whole even if a holder panicked.
-        let mut accounts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = accounts.get(name).and_then(Weak::upgrade) {
-            return known;
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(existing) = entries.get(name).and_then(Weak::upgrade) {
+            return existing;
         }
         // Those that nobody keeps any more go before another one comes, so there are never many of them.
-        accounts.retain(|_, account| account.strong_count() > 0);
-        let account = Arc::new(A::default());
-        accounts.insert(name.clone(), Arc::downgrade(&account));
-        account
+        entries.retain(|_, entry| entry.strong_count() > 0);
+        let entry = Arc::new(A::default());
+        entries.insert(name.clone(), Arc::downgrade(&entry));
+        entry
     }
 }
 
-/// Whether a name that holds `own` of what all together hold `all` of may take more. What it takes may go beyond.
+/// Whether a name that holds `client_used` of what all together hold `all` of may take more. What it takes may go beyond.
 #[must_use]
-pub const fn leaves_room(own: usize, all: usize, limit: usize) -> bool {
-    own < limit.saturating_sub(all)
+pub const fn within_fair_share(client_used: usize, total_used: usize, limit: usize) -> bool {
+    client_used < limit.saturating_sub(total_used)
 }
 
 #[cfg(test)]
@@ -69,36 +69,40 @@ mod tests {
     fn who_comes_last_finds_room_however_many_are_greedy() {
         const LIMIT: usize = 1200;
         for greedy in 1..20 {
-            let mut held = vec![0; greedy];
+            let mut used = vec![0; greedy];
             // They take in turns until nobody may take any more.
             loop {
-                let before = held.iter().sum::<usize>();
+                let before = used.iter().sum::<usize>();
                 for name in 0..greedy {
-                    held[name] += usize::from(leaves_room(held[name], held.iter().sum(), LIMIT));
+                    used[name] += usize::from(within_fair_share(used[name], used.iter().sum(), LIMIT));
                 }
-                if held.iter().sum::<usize>() == before {
+                if used.iter().sum::<usize>() == before {
                     break;
                 }
             }
-            let part = LIMIT / (greedy + 1);
-            assert!(held.iter().all(|own| own.abs_diff(part) <= 1), "{greedy} names hold {held:?}");
-            assert!(leaves_room(0, held.iter().sum(), LIMIT), "{greedy} names leave nothing");
+            let share = LIMIT / (greedy + 1);
+            assert!(used.iter().all(|client_used| client_used.abs_diff(share) <= 1), "{greedy} names hold {used:?}");
+            assert!(within_fair_share(0, used.iter().sum(), LIMIT), "{greedy} names leave nothing");
         }
     }
 
     #[test]
     fn account_lasts_as_long_as_anybody_keeps_it_and_is_forgotten_then() {
-        let accounts = Accounts::<AtomicUsize>::default();
+        let entries = ClientUsage::<AtomicUsize>::default();
         let name = |name: &str| Role::client(name).unwrap();
-        let first = accounts.of(&name("app"));
+        let first = entries.get_or_create(&name("app"));
         first.store(7, Ordering::Relaxed);
-        assert_eq!(accounts.of(&name("app")).load(Ordering::Relaxed), 7, "another session of the same name");
-        assert_eq!(accounts.of(&Role::admin("app").unwrap()).load(Ordering::Relaxed), 0, "an administrator is another");
+        assert_eq!(entries.get_or_create(&name("app")).load(Ordering::Relaxed), 7, "another session of the same name");
+        assert_eq!(
+            entries.get_or_create(&Role::admin("app").unwrap()).load(Ordering::Relaxed),
+            0,
+            "an administrator is another"
+        );
         drop(first);
         for number in 0..100 {
-            drop(accounts.of(&name(&number.to_string())));
+            drop(entries.get_or_create(&name(&number.to_string())));
         }
-        assert_eq!(accounts.0.lock().unwrap().len(), 1);
-        assert_eq!(accounts.of(&name("app")).load(Ordering::Relaxed), 0);
+        assert_eq!(entries.0.lock().unwrap().len(), 1);
+        assert_eq!(entries.get_or_create(&name("app")).load(Ordering::Relaxed), 0);
     }
 }

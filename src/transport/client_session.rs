@@ -7,52 +7,54 @@ use quorate_protocol::ring::LayoutId;
 use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, encode_control};
 use tokio::time::Instant;
 
-use crate::backpressure::Gate;
-use crate::bundle::Bundle;
-use crate::close_code::explain;
-use crate::frame_stream::{Class, Heed, LaneError, LaneQueue, LaneSender, read_lane, write_lane};
-use crate::server_session::unsupported;
+use crate::backpressure::ReadGate;
+use crate::bundle::FutureSet;
+use crate::close_code::describe_close;
+use crate::frame_stream::{
+    FrameSender, ReadControl, SendError, SendQueueReceiver, StreamClass, read_frames, write_frames,
+};
+use crate::server_session::check_supported;
 use crate::session::{Peer, Session};
 use crate::session_error::SessionError;
-use crate::session_lifetime::{End, Tenure};
-use crate::settings::Purpose;
-use crate::stats::{Event, Tally};
+use crate::session_lifetime::{SessionLifetime, SessionSide};
+use crate::settings::ConnectionPurpose;
+use crate::stats::{TransportEvent, TransportStats};
 
 /// The sending ends of a session's lanes. When the last clone is dropped, the session ends.
 #[derive(Debug, Clone)]
-pub struct Lanes {
-    normal: LaneSender,
-    bulk: LaneSender,
+pub struct SessionSenders {
+    normal: FrameSender,
+    bulk: FrameSender,
 }
 
-impl Lanes {
+impl SessionSenders {
     /// Queues a frame. Never waits.
-    pub fn send(&self, class: Class, frame: Bytes) -> Result<(), LaneError> {
-        self.lane(class).try_send(frame)
+    pub fn send(&self, class: StreamClass, frame: Bytes) -> Result<(), SendError> {
+        self.sender(class).try_send(frame)
     }
 
     /// One of the two.
     #[must_use]
-    pub const fn lane(&self, class: Class) -> &LaneSender {
+    pub const fn sender(&self, class: StreamClass) -> &FrameSender {
         match class {
-            Class::Normal => &self.normal,
-            Class::Bulk => &self.bulk,
+            StreamClass::Normal => &self.normal,
+            StreamClass::Bulk => &self.bulk,
         }
     }
 }
 
-/// The other ends of [`Lanes`]; has to be run.
+/// The other ends of [`SessionSenders`]; has to be run.
 #[derive(Debug)]
-pub struct Conversation {
+pub struct ClientSession {
     peer: Peer,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     frame_bytes_max: usize,
-    streams: [(quinn::SendStream, quinn::RecvStream, LaneQueue); 2],
-    tenure: Tenure,
+    streams: [(quinn::SendStream, quinn::RecvStream, SendQueueReceiver); 2],
+    lifetime: SessionLifetime,
 }
 
 /// Takes what a peer answers.
-pub(crate) trait Listener {
+pub(crate) trait ReplyHandler {
     /// An answer, or an Error in place of one that this program does not understand.
     fn on_frame(&self, frame: Frame);
     /// A datagram, on control connections.
@@ -60,40 +62,40 @@ pub(crate) trait Listener {
 }
 
 /// One thing that goes on in a conversation.
-enum Part {
+enum ClientTask {
     Read(quinn::RecvStream),
-    Write(quinn::SendStream, LaneQueue),
+    Write(quinn::SendStream, SendQueueReceiver),
     Datagrams,
-    Tenure(Tenure),
+    Lifetime(SessionLifetime),
 }
 
 /// Which kind of part has finished.
-enum Outcome {
-    Read,
-    Written,
+enum ClientTaskOutcome {
+    ReaderDone,
+    WriterDone,
 }
 
 impl Session {
     /// Opens the second lane. Frames may be sent at once; they leave when the conversation is run.
-    pub async fn converse(self) -> Result<(Lanes, Conversation), SessionError> {
+    pub async fn into_client(self) -> Result<(SessionSenders, ClientSession), SessionError> {
         let frame_bytes_max = self.frame_bytes_max();
         let connection = self.peer.connection();
         let opened = connection.open_bi().await;
-        let (send, receive) = opened.map_err(|error| SessionError::Lost(explain(&error)))?;
-        if let Err(error) = send.set_priority(Class::Bulk.priority()) {
+        let (send, receive) = opened.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))?;
+        if let Err(error) = send.set_priority(StreamClass::Bulk.priority()) {
             tracing::debug!(peer = ?self.peer, %error, "a lane was gone at once");
         }
-        let (normal, normal_queue) = LaneSender::new();
-        let (bulk, bulk_queue) = LaneSender::new();
+        let (normal, normal_queue) = FrameSender::new();
+        let (bulk, bulk_queue) = FrameSender::new();
         let streams = [(self.send, self.receive, normal_queue), (send, receive, bulk_queue)];
-        let tenure = Tenure::begin(&self.peer, End::Connecting, self.renewals);
-        let (peer, purpose) = (self.peer, self.terms.purpose);
-        let conversation = Conversation { peer, purpose, frame_bytes_max, streams, tenure };
-        Ok((Lanes { normal, bulk }, conversation))
+        let lifetime = SessionLifetime::start(&self.peer, SessionSide::Client, self.reloads);
+        let (peer, purpose) = (self.peer, self.options.purpose);
+        let client_session = ClientSession { peer, purpose, frame_bytes_max, streams, lifetime };
+        Ok((SessionSenders { normal, bulk }, client_session))
     }
 }
 
-impl Conversation {
+impl ClientSession {
     /// Who is at the other end.
     #[must_use]
     pub const fn peer(&self) -> &Peer {
@@ -102,69 +104,78 @@ impl Conversation {
 
     /// When a successor is to be begun. `jitter` is a random number.
     pub(crate) fn renew_at(&self, jitter: u64) -> Instant {
-        self.tenure.renew_at(jitter)
+        self.lifetime.renew_at(jitter)
     }
 
     /// Runs both lanes until the session ends, and says why it did.
-    pub(crate) async fn run(self, gate: Option<Gate>, tally: Arc<Tally>, listener: &impl Listener) -> SessionError {
-        let Self { peer, purpose, frame_bytes_max, streams, tenure } = self;
-        let _enrolled = tally.enrol(peer.connection());
-        let run = async |part| match part {
-            Part::Write(stream, queue) => write_lane(queue, stream).await.map(|()| Outcome::Written),
-            Part::Read(stream) => {
-                let decoder = FrameDecoder::new(frame_bytes_max);
-                let on_frame = |frame| screen(frame, &tally, listener);
-                let heed = Heed { gate: gate.as_ref(), ..Heed::default() };
-                read_lane(peer.connection(), stream, decoder, heed, on_frame).await?;
-                Ok(Outcome::Read)
+    pub(crate) async fn run(
+        self,
+        gate: Option<ReadGate>,
+        stats: Arc<TransportStats>,
+        handler: &impl ReplyHandler,
+    ) -> SessionError {
+        let Self { peer, purpose, frame_bytes_max, streams, lifetime } = self;
+        let _tracked = stats.track(peer.connection());
+        let run = async |task| match task {
+            ClientTask::Write(stream, queue) => {
+                write_frames(queue, stream).await.map(|()| ClientTaskOutcome::WriterDone)
             }
-            Part::Datagrams => loop {
-                listener.on_datagram(peer.read_datagram().await?);
+            ClientTask::Read(stream) => {
+                let decoder = FrameDecoder::new(frame_bytes_max);
+                let on_frame = |frame| dispatch_reply(frame, &stats, handler);
+                let control = ReadControl { gate: gate.as_ref(), ..ReadControl::default() };
+                read_frames(peer.connection(), stream, decoder, control, on_frame).await?;
+                Ok(ClientTaskOutcome::ReaderDone)
+            }
+            ClientTask::Datagrams => loop {
+                handler.on_datagram(peer.read_datagram().await?);
             },
-            Part::Tenure(tenure) => Err(tenure.over().await),
+            ClientTask::Lifetime(lifetime) => Err(lifetime.wait_expired().await),
         };
-        let mut parts = Bundle::new();
-        parts.add(run(Part::Tenure(tenure)));
+        let mut tasks = FutureSet::new();
+        tasks.push(run(ClientTask::Lifetime(lifetime)));
         let mut writers = streams.len();
         for (send, receive, queue) in streams {
-            parts.add(run(Part::Write(send, queue)));
-            parts.add(run(Part::Read(receive)));
+            tasks.push(run(ClientTask::Write(send, queue)));
+            tasks.push(run(ClientTask::Read(receive)));
         }
-        if purpose == Purpose::Control {
-            parts.add(run(Part::Datagrams));
+        if purpose == ConnectionPurpose::Control {
+            tasks.push(run(ClientTask::Datagrams));
         }
         let error = loop {
-            match parts.next().await {
-                Ok(Outcome::Written) if writers > 1 => writers -= 1,
+            match tasks.next().await {
+                Ok(ClientTaskOutcome::WriterDone) if writers > 1 => writers -= 1,
                 // The last writer finishes when nobody can send any more.
-                Ok(Outcome::Written) => break SessionError::Done,
-                Ok(Outcome::Read) => break SessionError::Lost("the peer finished a lane".to_owned()),
+                Ok(ClientTaskOutcome::WriterDone) => break SessionError::Done,
+                Ok(ClientTaskOutcome::ReaderDone) => {
+                    break SessionError::ConnectionLost("the peer finished a lane".to_owned());
+                }
                 Err(error) => break error,
             }
         };
         if error.is_malformed() {
-            tally.count(Event::Malformed);
+            stats.record(TransportEvent::Malformed);
             tracing::warn!(?peer, %error, "a session was ended");
         }
         // Parts that are dropped close their lanes: whoever sends from here on is told.
-        error.end(peer.connection());
+        error.close_connection(peer.connection());
         error
     }
 }
 
 /// Delivers an answer. One that cannot be understood becomes an Error with its correlation, so the asker does not wait.
-fn screen(frame: Frame, tally: &Tally, listener: &impl Listener) -> Result<(), SessionError> {
-    if let Some(failure) = unsupported(&frame.header) {
-        tally.count(Event::Unsupported);
+fn dispatch_reply(frame: Frame, stats: &TransportStats, handler: &impl ReplyHandler) -> Result<(), SessionError> {
+    if let Some(failure) = check_supported(&frame.header) {
+        stats.record(TransportEvent::Unsupported);
         let header = Header::new(Kind::Error, frame.header.correlation, 0, LayoutId::default());
-        listener.on_frame(Frame::new(header, encode_control(&failure)));
+        handler.on_frame(Frame::new(header, encode_control(&failure)));
         return Ok(());
     }
     match frame.kind() {
         Some(kind) if kind.is_reply() => {
-            listener.on_frame(frame);
+            handler.on_frame(frame);
             Ok(())
         }
-        _ => Err(SessionError::Asked(frame.header.kind)),
+        _ => Err(SessionError::UnexpectedRequest(frame.header.kind)),
     }
 }

@@ -19,13 +19,13 @@ pub enum CloseCode {
     /// The process stops, or has no more use for the connection.
     Done = 0,
     /// The peer is not believed: not on the roster, removed, or a double.
-    NotBelieved = 1,
+    Unauthorized = 1,
     /// The hellos do not go together: versions, cluster, node.
-    Hello = 2,
+    HelloMismatch = 2,
     /// A frame that cannot be understood.
     Malformed = 3,
     /// What had to come did not come in time.
-    Deadline = 4,
+    TimedOut = 4,
 }
 
 impl CloseCode {
@@ -36,7 +36,7 @@ impl CloseCode {
     }
 }
 
-/// Ends a connection with a code and a text, which the peer's [`explain`] will show.
+/// Ends a connection with a code and a text, which the peer's [`describe_close`] will show.
 pub fn close(connection: &quinn::Connection, code: CloseCode, reason: &str) {
     let mut end = reason.len().min(REASON_BYTES_MAX);
     while !reason.is_char_boundary(end) {
@@ -47,7 +47,7 @@ pub fn close(connection: &quinn::Connection, code: CloseCode, reason: &str) {
 
 /// A sentence about the end of a connection: what happened, and where it helps, what to do.
 #[must_use]
-pub fn explain(error: &ConnectionError) -> String {
+pub fn describe_close(error: &ConnectionError) -> String {
     match error {
         ConnectionError::ApplicationClosed(close) if close.reason.is_empty() => {
             format!("the peer ended the session (code {})", close.error_code)
@@ -55,20 +55,20 @@ pub fn explain(error: &ConnectionError) -> String {
         ConnectionError::ApplicationClosed(close) => {
             format!("the peer ended the session, saying: {}", String::from_utf8_lossy(&close.reason))
         }
-        ConnectionError::ConnectionClosed(close) => match alert(u64::from(close.error_code)) {
-            Some(alert) if !has_sentence(&close.reason) => {
-                format!("the peer refused this end: {}", explain_alert(alert))
+        ConnectionError::ConnectionClosed(close) => match tls_alert(u64::from(close.error_code)) {
+            Some(alert) if !has_pki_message(&close.reason) => {
+                format!("the peer refused this end: {}", describe_alert(alert))
             }
             _ if close.error_code == quinn::TransportErrorCode::CONNECTION_REFUSED => {
                 "the peer refuses new connections: it is stopping, or has too many".to_owned()
             }
-            _ => tls::explain(error),
+            _ => tls::describe_close(error),
         },
-        ConnectionError::TransportError(refusal) => match alert(u64::from(refusal.code)) {
-            Some(alert) if !has_sentence(refusal.reason.as_bytes()) => {
-                format!("this end refused the peer: {} ({})", explain_alert(alert), refusal.reason)
+        ConnectionError::TransportError(transport_error) => match tls_alert(u64::from(transport_error.code)) {
+            Some(alert) if !has_pki_message(transport_error.reason.as_bytes()) => {
+                format!("this end refused the peer: {} ({})", describe_alert(alert), transport_error.reason)
             }
-            _ => tls::explain(error),
+            _ => tls::describe_close(error),
         },
         ConnectionError::Reset => "the peer has restarted and does not know the connection any more".to_owned(),
         ConnectionError::TimedOut => {
@@ -81,17 +81,17 @@ pub fn explain(error: &ConnectionError) -> String {
 }
 
 /// The TLS alert in a QUIC error code (RFC 9001, 4.8).
-fn alert(code: u64) -> Option<u8> {
+fn tls_alert(code: u64) -> Option<u8> {
     code.checked_sub(0x100).and_then(|alert| u8::try_from(alert).ok())
 }
 
 /// Whether pki's own words are in the reason; it knows them again.
-fn has_sentence(reason: &[u8]) -> bool {
+fn has_pki_message(reason: &[u8]) -> bool {
     String::from_utf8_lossy(reason).contains("other error: ")
 }
 
 /// What a TLS alert means here (RFC 8446, 6.2; RFC 7301 for 120).
-fn explain_alert(alert: u8) -> String {
+fn describe_alert(alert: u8) -> String {
     let text = match alert {
         40 => "no common TLS settings, or the certificate was not accepted",
         42 | 43 => "the certificate is damaged or of a kind that is not taken",

@@ -22,7 +22,7 @@ use rustls::crypto::tls13::{Hkdf, OkmBlock};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::settings::UDP_PAYLOAD_BYTES_MAX;
-use crate::udp_socket::Port;
+use crate::udp_socket::QuicSocket;
 
 /// Bytes of a socket's buffer in each direction: 600 packets of the largest size, or what 10 Gbit/s brings in 3 ms.
 pub const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
@@ -96,7 +96,7 @@ pub fn bind(
         io::ErrorKind::PermissionDenied => BindError::NotPermitted(address),
         _ => BindError::Io { address, source },
     };
-    let socket = Arc::new(open_socket(address).and_then(Port::new).map_err(classify)?);
+    let socket = Arc::new(open_socket(address).and_then(QuicSocket::new).map_err(classify)?);
     let runtime = Arc::new(quinn::TokioRuntime);
     quinn::Endpoint::new_with_abstract_socket(endpoint_config(secret), server_config, socket, runtime).map_err(classify)
 }
@@ -107,7 +107,7 @@ fn endpoint_config(secret: Option<&NodeSecret>) -> EndpointConfig {
         None => EndpointConfig::default(),
     };
     if secret.is_some() {
-        config.cid_generator(|| Box::new(RandomIds));
+        config.cid_generator(|| Box::new(RandomCidGenerator));
     }
     config.max_udp_payload_size(UDP_PAYLOAD_BYTES_MAX).expect("QUIC allows payloads from 1,200 bytes up");
     config
@@ -122,14 +122,14 @@ fn open_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
     socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
     socket.bind(&address.into())?;
-    warn_of_small_buffer("receive", "net.core.rmem_max", socket.recv_buffer_size()?, address);
-    warn_of_small_buffer("send", "net.core.wmem_max", socket.send_buffer_size()?, address);
+    warn_if_buffer_small("receive", "net.core.rmem_max", socket.recv_buffer_size()?, address);
+    warn_if_buffer_small("send", "net.core.wmem_max", socket.send_buffer_size()?, address);
     socket.set_nonblocking(true)?;
     Ok(socket.into())
 }
 
 /// Linux caps a buffer without an error, and reports twice of what it gave (the rest is its own bookkeeping).
-fn warn_of_small_buffer(which: &str, setting: &str, reported: usize, address: SocketAddr) {
+fn warn_if_buffer_small(which: &str, setting: &str, reported: usize, address: SocketAddr) {
     let given = if cfg!(target_os = "linux") { reported / 2 } else { reported };
     if given < SOCKET_BUFFER_BYTES {
         tracing::warn!(
@@ -182,9 +182,9 @@ impl HmacKey for ResetKey {
 
 /// Connection ids without a signature: any of them could be of the process before this one.
 #[derive(Debug)]
-struct RandomIds;
+struct RandomCidGenerator;
 
-impl ConnectionIdGenerator for RandomIds {
+impl ConnectionIdGenerator for RandomCidGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut bytes = [0; CONNECTION_ID_BYTES];
         getrandom::fill(&mut bytes).expect("the operating system gives random bytes, as it did when the process began");

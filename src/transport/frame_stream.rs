@@ -16,7 +16,7 @@
 //! The answering side's lanes stop reading questions while half of their queue is answers that nobody reads. What the
 //! lanes of clients hold, answers and frames that are not whole, is paid for ([`purse`](crate::memory_budget)).
 //!
-//! *Invariant.* The bytes that a lane holds never exceed [`LANE_BYTES_MAX`], except for a single frame that is larger
+//! *Invariant.* The bytes that a lane holds never exceed [`SEND_QUEUE_BYTES_MAX`], except for a single frame that is larger
 //! and was accepted by an empty lane.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,22 +27,22 @@ use quorate_protocol::ring::LayoutId;
 use quorate_protocol::wire::{Failure, Frame, FrameDecoder, Header, Kind, WireError, encode_control};
 use tokio::sync::Notify;
 
-use crate::backpressure::Gate;
-use crate::close_code::explain;
-use crate::memory_budget::Allowance;
-use crate::partial_frame::Intake;
+use crate::backpressure::ReadGate;
+use crate::close_code::describe_close;
+use crate::memory_budget::ClientQuota;
+use crate::partial_frame::PartialFrame;
 use crate::session_error::SessionError;
 
 /// Bytes that may wait in a lane, or be half written: what a gigabit link carries in 32 ms.
-pub const LANE_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub const SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A client that reads nothing of what waits for it for so long is cut off: it holds a part of the purse.
-const DEAF_MAX: Duration = Duration::from_secs(30);
+const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Frames up to this size are copied together with their neighbours. Measured with 1,024 in flight: frames of 100 bytes
 /// cost
 /// 0.39 us of CPU there and back instead of 1.17, frames of 1 KiB 1.6 us instead of 2.1; frames of 4 KiB gain nothing.
 const SMALL_FRAME_BYTES: usize = 2048;
 /// Bytes of frames copied together: a piece is kept until its last byte is acknowledged.
-const PIECE_BYTES_MAX: usize = 64 * 1024;
+const COALESCED_BYTES_MAX: usize = 64 * 1024;
 /// Pieces that a reader takes in one call. A piece is a packet's share of the stream, at most 6,500 bytes.
 const CHUNKS_MAX: usize = 32;
 /// Frames that a reader delivers before others on its thread get a turn: about 100 us of work, so that packets are
@@ -51,14 +51,14 @@ const FRAMES_PER_TURN: usize = 256;
 
 /// Which lane of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Class {
+pub enum StreamClass {
     /// Requests and their answers.
     Normal,
     /// Large values and transfers, which may not delay requests.
     Bulk,
 }
 
-impl Class {
+impl StreamClass {
     /// The priority of its stream among those of one connection.
     pub(crate) const fn priority(self) -> i32 {
         match self {
@@ -71,9 +71,9 @@ impl Class {
 /// Why a frame was not taken. Nothing was sent; the same frame may be sent again later, or elsewhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of an error says what its fields are")]
-pub enum LaneError {
+pub enum SendError {
     /// The peer, or the way to it, is slower than the sender.
-    #[error("the lane is full: {waiting} bytes wait, the limit is {LANE_BYTES_MAX}; try again, slower")]
+    #[error("the lane is full: {waiting} bytes wait, the limit is {SEND_QUEUE_BYTES_MAX}; try again, slower")]
     Full { waiting: usize },
     /// There is no connection, or it is ending.
     #[error("the lane is closed: there is no connection to the peer")]
@@ -83,61 +83,61 @@ pub enum LaneError {
 /// The sending end of a lane. Clones send on the same lane; when the last one is dropped, the lane is finished in
 /// order.
 #[derive(Debug, Clone)]
-pub struct LaneSender(Arc<SenderGuard>);
+pub struct FrameSender(Arc<SenderGuard>);
 
 /// Tells the writer when no sender is left.
 #[derive(Debug)]
-struct SenderGuard(Arc<Queue>);
+struct SenderGuard(Arc<SendQueue>);
 
 impl Drop for SenderGuard {
     fn drop(&mut self) {
-        self.0.end(Phase::Finishing);
+        self.0.shut_down(QueuePhase::Finishing);
     }
 }
 
-impl LaneSender {
-    /// A lane's two ends: one for whoever sends, one for [`write_lane`].
-    pub(crate) fn new() -> (Self, LaneQueue) {
-        Self::paid_from(None)
+impl FrameSender {
+    /// A lane's two ends: one for whoever sends, one for [`write_frames`].
+    pub(crate) fn new() -> (Self, SendQueueReceiver) {
+        Self::with_quota(None)
     }
 
     /// The same, whose bytes are also paid for.
-    pub(crate) fn paid_from(allowance: Option<Allowance>) -> (Self, LaneQueue) {
-        let queue = Arc::new(Queue { allowance, ..Queue::default() });
-        (Self(Arc::new(SenderGuard(queue.clone()))), LaneQueue(queue))
+    pub(crate) fn with_quota(quota: Option<ClientQuota>) -> (Self, SendQueueReceiver) {
+        let queue = Arc::new(SendQueue { quota, ..SendQueue::default() });
+        (Self(Arc::new(SenderGuard(queue.clone()))), SendQueueReceiver(queue))
     }
 
     /// Returns when the peer reads what it is sent: when not more than half of what the lane may hold waits, or when
     /// nothing is sent any more.
-    pub(crate) async fn relieved(&self) {
+    pub(crate) async fn wait_drained(&self) {
         let queue = &self.0.0;
         loop {
-            let read = queue.read.notified();
-            if queue.is_relieved() {
+            let drained = queue.drained.notified();
+            if queue.is_drained() {
                 return;
             }
-            read.await;
+            drained.await;
         }
     }
 
     /// Queues a frame. Never waits.
-    pub fn try_send(&self, frame: Bytes) -> Result<(), LaneError> {
+    pub fn try_send(&self, frame: Bytes) -> Result<(), SendError> {
         let queue = &self.0.0;
         let mut backlog = queue.lock();
-        if backlog.phase != Phase::Open {
-            return Err(LaneError::Closed);
+        if backlog.phase != QueuePhase::Open {
+            return Err(SendError::Closed);
         }
         let waiting = backlog.bytes;
-        let paid = || queue.allowance.as_ref().is_none_or(|allowance| allowance.take(frame.len()));
-        if (waiting > 0 && waiting + frame.len() > LANE_BYTES_MAX) || !paid() {
-            return Err(LaneError::Full { waiting });
+        let reserve = || queue.quota.as_ref().is_none_or(|quota| quota.try_reserve(frame.len()));
+        if (waiting > 0 && waiting + frame.len() > SEND_QUEUE_BYTES_MAX) || !reserve() {
+            return Err(SendError::Full { waiting });
         }
         backlog.bytes = waiting + frame.len();
         // The writer takes everything at once, so it sleeps, or is about to look again, only when nothing waits.
-        let first = backlog.frames.is_empty();
+        let was_empty = backlog.frames.is_empty();
         backlog.frames.push(frame);
         drop(backlog);
-        if first {
+        if was_empty {
             queue.filled.notify_one();
         }
         Ok(())
@@ -152,40 +152,40 @@ impl LaneSender {
 
     /// Whether both send on one lane.
     #[must_use]
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub fn same_stream(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
     /// Bytes that wait, or are half written.
     #[must_use]
-    pub fn waiting(&self) -> usize {
+    pub fn queued_bytes(&self) -> usize {
         self.0.0.lock().bytes
     }
 
     /// Whether frames are taken at all.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.0.0.lock().phase == Phase::Open
+        self.0.0.lock().phase == QueuePhase::Open
     }
 }
 
 /// The writer's end of a lane. Dropping it closes the lane: senders fail at once.
 #[derive(Debug)]
-pub(crate) struct LaneQueue(Arc<Queue>);
+pub(crate) struct SendQueueReceiver(Arc<SendQueue>);
 
-impl Drop for LaneQueue {
+impl Drop for SendQueueReceiver {
     fn drop(&mut self) {
-        self.0.end(Phase::Closed);
+        self.0.shut_down(QueuePhase::Closed);
     }
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct SendQueue {
     backlog: Mutex<Backlog>,
     filled: Notify,
     /// Something was written.
-    read: Notify,
-    allowance: Option<Allowance>,
+    drained: Notify,
+    quota: Option<ClientQuota>,
 }
 
 #[derive(Debug, Default)]
@@ -193,11 +193,11 @@ struct Backlog {
     frames: Vec<Bytes>,
     /// Of the frames here and of those that the writer has in hand.
     bytes: usize,
-    phase: Phase,
+    phase: QueuePhase,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-enum Phase {
+enum QueuePhase {
     #[default]
     Open,
     /// No sender is left; what waits is still written.
@@ -206,81 +206,83 @@ enum Phase {
     Closed,
 }
 
-impl Queue {
+impl SendQueue {
     fn lock(&self) -> MutexGuard<'_, Backlog> {
         // No code of ours panics with the lock held, and a counter would be right even then.
         self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_relieved(&self) -> bool {
+    fn is_drained(&self) -> bool {
         let backlog = self.lock();
-        backlog.bytes <= LANE_BYTES_MAX / 2 || backlog.phase == Phase::Closed
+        backlog.bytes <= SEND_QUEUE_BYTES_MAX / 2 || backlog.phase == QueuePhase::Closed
     }
 
-    fn end(&self, phase: Phase) {
+    fn shut_down(&self, phase: QueuePhase) {
         let mut backlog = self.lock();
         let before = backlog.phase;
         backlog.phase = before.max(phase);
-        let mut left = 0;
-        if backlog.phase == Phase::Closed {
+        let mut dropped_bytes = 0;
+        if backlog.phase == QueuePhase::Closed {
             backlog.frames = Vec::new();
             // Nothing is written any more, and nothing taken.
-            left = if before == Phase::Closed { 0 } else { backlog.bytes };
+            dropped_bytes = if before == QueuePhase::Closed { 0 } else { backlog.bytes };
         }
         drop(backlog);
-        self.give_back(left);
+        self.release_quota(dropped_bytes);
         self.filled.notify_one();
-        self.read.notify_waiters();
+        self.drained.notify_waiters();
     }
 
     /// Swaps what waits for an empty list, and says whether more may come.
-    fn take(&self, batch: &mut Vec<Bytes>) -> Phase {
+    fn take_batch(&self, batch: &mut Vec<Bytes>) -> QueuePhase {
         let mut backlog = self.lock();
         std::mem::swap(&mut backlog.frames, batch);
         backlog.phase
     }
 
-    fn written(&self, bytes: usize) {
+    fn on_written(&self, bytes: usize) {
         let mut backlog = self.lock();
         assert!(backlog.bytes >= bytes, "a lane wrote more bytes than it took");
         backlog.bytes -= bytes;
         drop(backlog);
-        self.give_back(bytes);
-        self.read.notify_waiters();
+        self.release_quota(bytes);
+        self.drained.notify_waiters();
     }
 
-    fn give_back(&self, bytes: usize) {
-        if let Some(allowance) = &self.allowance {
-            allowance.give(bytes);
+    fn release_quota(&self, bytes: usize) {
+        if let Some(quota) = &self.quota {
+            quota.release(bytes);
         }
     }
 }
 
 /// Writes what is sent until the last sender is dropped, then finishes the stream.
-pub(crate) async fn write_lane(queue: LaneQueue, mut stream: quinn::SendStream) -> Result<(), SessionError> {
+pub(crate) async fn write_frames(queue: SendQueueReceiver, mut stream: quinn::SendStream) -> Result<(), SessionError> {
     let mut batch = Vec::new();
     loop {
-        let phase = queue.0.take(&mut batch);
+        let phase = queue.0.take_batch(&mut batch);
         if batch.is_empty() {
-            if phase != Phase::Open {
+            if phase != QueuePhase::Open {
                 // A stream that the peer has stopped is finished as well.
                 return stream.finish().or(Ok(()));
             }
             queue.0.filled.notified().await;
             continue;
         }
-        gather(&mut batch);
+        coalesce(&mut batch);
         // As `write_all_chunks` does, but each part that QUIC takes makes room in the lane at once.
         let mut rest = batch.as_mut_slice();
         while !rest.is_empty() {
             let write = stream.write_chunks(rest);
-            let written = match queue.0.allowance {
+            let written = match queue.0.quota {
                 None => write.await,
                 // What it holds, others lack.
-                Some(_) => tokio::time::timeout(DEAF_MAX, write).await.map_err(|_| SessionError::Deaf(DEAF_MAX))?,
+                Some(_) => tokio::time::timeout(WRITE_STALL_TIMEOUT, write)
+                    .await
+                    .map_err(|_| SessionError::WriteStalled(WRITE_STALL_TIMEOUT))?,
             };
             let written = written.map_err(write_error)?;
-            queue.0.written(written.bytes);
+            queue.0.on_written(written.bytes);
             rest = &mut rest[written.chunks..];
         }
         batch.clear();
@@ -288,84 +290,84 @@ pub(crate) async fn write_lane(queue: LaneQueue, mut stream: quinn::SendStream) 
 }
 
 /// Replaces each run of small frames by pieces with the same bytes.
-pub(crate) fn gather(batch: &mut Vec<Bytes>) {
+pub(crate) fn coalesce(batch: &mut Vec<Bytes>) {
     let mut kept = 0;
     let mut next = 0;
     while next < batch.len() {
-        let run = run_of_small(&batch[next..]);
-        let piece = if run > 1 {
+        let run = small_run_len(&batch[next..]);
+        let chunk = if run > 1 {
             let run = &batch[next..next + run];
-            let mut piece = Vec::with_capacity(run.iter().map(Bytes::len).sum());
+            let mut chunk = Vec::with_capacity(run.iter().map(Bytes::len).sum());
             for frame in run {
-                piece.extend_from_slice(frame);
+                chunk.extend_from_slice(frame);
             }
-            Bytes::from(piece)
+            Bytes::from(chunk)
         } else {
             std::mem::take(&mut batch[next])
         };
         next += run.max(1);
-        batch[kept] = piece;
+        batch[kept] = chunk;
         kept += 1;
     }
     batch.truncate(kept);
 }
 
 /// How many of the first frames go into one piece.
-fn run_of_small(frames: &[Bytes]) -> usize {
+fn small_run_len(frames: &[Bytes]) -> usize {
     let mut bytes = 0;
     let fits = |frame: &&Bytes| {
         bytes += frame.len();
-        frame.len() <= SMALL_FRAME_BYTES && bytes <= PIECE_BYTES_MAX
+        frame.len() <= SMALL_FRAME_BYTES && bytes <= COALESCED_BYTES_MAX
     };
     frames.iter().take_while(fits).count()
 }
 
 fn write_error(error: quinn::WriteError) -> SessionError {
     match error {
-        quinn::WriteError::ConnectionLost(error) => SessionError::Lost(explain(&error)),
-        error => SessionError::Lost(format!("the peer does not read the lane any more: {error}")),
+        quinn::WriteError::ConnectionLost(error) => SessionError::ConnectionLost(describe_close(&error)),
+        error => SessionError::ConnectionLost(format!("the peer does not read the lane any more: {error}")),
     }
 }
 
 fn read_error(error: quinn::ReadError) -> SessionError {
     match error {
-        quinn::ReadError::ConnectionLost(error) => SessionError::Lost(explain(&error)),
-        error => SessionError::Lost(format!("the peer gave up the lane: {error}")),
+        quinn::ReadError::ConnectionLost(error) => SessionError::ConnectionLost(describe_close(&error)),
+        error => SessionError::ConnectionLost(format!("the peer gave up the lane: {error}")),
     }
 }
 
 /// What a reader heeds beside its stream.
 #[derive(Debug, Default)]
-pub(crate) struct Heed<'a> {
+pub(crate) struct ReadControl<'a> {
     /// It stands still while this is shut.
-    pub(crate) gate: Option<&'a Gate>,
+    pub(crate) gate: Option<&'a ReadGate>,
     /// It stands still while the peer leaves unread what it is sent here: who takes no answers gets nothing more done.
-    pub(crate) answers: Option<&'a LaneSender>,
+    pub(crate) replies: Option<&'a FrameSender>,
     /// What a frame that has begun is paid from.
-    pub(crate) intake: Option<Intake>,
+    pub(crate) partial_frame: Option<PartialFrame>,
 }
 
 /// Reads frames until the peer finishes the stream.
-pub(crate) async fn read_lane(
+pub(crate) async fn read_frames(
     connection: &quinn::Connection,
     mut stream: quinn::RecvStream,
     mut decoder: FrameDecoder,
-    mut heed: Heed<'_>,
+    mut control: ReadControl<'_>,
     mut on_frame: impl FnMut(Frame) -> Result<(), SessionError>,
 ) -> Result<(), SessionError> {
     let mut chunks: [Bytes; CHUNKS_MAX] = std::array::from_fn(|_| Bytes::new());
     let mut delivered = 0;
     loop {
-        heed.pass(connection).await?;
-        let Some(count) = heed.read(&mut stream, &mut chunks).await? else { break };
-        decoder.extend_by(&chunks[..count]);
+        control.wait_ready(connection).await?;
+        let Some(count) = control.read(&mut stream, &mut chunks).await? else { break };
+        decoder.extend_chunks(&chunks[..count]);
         chunks[..count].fill(Bytes::new());
         let before = delivered;
         while let Some(frame) = decoder.next_frame()? {
             on_frame(frame)?;
             delivered += 1;
         }
-        heed.settle(&mut decoder, delivered > before)?;
+        control.update_partial_frame(&mut decoder, delivered > before)?;
         if delivered >= FRAMES_PER_TURN {
             delivered = 0;
             tokio::task::yield_now().await;
@@ -374,24 +376,24 @@ pub(crate) async fn read_lane(
     if decoder.is_mid_frame() { Err(WireError::Truncated("body").into()) } else { Ok(()) }
 }
 
-impl Heed<'_> {
+impl ReadControl<'_> {
     /// Returns when the reader may go on.
-    async fn pass(&mut self, connection: &quinn::Connection) -> Result<(), SessionError> {
-        let mut stood = false;
+    async fn wait_ready(&mut self, connection: &quinn::Connection) -> Result<(), SessionError> {
+        let mut paused = false;
         if let Some(gate) = self.gate
             && !gate.is_open()
         {
-            pass(gate.passed(), connection).await?;
-            stood = true;
+            wait_or_closed(gate.wait_open(), connection).await?;
+            paused = true;
         }
-        if let Some(answers) = self.answers
-            && answers.waiting() > LANE_BYTES_MAX / 2
+        if let Some(replies) = self.replies
+            && replies.queued_bytes() > SEND_QUEUE_BYTES_MAX / 2
         {
-            pass(answers.relieved(), connection).await?;
-            stood = true;
+            wait_or_closed(replies.wait_drained(), connection).await?;
+            paused = true;
         }
-        if let (true, Some(intake)) = (stood, &mut self.intake) {
-            intake.excuse();
+        if let (true, Some(partial_frame)) = (paused, &mut self.partial_frame) {
+            partial_frame.reset_deadline();
         }
         Ok(())
     }
@@ -402,33 +404,35 @@ impl Heed<'_> {
         stream: &mut quinn::RecvStream,
         chunks: &mut [Bytes],
     ) -> Result<Option<usize>, SessionError> {
-        while let Some((until, intake)) = self.intake.as_mut().and_then(|intake| Some((intake.until()?, intake))) {
-            match tokio::time::timeout_at(until, stream.read_chunks(chunks)).await {
+        while let Some((deadline, partial_frame)) =
+            self.partial_frame.as_mut().and_then(|partial_frame| Some((partial_frame.deadline()?, partial_frame)))
+        {
+            match tokio::time::timeout_at(deadline, stream.read_chunks(chunks)).await {
                 Ok(read) => return read.map_err(read_error),
                 // Another lane of the session stands still, and may have the connection's window to itself.
-                Err(_) if self.gate.is_some_and(|gate| !gate.is_open()) => intake.excuse(),
-                Err(_) => return Err(intake.overdue()),
+                Err(_) if self.gate.is_some_and(|gate| !gate.is_open()) => partial_frame.reset_deadline(),
+                Err(_) => return Err(partial_frame.timeout_error()),
             }
         }
         stream.read_chunks(chunks).await.map_err(read_error)
     }
 
     /// Pays for the frame that a batch has left unfinished, or answers that there is no room for it.
-    fn settle(&mut self, decoder: &mut FrameDecoder, finished: bool) -> Result<(), SessionError> {
-        let Some(intake) = &mut self.intake else { return Ok(()) };
-        if let (Some((header, failure)), Some(answers)) = (intake.settle(decoder, finished)?, self.answers) {
+    fn update_partial_frame(&mut self, decoder: &mut FrameDecoder, finished: bool) -> Result<(), SessionError> {
+        let Some(partial_frame) = &mut self.partial_frame else { return Ok(()) };
+        if let (Some((header, failure)), Some(replies)) = (partial_frame.update(decoder, finished)?, self.replies) {
             // Who leaves no room for the answer reads none.
-            answers.try_send(failure_frame(header.correlation, &failure)).unwrap_or_default();
+            replies.try_send(failure_frame(header.correlation, &failure)).unwrap_or_default();
         }
         Ok(())
     }
 }
 
 /// Waits for leave to go on, or for the end of the connection, which a reader that stands still would not see.
-async fn pass(leave: impl Future<Output = ()>, connection: &quinn::Connection) -> Result<(), SessionError> {
+async fn wait_or_closed(ready: impl Future<Output = ()>, connection: &quinn::Connection) -> Result<(), SessionError> {
     tokio::select! {
-        () = leave => Ok(()),
-        error = connection.closed() => Err(SessionError::Lost(explain(&error))),
+        () = ready => Ok(()),
+        error = connection.closed() => Err(SessionError::ConnectionLost(describe_close(&error))),
     }
 }
 

@@ -20,15 +20,15 @@ use quorate_pki::{Identity, PeerError, Role};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{
-    Frame, FrameDecoder, Header, Hello, Kind, Sender, WireError, decode_control, encode_control,
+    Frame, FrameDecoder, Header, Hello, Kind, SenderRole, WireError, decode_control, encode_control,
 };
 use tokio::time::{Instant, timeout_at};
 
-use crate::close_code::explain;
-use crate::session::{Peer, Session, Shown, Terms};
+use crate::close_code::describe_close;
+use crate::session::{Peer, PeerCertificate, Session, SessionOptions};
 use crate::session_error::SessionError;
-use crate::settings::widen;
-use crate::stats::{Event, Tally};
+use crate::settings::enlarge_windows;
+use crate::stats::{TransportEvent, TransportStats};
 
 /// Largest hello, bytes: 1,000 shard ports and 1,000 live layouts would fit. It is read before much is known of the
 /// peer.
@@ -37,20 +37,20 @@ const HELLO_BYTES_MAX: usize = 64 * 1024;
 const LENGTH_BYTES: usize = 4;
 
 /// Decides whether a peer is believed. A closure that looks at the identity is one.
-pub trait Policy {
+pub trait AuthPolicy {
     /// Is this identity let in at all, now? An error's text is what the peer is told. Asked before any frame is read.
-    fn believe(&self, identity: &Identity) -> Result<(), String>;
+    fn authorize(&self, identity: &Identity) -> Result<(), String>;
 
     /// Is it let in with this hello, from this address? For what the certificate cannot tell: two sessions of one node
     /// with different disks.
-    fn welcome(&self, identity: &Identity, hello: &Hello, from: SocketAddr) -> Result<(), String> {
-        let _: (&Identity, &Hello, SocketAddr) = (identity, hello, from);
+    fn authorize_hello(&self, identity: &Identity, hello: &Hello, remote: SocketAddr) -> Result<(), String> {
+        let _: (&Identity, &Hello, SocketAddr) = (identity, hello, remote);
         Ok(())
     }
 }
 
-impl<F: Fn(&Identity) -> Result<(), String>> Policy for F {
-    fn believe(&self, identity: &Identity) -> Result<(), String> {
+impl<F: Fn(&Identity) -> Result<(), String>> AuthPolicy for F {
+    fn authorize(&self, identity: &Identity) -> Result<(), String> {
         self(identity)
     }
 }
@@ -59,16 +59,16 @@ impl<F: Fn(&Identity) -> Result<(), String>> Policy for F {
 pub async fn accept(
     incoming: quinn::Incoming,
     our_hello: &Hello,
-    policy: &impl Policy,
-    terms: Terms,
-    tally: &Tally,
+    policy: &impl AuthPolicy,
+    options: SessionOptions,
+    stats: &TransportStats,
 ) -> Result<Session, SessionError> {
-    let end = Instant::now() + terms.deadline;
-    let result = accept_until(incoming, our_hello, policy, terms, end).await;
-    tally.count(match &result {
-        Ok(_) => Event::Session,
-        Err(error) if error.is_malformed() => Event::Malformed,
-        Err(_) => Event::Refused,
+    let expires_at = Instant::now() + options.handshake_timeout;
+    let result = accept_until(incoming, our_hello, policy, options, expires_at).await;
+    stats.record(match &result {
+        Ok(_) => TransportEvent::Session,
+        Err(error) if error.is_malformed() => TransportEvent::Malformed,
+        Err(_) => TransportEvent::Rejected,
     });
     result
 }
@@ -76,30 +76,32 @@ pub async fn accept(
 async fn accept_until(
     incoming: quinn::Incoming,
     our_hello: &Hello,
-    policy: &impl Policy,
-    terms: Terms,
-    end: Instant,
+    policy: &impl AuthPolicy,
+    options: SessionOptions,
+    expires_at: Instant,
 ) -> Result<Session, SessionError> {
-    let lost = |error| SessionError::Lost(explain(&error));
+    let lost = |error| SessionError::ConnectionLost(describe_close(&error));
     let connecting = incoming.accept().map_err(lost)?;
-    let connection =
-        timeout_at(end, connecting).await.map_err(|_| SessionError::Unreachable(terms.deadline))?.map_err(lost)?;
-    let greeting = async {
-        let shown = Shown::by(&connection)?;
-        let identity = shown.identity.clone();
-        policy.believe(&identity).map_err(SessionError::NotBelieved)?;
+    let connection = timeout_at(expires_at, connecting)
+        .await
+        .map_err(|_| SessionError::Unreachable(options.handshake_timeout))?
+        .map_err(lost)?;
+    let handshake = async {
+        let certificate = PeerCertificate::from_connection(&connection)?;
+        let identity = certificate.identity.clone();
+        policy.authorize(&identity).map_err(SessionError::Unauthorized)?;
         let (mut send, mut receive) = connection.accept_bi().await.map_err(lost)?;
         let hello = read_hello(&mut receive).await?;
-        let version = compare(our_hello, &hello, &identity)?;
-        policy.welcome(&identity, &hello, connection.remote_address()).map_err(SessionError::NotBelieved)?;
+        let version = negotiate(our_hello, &hello, &identity)?;
+        policy.authorize_hello(&identity, &hello, connection.remote_address()).map_err(SessionError::Unauthorized)?;
         write_hello(&mut send, our_hello).await?;
-        Ok((Peer::new(connection.clone(), shown, hello, version), send, receive))
+        Ok((Peer::new(connection.clone(), certificate, hello, version), send, receive))
     };
-    let (peer, send, receive) = finish(&connection, end, terms.deadline, greeting).await?;
+    let (peer, send, receive) = await_handshake(&connection, expires_at, options.handshake_timeout, handshake).await?;
     if peer.node().is_some() {
-        widen(&connection, terms.purpose, Sender::Node);
+        enlarge_windows(&connection, options.purpose, SenderRole::Node);
     }
-    Ok(Session { peer, terms, send, receive, allowances: None, renewals: None })
+    Ok(Session { peer, options, send, receive, quotas: None, reloads: None })
 }
 
 /// Connects and makes the connection a session, or closes it. The TLS configuration decides whom to believe; `expected`
@@ -110,39 +112,41 @@ pub async fn connect(
     address: SocketAddr,
     expected: Option<NodeId>,
     our_hello: &Hello,
-    terms: Terms,
+    options: SessionOptions,
 ) -> Result<Session, SessionError> {
-    let end = Instant::now() + terms.deadline;
-    let lost = |error| SessionError::Lost(explain(&error));
+    let expires_at = Instant::now() + options.handshake_timeout;
+    let lost = |error| SessionError::ConnectionLost(describe_close(&error));
     let connecting = endpoint
         .connect_with(config, address, SERVER_NAME)
         .map_err(|error| SessionError::Connect(error.to_string()))?;
-    let connection =
-        timeout_at(end, connecting).await.map_err(|_| SessionError::Unreachable(terms.deadline))?.map_err(lost)?;
-    let greeting = async {
-        let shown = Shown::by(&connection)?;
-        let identity = shown.identity.clone();
+    let connection = timeout_at(expires_at, connecting)
+        .await
+        .map_err(|_| SessionError::Unreachable(options.handshake_timeout))?
+        .map_err(lost)?;
+    let handshake = async {
+        let certificate = PeerCertificate::from_connection(&connection)?;
+        let identity = certificate.identity.clone();
         let (mut send, mut receive) = connection.open_bi().await.map_err(lost)?;
         write_hello(&mut send, our_hello).await?;
         let hello = read_hello(&mut receive).await?;
-        let version = compare(our_hello, &hello, &identity)?;
+        let version = negotiate(our_hello, &hello, &identity)?;
         check_expected(expected, &identity)?;
-        Ok((Peer::new(connection.clone(), shown, hello, version), send, receive))
+        Ok((Peer::new(connection.clone(), certificate, hello, version), send, receive))
     };
-    let (peer, send, receive) = finish(&connection, end, terms.deadline, greeting).await?;
-    Ok(Session { peer, terms, send, receive, allowances: None, renewals: None })
+    let (peer, send, receive) = await_handshake(&connection, expires_at, options.handshake_timeout, handshake).await?;
+    Ok(Session { peer, options, send, receive, quotas: None, reloads: None })
 }
 
 /// Awaits a greeting until its end; closes the connection with the reason when it fails.
-async fn finish<T>(
+async fn await_handshake<T>(
     connection: &Connection,
-    end: Instant,
-    deadline: Duration,
-    greeting: impl Future<Output = Result<T, SessionError>>,
+    expires_at: Instant,
+    timeout: Duration,
+    handshake: impl Future<Output = Result<T, SessionError>>,
 ) -> Result<T, SessionError> {
-    let result = timeout_at(end, greeting).await.unwrap_or(Err(SessionError::HelloLate(deadline)));
+    let result = timeout_at(expires_at, handshake).await.unwrap_or(Err(SessionError::HelloTimeout(timeout)));
     if let Err(error) = &result {
-        error.end(connection);
+        error.close_connection(connection);
     }
     result
 }
@@ -151,8 +155,8 @@ async fn write_hello(send: &mut SendStream, hello: &Hello) -> Result<(), Session
     let header = Header::new(Kind::Hello, 0, 0, LayoutId::default());
     let frame = Frame::new(header, encode_control(hello)).to_bytes();
     send.write_chunk(frame).await.map_err(|error| match error {
-        quinn::WriteError::ConnectionLost(error) => SessionError::Lost(explain(&error)),
-        error => SessionError::Lost(format!("the peer did not take the hello: {error}")),
+        quinn::WriteError::ConnectionLost(error) => SessionError::ConnectionLost(describe_close(&error)),
+        error => SessionError::ConnectionLost(format!("the peer did not take the hello: {error}")),
     })
 }
 
@@ -180,17 +184,19 @@ fn read_error(error: quinn::ReadExactError) -> SessionError {
     match error {
         quinn::ReadExactError::FinishedEarly(_) => WireError::Truncated("hello").into(),
         quinn::ReadExactError::ReadError(quinn::ReadError::ConnectionLost(error)) => {
-            SessionError::Lost(explain(&error))
+            SessionError::ConnectionLost(describe_close(&error))
         }
-        quinn::ReadExactError::ReadError(error) => SessionError::Lost(format!("the peer gave up the lane: {error}")),
+        quinn::ReadExactError::ReadError(error) => {
+            SessionError::ConnectionLost(format!("the peer gave up the lane: {error}"))
+        }
     }
 }
 
 /// Whether two hellos go together, and the version that both ends speak.
-fn compare(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, SessionError> {
+fn negotiate(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, SessionError> {
     let version = ours.version_max.min(theirs.version_max);
     if version < ours.version_min.max(theirs.version_min) {
-        return Err(SessionError::Versions {
+        return Err(SessionError::VersionMismatch {
             ours: (ours.version_min, ours.version_max),
             theirs: (theirs.version_min, theirs.version_max),
         });
@@ -198,14 +204,14 @@ fn compare(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, Sess
     if let (Some(ours), Some(theirs)) = (ours.cluster, theirs.cluster)
         && ours != theirs
     {
-        return Err(SessionError::Cluster { ours, theirs });
+        return Err(SessionError::ClusterMismatch { ours, theirs });
     }
     let certified = match identity.role {
         Role::Node(node) => Some(node),
         Role::Client(_) | Role::Admin(_) => None,
     };
     if theirs.node != certified {
-        return Err(SessionError::NotCertified { hello: theirs.node, certificate: identity.role.clone() });
+        return Err(SessionError::IdentityMismatch { hello: theirs.node, certificate: identity.role.clone() });
     }
     Ok(version)
 }
@@ -213,7 +219,7 @@ fn compare(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, Sess
 fn check_expected(expected: Option<NodeId>, identity: &Identity) -> Result<(), SessionError> {
     match (expected, &identity.role) {
         (Some(expected), Role::Node(found)) if expected == *found => Ok(()),
-        (Some(expected), found) => Err(SessionError::OtherNode { expected, found: found.clone() }),
+        (Some(expected), found) => Err(SessionError::UnexpectedNode { expected, found: found.clone() }),
         (None, Role::Node(_)) => Ok(()),
         (None, found @ (Role::Client(_) | Role::Admin(_))) => Err(PeerError::NotNode(found.clone()).into()),
     }

@@ -65,21 +65,21 @@ pub mod settings;
 pub mod stats;
 mod udp_socket;
 
-pub use backpressure::Gate;
-pub use client_quota::Accounts;
-pub use client_session::{Conversation, Lanes};
-pub use close_code::{CloseCode, explain};
+pub use backpressure::ReadGate;
+pub use client_quota::ClientUsage;
+pub use client_session::{ClientSession, SessionSenders};
+pub use close_code::{CloseCode, describe_close};
 pub use endpoint::{BindError, NodeSecret, bind};
-pub use frame_stream::{Class, LaneError, LaneSender};
-pub use handshake::{Policy, accept, connect};
-pub use link::{Link, LinkOwner, LinkStatus, LinkTerms, Outfit};
-pub use memory_budget::Purse;
-pub use rpc::{Call, CallError, Calls};
-pub use rpc_client::Caller;
-pub use server_session::{Handler, failure_frame};
-pub use session::{Peer, Purses, Session, SessionError, Terms};
-pub use settings::{Offload, Purpose, client_config, server_config};
-pub use stats::{QuicNumbers, Tally};
+pub use frame_stream::{FrameSender, SendError, StreamClass};
+pub use handshake::{AuthPolicy, accept, connect};
+pub use link::{ConnectOptions, Link, LinkOptions, LinkOwner, LinkStatus};
+pub use memory_budget::MemoryBudget;
+pub use rpc::{CallError, PendingCall, PendingCalls};
+pub use rpc_client::RpcClient;
+pub use server_session::{RequestHandler, failure_frame};
+pub use session::{Peer, Session, SessionBudgets, SessionError, SessionOptions};
+pub use settings::{ConnectionPurpose, SegmentationOffload, client_config, server_config};
+pub use stats::{QuicStats, TransportStats};
 
 #[cfg(test)]
 mod tests;

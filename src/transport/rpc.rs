@@ -17,7 +17,7 @@ use std::time::Duration;
 use quorate_protocol::wire::{Failure, Frame, Kind, WireError, decode_control};
 use slab::Slab;
 
-use crate::frame_stream::LaneError;
+use crate::frame_stream::SendError;
 
 /// Calls in flight on one session or link: more only make the answers late.
 const CALLS_MAX: usize = 16_384;
@@ -27,22 +27,22 @@ const CALLS_MAX: usize = 16_384;
 pub enum CallError {
     /// The node answered that it did not do it, or not as far as asked. Its code tells whether to retry.
     #[error(transparent)]
-    Refused(Failure),
+    Rejected(Failure),
     /// Nothing came in time. It may have been carried out.
     #[error("no answer within {} ms", .0.as_millis())]
-    Silent(Duration),
+    TimedOut(Duration),
     /// The connection ended before the answer. It may have been carried out.
     #[error("the connection was lost before the answer: {0}")]
-    Lost(Arc<str>),
+    ConnectionLost(Arc<str>),
     /// There is no connection, for this reason. Nothing was sent.
     #[error("there is no connection: {0}")]
-    Down(String),
+    NotConnected(String),
     /// The lane does not take it. Nothing was sent.
     #[error(transparent)]
-    Full(LaneError),
+    QueueFull(SendError),
     /// Nothing was sent.
     #[error("{CALLS_MAX} requests are in flight on one connection; wait for answers")]
-    TooMany,
+    TooManyInFlight,
     /// An answer that cannot be understood. Whose fault: the node's.
     #[error("the answer cannot be understood: {0}")]
     Malformed(#[from] WireError),
@@ -50,85 +50,85 @@ pub enum CallError {
 
 impl CallError {
     /// A lane did not take the request. `reason` says why the connection is down, if it is.
-    pub fn unsent(error: LaneError, reason: impl FnOnce() -> String) -> Self {
+    pub fn from_send_error(error: SendError, reason: impl FnOnce() -> String) -> Self {
         match error {
-            LaneError::Closed => Self::Down(reason()),
-            LaneError::Full { .. } => Self::Full(error),
+            SendError::Closed => Self::NotConnected(reason()),
+            SendError::Full { .. } => Self::QueueFull(error),
         }
     }
 }
 
 /// The calls in flight on one session or link.
 #[derive(Debug, Default)]
-pub struct Calls(Mutex<Table>);
+pub struct PendingCalls(Mutex<CallTable>);
 
 #[derive(Debug, Default)]
-struct Table {
-    places: Slab<Place>,
+struct CallTable {
+    slots: Slab<CallSlot>,
     serial: u32,
 }
 
 #[derive(Debug)]
-struct Place {
+struct CallSlot {
     correlation: u64,
-    state: State,
+    state: CallState,
 }
 
 #[derive(Debug)]
-enum State {
+enum CallState {
     Waiting(Option<Waker>),
-    Answered(Frame),
+    Replied(Frame),
     Lost(Arc<str>),
 }
 
 /// A call in flight. Await it for the answer; dropped, the call is given up and a late answer is ignored.
-pub struct Call {
-    calls: Arc<Calls>,
+pub struct PendingCall {
+    calls: Arc<PendingCalls>,
     correlation: u64,
 }
 
-impl Calls {
-    fn lock(&self) -> MutexGuard<'_, Table> {
+impl PendingCalls {
+    fn lock(&self) -> MutexGuard<'_, CallTable> {
         // The table is whole between any two statements that hold the lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes a place, if one of [`CALLS_MAX`] is free.
-    pub fn begin(self: &Arc<Self>) -> Result<Call, CallError> {
+    pub fn register(self: &Arc<Self>) -> Result<PendingCall, CallError> {
         let mut table = self.lock();
-        if table.places.len() >= CALLS_MAX {
-            return Err(CallError::TooMany);
+        if table.slots.len() >= CALLS_MAX {
+            return Err(CallError::TooManyInFlight);
         }
         table.serial = table.serial.wrapping_add(1);
         let serial = u64::from(table.serial) << 32;
-        let place = table.places.vacant_entry();
-        let correlation = serial | u64::try_from(place.key()).expect("a place is below CALLS_MAX");
-        place.insert(Place { correlation, state: State::Waiting(None) });
+        let slot = table.slots.vacant_entry();
+        let correlation = serial | u64::try_from(slot.key()).expect("a place is below CALLS_MAX");
+        slot.insert(CallSlot { correlation, state: CallState::Waiting(None) });
         drop(table);
-        Ok(Call { calls: self.clone(), correlation })
+        Ok(PendingCall { calls: self.clone(), correlation })
     }
 
     /// Hands an answer to its call.
-    pub fn answer(&self, frame: Frame) {
+    pub fn complete(&self, frame: Frame) {
         let mut table = self.lock();
-        let Some(place) = table.place(frame.header.correlation) else {
+        let Some(slot) = table.slot_mut(frame.header.correlation) else {
             tracing::trace!(correlation = frame.header.correlation, "an answer came late");
             return;
         };
-        if let State::Waiting(waker) = std::mem::replace(&mut place.state, State::Answered(frame)) {
+        if let CallState::Waiting(waker) = std::mem::replace(&mut slot.state, CallState::Replied(frame)) {
             drop(table);
             wake(waker);
         }
     }
 
     /// Fails every call in flight.
-    pub fn lose(&self, reason: &str) {
+    pub fn fail_all(&self, reason: &str) {
         let reason: Arc<str> = reason.into();
         let mut wakers = Vec::new();
-        for (_, place) in &mut self.lock().places {
-            if let State::Waiting(waker) = &mut place.state {
+        for (_, slot) in &mut self.lock().slots {
+            if let CallState::Waiting(waker) = &mut slot.state {
                 wakers.push(waker.take());
-                place.state = State::Lost(reason.clone());
+                slot.state = CallState::Lost(reason.clone());
             }
         }
         wakers.into_iter().for_each(wake);
@@ -137,68 +137,68 @@ impl Calls {
     /// Calls that wait for their answers.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        self.lock().places.len()
+        self.lock().slots.len()
     }
 }
 
-impl Table {
-    fn place(&mut self, correlation: u64) -> Option<&mut Place> {
-        let place = self.places.get_mut(index(correlation)?)?;
-        (place.correlation == correlation).then_some(place)
+impl CallTable {
+    fn slot_mut(&mut self, correlation: u64) -> Option<&mut CallSlot> {
+        let slot = self.slots.get_mut(slot_index(correlation)?)?;
+        (slot.correlation == correlation).then_some(slot)
     }
 }
 
-impl Call {
+impl PendingCall {
     /// What the request carries and the answer brings back.
     pub const fn correlation(&self) -> u64 {
         self.correlation
     }
 }
 
-impl Future for Call {
+impl Future for PendingCall {
     type Output = Result<Frame, CallError>;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut table = self.calls.lock();
-        let place = table.place(self.correlation).expect("a call keeps its place until it is dropped");
-        match std::mem::replace(&mut place.state, State::Waiting(None)) {
-            State::Answered(frame) => {
+        let slot = table.slot_mut(self.correlation).expect("a call keeps its place until it is dropped");
+        match std::mem::replace(&mut slot.state, CallState::Waiting(None)) {
+            CallState::Replied(frame) => {
                 drop(table);
                 Poll::Ready(match frame.kind() {
                     Some(Kind::Error) => {
-                        Err(decode_control(&frame.body, "error").map_or_else(Into::into, CallError::Refused))
+                        Err(decode_control(&frame.body, "error").map_or_else(Into::into, CallError::Rejected))
                     }
                     _ => Ok(frame),
                 })
             }
-            State::Lost(reason) => Poll::Ready(Err(CallError::Lost(reason))),
-            State::Waiting(waker) => {
+            CallState::Lost(reason) => Poll::Ready(Err(CallError::ConnectionLost(reason))),
+            CallState::Waiting(waker) => {
                 let waker = match waker {
-                    Some(waker) if waker.will_wake(context.waker()) => waker,
-                    _ => context.waker().clone(),
+                    Some(waker) if waker.will_wake(cx.waker()) => waker,
+                    _ => cx.waker().clone(),
                 };
-                place.state = State::Waiting(Some(waker));
+                slot.state = CallState::Waiting(Some(waker));
                 Poll::Pending
             }
         }
     }
 }
 
-impl Drop for Call {
+impl Drop for PendingCall {
     fn drop(&mut self) {
         let mut table = self.calls.lock();
-        if table.place(self.correlation).is_some()
-            && let Some(place) = index(self.correlation)
+        if table.slot_mut(self.correlation).is_some()
+            && let Some(slot) = slot_index(self.correlation)
         {
-            let given_up = table.places.try_remove(place);
+            let cancelled = table.slots.try_remove(slot);
             drop(table);
             // A frame that nobody took is freed outside of the lock.
-            drop(given_up);
+            drop(cancelled);
         }
     }
 }
 
-fn index(correlation: u64) -> Option<usize> {
+fn slot_index(correlation: u64) -> Option<usize> {
     usize::try_from(correlation & u64::from(u32::MAX)).ok()
 }
 

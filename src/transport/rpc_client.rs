@@ -11,39 +11,39 @@ use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::wire::{Frame, Header, Kind};
 
-use crate::client_session::{Lanes, Listener};
-use crate::frame_stream::Class;
-use crate::rpc::{CallError, Calls};
+use crate::client_session::{ReplyHandler, SessionSenders};
+use crate::frame_stream::StreamClass;
+use crate::rpc::{CallError, PendingCalls};
 use crate::session::{Peer, Session};
 use crate::session_error::SessionError;
-use crate::stats::Tally;
+use crate::stats::TransportStats;
 
 /// Calls over one session, which ends when this is dropped.
 #[derive(Debug)]
-pub struct Caller {
-    lanes: Lanes,
+pub struct RpcClient {
+    senders: SessionSenders,
     peer: Peer,
-    calls: Arc<Calls>,
+    calls: Arc<PendingCalls>,
     /// Why the session ended, once it has.
-    ended: Arc<OnceLock<String>>,
+    close_reason: Arc<OnceLock<String>>,
 }
 
-impl Caller {
+impl RpcClient {
     /// A caller over a session, and the future that runs it until the session ends.
     pub async fn open(
         session: Session,
-        tally: Arc<Tally>,
+        stats: Arc<TransportStats>,
     ) -> Result<(Self, impl Future<Output = SessionError> + Send), SessionError> {
         let peer = session.peer().clone();
-        let (lanes, conversation) = session.converse().await?;
-        let caller = Self { lanes, peer, calls: Arc::default(), ended: Arc::default() };
-        let answers = Answers { calls: caller.calls.clone(), ended: caller.ended.clone() };
-        let running = async move {
-            let error = conversation.run(None, tally, &answers).await;
-            answers.ended.get_or_init(|| error.to_string());
+        let (senders, client_session) = session.into_client().await?;
+        let client = Self { senders, peer, calls: Arc::default(), close_reason: Arc::default() };
+        let router = ReplyRouter { calls: client.calls.clone(), close_reason: client.close_reason.clone() };
+        let driver = async move {
+            let error = client_session.run(None, stats, &router).await;
+            router.close_reason.get_or_init(|| error.to_string());
             error
         };
-        Ok((caller, running))
+        Ok((client, driver))
     }
 
     /// Who is called.
@@ -53,19 +53,19 @@ impl Caller {
     }
 
     /// Asks, and waits for the answer as long as the budget lasts. Large requests take the bulk lane.
-    pub async fn call(&self, kind: Kind, body: Bytes, budget: Duration) -> Result<Frame, CallError> {
+    pub async fn call(&self, kind: Kind, body: Bytes, timeout: Duration) -> Result<Frame, CallError> {
         // Given up by a timeout or by a dropped caller, its place becomes free at once.
-        let call = self.calls.begin()?;
-        let budget_ms = u32::try_from(budget.as_millis()).unwrap_or(u32::MAX);
-        let class = if body.len() > BULK_FRAME_BYTES { Class::Bulk } else { Class::Normal };
-        let header = Header::new(kind, call.correlation(), budget_ms, LayoutId::default());
-        let sent = self.lanes.send(class, Frame::new(header, body).to_bytes());
-        sent.map_err(|error| CallError::unsent(error, || self.reason()))?;
-        tokio::time::timeout(budget, call).await.unwrap_or(Err(CallError::Silent(budget)))
+        let call = self.calls.register()?;
+        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        let class = if body.len() > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal };
+        let header = Header::new(kind, call.correlation(), timeout_ms, LayoutId::default());
+        let sent = self.senders.send(class, Frame::new(header, body).to_bytes());
+        sent.map_err(|error| CallError::from_send_error(error, || self.close_reason()))?;
+        tokio::time::timeout(timeout, call).await.unwrap_or(Err(CallError::TimedOut(timeout)))
     }
 
-    fn reason(&self) -> String {
-        self.ended.get().cloned().unwrap_or_else(|| "the session is ending".to_owned())
+    fn close_reason(&self) -> String {
+        self.close_reason.get().cloned().unwrap_or_else(|| "the session is ending".to_owned())
     }
 
     /// Calls that wait for their answers.
@@ -77,20 +77,20 @@ impl Caller {
 
 /// Hands each answer to its call. Dropped with the future that runs the session, it fails the calls that are left: by
 /// then the lanes are closed, so that no call begins of which nobody would hear.
-struct Answers {
-    calls: Arc<Calls>,
-    ended: Arc<OnceLock<String>>,
+struct ReplyRouter {
+    calls: Arc<PendingCalls>,
+    close_reason: Arc<OnceLock<String>>,
 }
 
-impl Drop for Answers {
+impl Drop for ReplyRouter {
     fn drop(&mut self) {
-        self.calls.lose(self.ended.get_or_init(|| "the session was dropped by this end".to_owned()));
+        self.calls.fail_all(self.close_reason.get_or_init(|| "the session was dropped by this end".to_owned()));
     }
 }
 
-impl Listener for Answers {
+impl ReplyHandler for ReplyRouter {
     fn on_frame(&self, frame: Frame) {
-        self.calls.answer(frame);
+        self.calls.complete(frame);
     }
 
     fn on_datagram(&self, datagram: Bytes) {

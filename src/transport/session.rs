@@ -6,90 +6,92 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::tls::peer_chain;
-use quorate_pki::{Identity, Moment, PeerError, Renewals, Role, Validity};
+use quorate_pki::{CertTime, CredentialsWatch, Identity, PeerError, Role, Validity};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::types::limits::{CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, FRAME_BYTES_MAX};
-use quorate_protocol::wire::{Hello, Sender};
+use quorate_protocol::wire::{Hello, SenderRole};
 use rustls_pki_types::CertificateDer;
 
-use crate::close_code::{CloseCode, close, explain};
-use crate::frame_stream::LaneError;
-use crate::memory_budget::{Allowance, Purse};
-use crate::settings::{Purpose, widen};
+use crate::close_code::{CloseCode, close, describe_close};
+use crate::frame_stream::SendError;
+use crate::memory_budget::{ClientQuota, MemoryBudget};
+use crate::settings::{ConnectionPurpose, enlarge_windows};
 
 pub use crate::session_error::SessionError;
 
 /// How long TLS and hello may take, each way of connecting.
-pub const DEADLINE: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest datagram that is sent: it fits a packet of 1,200 bytes, the least that every way carries.
 pub const DATAGRAM_BYTES_MAX: usize = 1100;
 
 /// What is demanded of a connection before it is a session, and of its frames afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Terms {
+pub struct SessionOptions {
     /// Decides the limit of frames.
-    pub purpose: Purpose,
+    pub purpose: ConnectionPurpose,
     /// For TLS and hello together.
-    pub deadline: Duration,
+    pub handshake_timeout: Duration,
 }
 
-impl Terms {
-    /// The usual terms: [`DEADLINE`].
+impl SessionOptions {
+    /// The usual terms: [`HANDSHAKE_TIMEOUT`].
     #[must_use]
-    pub const fn new(purpose: Purpose) -> Self {
-        Self { purpose, deadline: DEADLINE }
+    pub const fn new(purpose: ConnectionPurpose) -> Self {
+        Self { purpose, handshake_timeout: HANDSHAKE_TIMEOUT }
     }
 
     /// Largest frame that is taken from this sender.
-    pub(crate) const fn frame_bytes_max(self, sender: Sender) -> usize {
+    pub(crate) const fn frame_bytes_max(self, sender: SenderRole) -> usize {
         match (self.purpose, sender) {
-            (Purpose::Control, _) => CONTROL_FRAME_BYTES_MAX,
-            (Purpose::Data | Purpose::Client, Sender::Node) => FRAME_BYTES_MAX,
-            (Purpose::Data | Purpose::Client, Sender::Client | Sender::Admin) => CLIENT_FRAME_BYTES_MAX,
+            (ConnectionPurpose::Control, _) => CONTROL_FRAME_BYTES_MAX,
+            (ConnectionPurpose::Data | ConnectionPurpose::Client, SenderRole::Node) => FRAME_BYTES_MAX,
+            (ConnectionPurpose::Data | ConnectionPurpose::Client, SenderRole::Client | SenderRole::Admin) => {
+                CLIENT_FRAME_BYTES_MAX
+            }
         }
     }
 }
 
 /// What the peer of a connection has shown of itself.
-pub(crate) struct Shown {
+pub(crate) struct PeerCertificate {
     chain: Vec<CertificateDer<'static>>,
     pub(crate) identity: Identity,
-    not_after: Moment,
+    not_after: CertTime,
 }
 
-impl Shown {
+impl PeerCertificate {
     /// By this connection's peer; its handshake has verified it.
-    pub(crate) fn by(connection: &quinn::Connection) -> Result<Self, PeerError> {
+    pub(crate) fn from_connection(connection: &quinn::Connection) -> Result<Self, PeerError> {
         let chain = peer_chain(connection)?;
         let leaf = chain.first().ok_or(PeerError::NoCertificate)?;
-        let (identity, not_after) = (Identity::from_certificate(leaf)?, Validity::of(leaf)?.not_after);
+        let (identity, not_after) = (Identity::from_certificate(leaf)?, Validity::from_certificate(leaf)?.not_after);
         Ok(Self { chain, identity, not_after })
     }
 }
 
 /// Who is at the other end of a session. Clones are the same session.
 #[derive(Clone)]
-pub struct Peer(Arc<Known>);
+pub struct Peer(Arc<PeerInner>);
 
-struct Known {
+struct PeerInner {
     connection: quinn::Connection,
     chain: Vec<CertificateDer<'static>>,
     identity: Identity,
-    not_after: Moment,
-    sender: Sender,
+    not_after: CertTime,
+    sender: SenderRole,
     hello: Hello,
     version: u8,
 }
 
 impl Peer {
-    pub(crate) fn new(connection: quinn::Connection, shown: Shown, hello: Hello, version: u8) -> Self {
-        let Shown { chain, identity, not_after } = shown;
+    pub(crate) fn new(connection: quinn::Connection, certificate: PeerCertificate, hello: Hello, version: u8) -> Self {
+        let PeerCertificate { chain, identity, not_after } = certificate;
         let sender = match identity.role {
-            Role::Node(_) => Sender::Node,
-            Role::Client(_) => Sender::Client,
-            Role::Admin(_) => Sender::Admin,
+            Role::Node(_) => SenderRole::Node,
+            Role::Client(_) => SenderRole::Client,
+            Role::Admin(_) => SenderRole::Admin,
         };
-        Self(Arc::new(Known { connection, chain, identity, not_after, sender, hello, version }))
+        Self(Arc::new(PeerInner { connection, chain, identity, not_after, sender, hello, version }))
     }
 
     /// The QUIC connection: statistics, round trip time, address.
@@ -112,13 +114,13 @@ impl Peer {
 
     /// The last second of its certificate.
     #[must_use]
-    pub fn not_after(&self) -> Moment {
+    pub fn not_after(&self) -> CertTime {
         self.0.not_after
     }
 
     /// What it is to the rules of frames.
     #[must_use]
-    pub fn sender(&self) -> Sender {
+    pub fn sender(&self) -> SenderRole {
         self.0.sender
     }
 
@@ -152,14 +154,14 @@ impl Peer {
     ///
     /// # Panics
     /// When it is larger: whoever lays a datagram out knows the bound.
-    pub fn send_datagram(&self, datagram: Bytes) -> Result<(), LaneError> {
+    pub fn send_datagram(&self, datagram: Bytes) -> Result<(), SendError> {
         assert!(datagram.len() <= DATAGRAM_BYTES_MAX, "a datagram is laid out to fit a packet");
-        self.0.connection.send_datagram(datagram).map_err(|_| LaneError::Closed)
+        self.0.connection.send_datagram(datagram).map_err(|_| SendError::Closed)
     }
 
     /// The next datagram. Only one task of a session may ask.
     pub(crate) async fn read_datagram(&self) -> Result<Bytes, SessionError> {
-        self.0.connection.read_datagram().await.map_err(|error| SessionError::Lost(explain(&error)))
+        self.0.connection.read_datagram().await.map_err(|error| SessionError::ConnectionLost(describe_close(&error)))
     }
 }
 
@@ -171,47 +173,47 @@ impl fmt::Debug for Peer {
 
 /// What sessions pay from for what their lanes hold. Clones are the same purses.
 #[derive(Debug, Clone)]
-pub struct Purses {
+pub struct SessionBudgets {
     /// For answers that wait to be read.
-    pub answers: Purse,
+    pub replies: MemoryBudget,
     /// For frames that have begun and are not whole.
-    pub begun: Purse,
+    pub partial_frames: MemoryBudget,
 }
 
 /// What one session may take of them.
 #[derive(Debug, Clone)]
-pub(crate) struct Allowances {
-    pub(crate) answers: Allowance,
-    pub(crate) begun: Allowance,
+pub(crate) struct SessionQuotas {
+    pub(crate) replies: ClientQuota,
+    pub(crate) partial_frames: ClientQuota,
 }
 
 /// A connection that has been greeted, with the lane that the hellos went over. Run it with [`Session::serve`]
-/// (accepting side) or [`Session::converse`] (connecting side).
+/// (accepting side) or [`Session::into_client`] (connecting side).
 #[derive(Debug)]
 pub struct Session {
     pub(crate) peer: Peer,
-    pub(crate) terms: Terms,
+    pub(crate) options: SessionOptions,
     pub(crate) send: quinn::SendStream,
     pub(crate) receive: quinn::RecvStream,
-    pub(crate) allowances: Option<Allowances>,
-    pub(crate) renewals: Option<Renewals>,
+    pub(crate) quotas: Option<SessionQuotas>,
+    pub(crate) reloads: Option<CredentialsWatch>,
 }
 
 impl Session {
     /// The same session, which pays for what its lanes hold when it is served.
     #[must_use]
-    pub fn paid_from(mut self, purses: &Purses) -> Self {
-        let name = &self.peer.identity().role;
-        let Purses { answers, begun } = purses;
-        self.allowances = Some(Allowances { answers: answers.allow(name), begun: begun.allow(name) });
+    pub fn with_budgets(mut self, budgets: &SessionBudgets) -> Self {
+        let role = &self.peer.identity().role;
+        let SessionBudgets { replies, partial_frames } = budgets;
+        self.quotas = Some(SessionQuotas { replies: replies.quota(role), partial_frames: partial_frames.quota(role) });
         self
     }
 
     /// The same session, with windows for much that is on its way. A node's has them from the start, a client's only
     /// where there are few others like it: what they give leave for, the peer may have this end hold.
     #[must_use]
-    pub fn widened(self) -> Self {
-        widen(self.peer.connection(), self.terms.purpose, self.peer.sender());
+    pub fn with_large_windows(self) -> Self {
+        enlarge_windows(self.peer.connection(), self.options.purpose, self.peer.sender());
         self
     }
 
@@ -223,13 +225,13 @@ impl Session {
 
     /// Has its peer judged again whenever these credentials are renewed.
     #[must_use]
-    pub fn judged_by(mut self, renewals: Renewals) -> Self {
-        self.renewals = Some(renewals);
+    pub fn reverify_on(mut self, reloads: CredentialsWatch) -> Self {
+        self.reloads = Some(reloads);
         self
     }
 
     /// Largest frame that the peer may send.
     pub(crate) fn frame_bytes_max(&self) -> usize {
-        self.terms.frame_bytes_max(self.peer.sender())
+        self.options.frame_bytes_max(self.peer.sender())
     }
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_pki::{Moment, PeerError, Role};
+use quorate_pki::{CertTime, PeerError, Role};
 use quorate_protocol::types::{ClusterId, NodeId};
 use quorate_protocol::wire::WireError;
 
 use crate::close_code::{CloseCode, close};
-use crate::settings::AGE_MAX;
+use crate::settings::SESSION_AGE_MAX;
 
 /// Why there is no session, or why it ended. What was on its way when it ended is unknown. A new attempt may succeed,
 /// except where the text names something to change.
@@ -16,7 +16,7 @@ use crate::settings::AGE_MAX;
 pub enum SessionError {
     /// The connection ended, or was refused by the other end; the text says why.
     #[error("{0}")]
-    Lost(String),
+    ConnectionLost(String),
     /// No connection could be begun from this endpoint. Whose fault: this end's.
     #[error("cannot connect from this endpoint: {0}")]
     Connect(String),
@@ -28,58 +28,58 @@ pub enum SessionError {
     Unreachable(Duration),
     /// It was not through its handshake when the newest of very many came. Try again.
     #[error("the handshake took too long while very many others were begun; try again")]
-    MadeWay,
+    HandshakeEvicted,
     /// TLS succeeded, then nothing.
     #[error("the hello did not come within {} ms", .0.as_millis())]
-    HelloLate(Duration),
+    HelloTimeout(Duration),
     /// Something else came first.
     #[error("the first frame must be a hello, but its kind is {0}")]
     NotHello(u8),
     /// A hello where a request should be.
     #[error("a second hello came; only the first frame of a connection is one")]
-    SecondHello,
+    DuplicateHello,
     /// An old program and a new one.
     #[error(
         "no common protocol version: the peer speaks {} to {}, this end {} to {}; upgrade the older one",
         theirs.0, theirs.1, ours.0, ours.1
     )]
-    Versions { ours: (u8, u8), theirs: (u8, u8) },
+    VersionMismatch { ours: (u8, u8), theirs: (u8, u8) },
     /// An address of another cluster, or a data directory of another.
     #[error("the peer belongs to cluster {theirs}, this end to {ours}; check the address and the data directory")]
-    Cluster { ours: ClusterId, theirs: ClusterId },
+    ClusterMismatch { ours: ClusterId, theirs: ClusterId },
     /// A hello that its certificate does not bear out.
-    #[error("the hello is of {}, but the certificate is of {certificate}", shown(*.hello))]
-    NotCertified { hello: Option<NodeId>, certificate: Role },
+    #[error("the hello is of {}, but the certificate is of {certificate}", describe_node(*.hello))]
+    IdentityMismatch { hello: Option<NodeId>, certificate: Role },
     /// Another node than the one that was looked for.
     #[error("the peer is {found} but node {expected} was expected; check the roster and the addresses")]
-    OtherNode { expected: NodeId, found: Role },
+    UnexpectedNode { expected: NodeId, found: Role },
     /// The certificate names nobody.
     #[error(transparent)]
     Peer(#[from] PeerError),
     /// This end's policy does not believe the peer; the text is the policy's.
     #[error("{0}")]
-    NotBelieved(String),
+    Unauthorized(String),
     /// A frame that cannot be understood. Whose fault: the peer's.
     #[error("malformed frame: {0}")]
     Malformed(#[from] WireError),
     /// A question from a peer that should only answer. Whose fault: the peer's.
     #[error("the peer asked ({0}) on a lane where it may only answer")]
-    Asked(u8),
+    UnexpectedRequest(u8),
     /// Answers waited, and none was read. Whose fault: the peer's, or the way's.
     #[error("the peer has read none of its answers for {} s; read them, or ask for fewer at once", .0.as_secs())]
-    Deaf(Duration),
+    WriteStalled(Duration),
     /// It has lasted as long as a session may. Connect again.
-    #[error("the session has lasted for {} h, as long as one may; connect again", AGE_MAX.as_secs() / 3600)]
-    Aged,
+    #[error("the session has lasted for {} h, as long as one may; connect again", SESSION_AGE_MAX.as_secs() / 3600)]
+    MaxAgeReached,
     /// The peer's certificate has come to its end. Whose fault: whoever did not renew it in time.
     #[error("the peer's certificate has expired at {0}, and the session with it; renew it with `quorate cert renew`")]
-    Expired(Moment),
+    CertificateExpired(CertTime),
     /// A frame was begun and never finished. Whose fault: the peer's, or the way's.
     #[error(
         "a frame of {bytes} bytes has begun and was not whole after {} s; send smaller ones, or faster",
         .after.as_secs()
     )]
-    Unfinished { bytes: usize, after: Duration },
+    FrameTimeout { bytes: usize, after: Duration },
     /// This end has no more use for it.
     #[error("there is no more use for the session")]
     Done,
@@ -87,41 +87,44 @@ pub enum SessionError {
 
 impl SessionError {
     /// The code that the connection is closed with; none when it is closed already.
-    pub(crate) const fn code(&self) -> Option<CloseCode> {
+    pub(crate) const fn close_code(&self) -> Option<CloseCode> {
         match self {
-            Self::Lost(_) | Self::Connect(_) | Self::MadeWay => None,
-            Self::Unreachable(_) | Self::HelloLate(_) | Self::Deaf(_) | Self::Unfinished { .. } => {
-                Some(CloseCode::Deadline)
+            Self::ConnectionLost(_) | Self::Connect(_) | Self::HandshakeEvicted => None,
+            Self::Unreachable(_) | Self::HelloTimeout(_) | Self::WriteStalled(_) | Self::FrameTimeout { .. } => {
+                Some(CloseCode::TimedOut)
             }
-            Self::Versions { .. } | Self::Cluster { .. } | Self::NotCertified { .. } | Self::OtherNode { .. } => {
-                Some(CloseCode::Hello)
+            Self::VersionMismatch { .. }
+            | Self::ClusterMismatch { .. }
+            | Self::IdentityMismatch { .. }
+            | Self::UnexpectedNode { .. } => Some(CloseCode::HelloMismatch),
+            Self::Peer(_) | Self::Unauthorized(_) | Self::CertificateExpired(_) => Some(CloseCode::Unauthorized),
+            Self::NotHello(_) | Self::DuplicateHello | Self::Malformed(_) | Self::UnexpectedRequest(_) => {
+                Some(CloseCode::Malformed)
             }
-            Self::Peer(_) | Self::NotBelieved(_) | Self::Expired(_) => Some(CloseCode::NotBelieved),
-            Self::NotHello(_) | Self::SecondHello | Self::Malformed(_) | Self::Asked(_) => Some(CloseCode::Malformed),
-            Self::Done | Self::Aged => Some(CloseCode::Done),
+            Self::Done | Self::MaxAgeReached => Some(CloseCode::Done),
         }
     }
 
     /// Whether the peer sent something that it must not send.
     #[must_use]
     pub const fn is_malformed(&self) -> bool {
-        matches!(self.code(), Some(CloseCode::Malformed))
+        matches!(self.close_code(), Some(CloseCode::Malformed))
     }
 
     /// Whether somebody who has no certificate could have made an accepting end say this.
     #[must_use]
-    pub const fn may_be_of_stranger(&self) -> bool {
-        matches!(self, Self::Lost(_) | Self::Connect(_) | Self::Unreachable(_) | Self::MadeWay)
+    pub const fn may_be_unauthenticated(&self) -> bool {
+        matches!(self, Self::ConnectionLost(_) | Self::Connect(_) | Self::Unreachable(_) | Self::HandshakeEvicted)
     }
 
     /// Closes the connection for this reason, so that the peer can show it.
-    pub(crate) fn end(&self, connection: &quinn::Connection) {
-        if let Some(code) = self.code() {
+    pub(crate) fn close_connection(&self, connection: &quinn::Connection) {
+        if let Some(code) = self.close_code() {
             close(connection, code, &self.to_string());
         }
     }
 }
 
-fn shown(node: Option<NodeId>) -> String {
+fn describe_node(node: Option<NodeId>) -> String {
     node.map_or_else(|| "no node".to_owned(), |node| format!("node {node}"))
 }

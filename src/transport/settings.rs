@@ -7,7 +7,7 @@
 //!
 //! A receiver's memory for one connection is at most its connection window, whatever the stream windows say, and what
 //! it was once given leave for cannot be taken back. So an accepted connection starts with windows that a hello fits
-//! into, and `widen` raises them once it is known who is behind it.
+//! into, and `enlarge_windows` raises them once it is known who is behind it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,22 +15,22 @@ use std::time::Duration;
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
-use quorate_protocol::wire::Sender;
+use quorate_protocol::wire::SenderRole;
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Purpose {
+pub enum ConnectionPurpose {
     /// Membership between nodes, and administration: small frames, datagrams.
     Control,
     /// Requests: the shards' ports and the connections to them.
     Data,
-    /// A client's own end of its connections to [`Purpose::Data`] ports.
+    /// A client's own end of its connections to [`ConnectionPurpose::Data`] ports.
     Client,
 }
 
 /// Whether the kernel cuts a large send into packets (GSO).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Offload {
+pub enum SegmentationOffload {
     /// Ten packets a system call.
     #[default]
     On,
@@ -54,13 +54,13 @@ const _: () = assert!((UNACKNOWLEDGED_PACKETS_MAX + 1) * (UDP_PAYLOAD_BYTES_MAX 
 /// How long they may. Where much is lost a sender's window is smaller than that many, and it stands still for so long
 /// each time: QUIC's 25 ms halved the rate of large values there. With 5 ms a timer is always about to be due, which a
 /// turn of one request pays for. A sender's patience goes by it, too: it repeats a last packet sooner.
-const UNACKNOWLEDGED_FOR_MAX: Duration = Duration::from_millis(10);
+const ACK_DELAY_MAX: Duration = Duration::from_millis(10);
 /// Lanes that a peer may have open on one connection: normal and bulk, twice.
-pub const LANES_MAX: u32 = 4;
+pub const STREAMS_MAX: u32 = 4;
 /// Unread bytes of one lane. Large, so that the credit is renewed rarely; the connection's window is the bound.
-const LANE_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Unread bytes of one lane of a control connection: a frame there is 4 MiB at most, and rare.
-const CONTROL_LANE_WINDOW_BYTES: u32 = 1024 * 1024;
+const CONTROL_STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// Unread bytes of a connection from a node: two lanes' worth.
 const NODE_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// Unread bytes of a client's connection: what 1 Gbit/s holds on a way of 8 ms.
@@ -81,7 +81,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(4);
 /// Three keep-alives without an answer. Finding dead nodes quickly is membership's work, not this timer's.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 /// A session's greatest age.
-pub const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub const SESSION_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Before the first measurement. The default of 333 ms would have a lost first packet repeated after a second.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
 /// Datagrams waiting to be sent: a stale ping is better dropped than sent late.
@@ -97,17 +97,21 @@ const INCOMING_BYTES_TOTAL: u64 = 16 * 1024 * 1024;
 
 /// Which end of a connection a configuration is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
-    Accepting,
-    Connecting,
+enum Side {
+    Server,
+    Client,
 }
 
 /// Settings for accepting connections.
 #[must_use]
-pub fn server_config(crypto: QuicServerConfig, purpose: Purpose, offload: Offload) -> quinn::ServerConfig {
+pub fn server_config(
+    crypto: QuicServerConfig,
+    purpose: ConnectionPurpose,
+    offload: SegmentationOffload,
+) -> quinn::ServerConfig {
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     config
-        .transport_config(Arc::new(transport_config(purpose, End::Accepting, offload)))
+        .transport_config(Arc::new(transport_config(purpose, Side::Server, offload)))
         // A node's address is in the roster; a connection that moves is somebody else's packets.
         .migration(false)
         .max_incoming(INCOMING_MAX)
@@ -118,20 +122,28 @@ pub fn server_config(crypto: QuicServerConfig, purpose: Purpose, offload: Offloa
 
 /// Settings for connecting.
 #[must_use]
-pub fn client_config(crypto: QuicClientConfig, purpose: Purpose, offload: Offload) -> quinn::ClientConfig {
+pub fn client_config(
+    crypto: QuicClientConfig,
+    purpose: ConnectionPurpose,
+    offload: SegmentationOffload,
+) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
-    config.transport_config(Arc::new(transport_config(purpose, End::Connecting, offload)));
+    config.transport_config(Arc::new(transport_config(purpose, Side::Client, offload)));
     config
 }
 
 /// Gives an accepted connection the windows that its peer needs.
-pub(crate) fn widen(connection: &quinn::Connection, purpose: Purpose, peer: Sender) {
+pub(crate) fn enlarge_windows(connection: &quinn::Connection, purpose: ConnectionPurpose, peer: SenderRole) {
     let (receive, send) = match (purpose, peer) {
         // A client asks there how the cluster is: frames without a body.
-        (Purpose::Control, Sender::Client) => (NARROW_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),
-        (Purpose::Control, Sender::Node | Sender::Admin) => (CONTROL_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),
-        (Purpose::Data | Purpose::Client, Sender::Node) => (NODE_WINDOW_BYTES, NODE_SEND_WINDOW_BYTES),
-        (Purpose::Data | Purpose::Client, Sender::Client | Sender::Admin) => {
+        (ConnectionPurpose::Control, SenderRole::Client) => (NARROW_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),
+        (ConnectionPurpose::Control, SenderRole::Node | SenderRole::Admin) => {
+            (CONTROL_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES)
+        }
+        (ConnectionPurpose::Data | ConnectionPurpose::Client, SenderRole::Node) => {
+            (NODE_WINDOW_BYTES, NODE_SEND_WINDOW_BYTES)
+        }
+        (ConnectionPurpose::Data | ConnectionPurpose::Client, SenderRole::Client | SenderRole::Admin) => {
             (CLIENT_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES)
         }
     };
@@ -139,7 +151,7 @@ pub(crate) fn widen(connection: &quinn::Connection, purpose: Purpose, peer: Send
     connection.set_send_window(send);
 }
 
-fn transport_config(purpose: Purpose, end: End, offload: Offload) -> TransportConfig {
+fn transport_config(purpose: ConnectionPurpose, side: Side, offload: SegmentationOffload) -> TransportConfig {
     let mut config = TransportConfig::default();
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_BYTES);
@@ -148,7 +160,7 @@ fn transport_config(purpose: Purpose, end: End, offload: Offload) -> TransportCo
     let mut acknowledgements = AckFrequencyConfig::default();
     acknowledgements
         .ack_eliciting_threshold(VarInt::from_u32(UNACKNOWLEDGED_PACKETS_MAX))
-        .max_ack_delay(Some(UNACKNOWLEDGED_FOR_MAX));
+        .max_ack_delay(Some(ACK_DELAY_MAX));
     config
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         // Fairness would cut every lane's frames into slices; among the few lanes priority is enough.
@@ -159,27 +171,32 @@ fn transport_config(purpose: Purpose, end: End, offload: Offload) -> TransportCo
         .ack_frequency_config(Some(acknowledgements))
         .mtu_discovery_config(Some(discovery))
         .congestion_controller_factory(Arc::new(congestion))
-        .enable_segmentation_offload(offload == Offload::On);
+        .enable_segmentation_offload(offload == SegmentationOffload::On);
     // Only the connecting side opens lanes.
-    let lanes = match end {
-        End::Accepting => LANES_MAX,
-        End::Connecting => 0,
+    let streams = match side {
+        Side::Server => STREAMS_MAX,
+        Side::Client => 0,
     };
-    config.max_concurrent_bidi_streams(VarInt::from_u32(lanes));
-    let lane = match purpose {
-        Purpose::Control => CONTROL_LANE_WINDOW_BYTES,
-        Purpose::Data | Purpose::Client => LANE_WINDOW_BYTES,
+    config.max_concurrent_bidi_streams(VarInt::from_u32(streams));
+    let stream_window = match purpose {
+        ConnectionPurpose::Control => CONTROL_STREAM_WINDOW_BYTES,
+        ConnectionPurpose::Data | ConnectionPurpose::Client => STREAM_WINDOW_BYTES,
     };
-    let (connection, send) = match (purpose, end) {
-        (_, End::Accepting) => (NARROW_WINDOW_BYTES, NARROW_SEND_WINDOW_BYTES),
+    let (connection, send) = match (purpose, side) {
+        (_, Side::Server) => (NARROW_WINDOW_BYTES, NARROW_SEND_WINDOW_BYTES),
         // Whom we connect to is a node, by certificate.
-        (Purpose::Control, End::Connecting) => (CONTROL_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),
-        (Purpose::Data | Purpose::Client, End::Connecting) => (NODE_WINDOW_BYTES, NODE_SEND_WINDOW_BYTES),
+        (ConnectionPurpose::Control, Side::Client) => (CONTROL_WINDOW_BYTES, CLIENT_SEND_WINDOW_BYTES),
+        (ConnectionPurpose::Data | ConnectionPurpose::Client, Side::Client) => {
+            (NODE_WINDOW_BYTES, NODE_SEND_WINDOW_BYTES)
+        }
     };
-    config.stream_receive_window(VarInt::from_u32(lane)).receive_window(VarInt::from_u32(connection)).send_window(send);
+    config
+        .stream_receive_window(VarInt::from_u32(stream_window))
+        .receive_window(VarInt::from_u32(connection))
+        .send_window(send);
     config.datagram_send_buffer_size(DATAGRAM_SEND_BYTES).datagram_receive_buffer_size(match purpose {
-        Purpose::Control => Some(DATAGRAM_RECEIVE_BYTES),
-        Purpose::Data | Purpose::Client => None,
+        ConnectionPurpose::Control => Some(DATAGRAM_RECEIVE_BYTES),
+        ConnectionPurpose::Data | ConnectionPurpose::Client => None,
     });
     config
 }

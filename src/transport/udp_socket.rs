@@ -23,11 +23,11 @@ use tokio::io::unix::AsyncFd;
 use tokio::time::Sleep;
 
 /// How long senders wait when the buffer was full: the least that a timer can.
-const FULL_FOR: Duration = Duration::from_millis(1);
+const BUFFER_FULL_DELAY: Duration = Duration::from_millis(1);
 
 /// A socket that is bound.
 #[derive(Debug)]
-pub(crate) struct Port {
+pub(crate) struct QuicSocket {
     socket: AsyncFd<UdpSocket>,
     state: UdpSocketState,
     /// The last packet found no room, and its sender has not begun to wait yet.
@@ -36,12 +36,12 @@ pub(crate) struct Port {
 
 /// Holds one connection back while the buffer is full.
 #[derive(Debug)]
-struct Poller {
-    port: Arc<Port>,
+struct SendPoller {
+    socket: Arc<QuicSocket>,
     pause: Option<Pin<Box<Sleep>>>,
 }
 
-impl Port {
+impl QuicSocket {
     /// Must be called on the tokio runtime that is to drive it.
     #[expect(deprecated, reason = "its successor is unsafe, for a type that changes its descriptor; this does not")]
     pub(crate) fn new(socket: UdpSocket) -> io::Result<Self> {
@@ -50,9 +50,9 @@ impl Port {
     }
 }
 
-impl AsyncUdpSocket for Port {
+impl AsyncUdpSocket for QuicSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Poller { port: self, pause: None })
+        Box::pin(SendPoller { socket: self, pause: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
@@ -64,12 +64,12 @@ impl AsyncUdpSocket for Port {
 
     fn poll_recv(
         &self,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         loop {
-            let mut readable = ready!(self.socket.poll_read_ready(context))?;
+            let mut readable = ready!(self.socket.poll_read_ready(cx))?;
             // An error is of one packet, or of one that was sent: an endpoint that heard of it would end.
             let read = readable.try_io(|socket| self.state.recv(socket.get_ref().into(), buffers, meta));
             let Ok(Ok(received)) = read else { continue };
@@ -98,15 +98,15 @@ impl AsyncUdpSocket for Port {
     }
 }
 
-impl UdpPoller for Poller {
-    fn poll_writable(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+impl UdpPoller for SendPoller {
+    fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // A connection asks here right after its packet found no room. After one of the endpoint's own another waits.
-        if self.port.is_full.load(Ordering::Relaxed) {
-            self.port.is_full.store(false, Ordering::Relaxed);
-            self.pause = Some(Box::pin(tokio::time::sleep(FULL_FOR)));
+        if self.socket.is_full.load(Ordering::Relaxed) {
+            self.socket.is_full.store(false, Ordering::Relaxed);
+            self.pause = Some(Box::pin(tokio::time::sleep(BUFFER_FULL_DELAY)));
         }
         if let Some(pause) = &mut self.pause {
-            ready!(pause.as_mut().poll(context));
+            ready!(pause.as_mut().poll(cx));
             self.pause = None;
         }
         Poll::Ready(Ok(()))
@@ -120,31 +120,31 @@ mod tests {
 
     use super::*;
 
-    fn port() -> Arc<Port> {
-        Arc::new(Port::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap())
+    fn socket() -> Arc<QuicSocket> {
+        Arc::new(QuicSocket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap())
     }
 
     /// The first bytes of the packets that one read gives.
-    async fn receive(port: &Port) -> Vec<u8> {
-        let (mut room, mut meta) = ([[0; 8]; BATCH_SIZE], [RecvMeta::default(); BATCH_SIZE]);
-        let mut buffers = room.each_mut().map(|buffer| IoSliceMut::new(buffer));
-        let read = poll_fn(|context| port.poll_recv(context, &mut buffers, &mut meta));
+    async fn receive(socket: &QuicSocket) -> Vec<u8> {
+        let (mut storage, mut meta) = ([[0; 8]; BATCH_SIZE], [RecvMeta::default(); BATCH_SIZE]);
+        let mut buffers = storage.each_mut().map(|buffer| IoSliceMut::new(buffer));
+        let read = poll_fn(|cx| socket.poll_recv(cx, &mut buffers, &mut meta));
         let count = tokio::time::timeout(Duration::from_secs(30), read).await.expect("a packet waits").unwrap();
-        room[..count].iter().map(|packet| packet[0]).collect()
+        storage[..count].iter().map(|packet| packet[0]).collect()
     }
 
     /// The kernel tells of packets once. What a read leaves behind would wait until another one comes.
     #[tokio::test]
     async fn burst_is_read_to_its_end_whether_or_not_it_fills_the_buffers() {
-        let (port, sender) = (port(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let (socket, sender) = (socket(), UdpSocket::bind("127.0.0.1:0").unwrap());
         for count in [1, BATCH_SIZE - 1, BATCH_SIZE, 1, BATCH_SIZE + 1, 2 * BATCH_SIZE, 1] {
             let sent: Vec<u8> = (0..).take(count).collect();
             for number in &sent {
-                sender.send_to(&[*number], port.local_addr().unwrap()).unwrap();
+                sender.send_to(&[*number], socket.local_addr().unwrap()).unwrap();
             }
             let mut received = Vec::new();
             while received.len() < count {
-                received.extend(receive(&port).await);
+                received.extend(receive(&socket).await);
             }
             received.sort_unstable();
             assert_eq!(received, sent);
@@ -154,13 +154,13 @@ mod tests {
     /// Loopback is never full. quinn tries again at once when it is told that it may.
     #[tokio::test]
     async fn sender_that_found_no_room_waits_and_goes_on() {
-        let port = port();
-        let mut poller = Arc::clone(&port).create_io_poller();
+        let socket = socket();
+        let mut poller = Arc::clone(&socket).create_io_poller();
         let mut may_send = || poller.as_mut().poll_writable(&mut Context::from_waker(Waker::noop())).is_ready();
         assert!(may_send());
-        port.is_full.store(true, Ordering::Relaxed);
+        socket.is_full.store(true, Ordering::Relaxed);
         assert!(!may_send() && !may_send());
-        poll_fn(|context| poller.as_mut().poll_writable(context)).await.unwrap();
+        poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.unwrap();
         assert!(poller.as_mut().poll_writable(&mut Context::from_waker(Waker::noop())).is_ready());
     }
 }

@@ -29,11 +29,11 @@ use bytes::Bytes;
 use clap::Parser;
 use futures_util::{TryStreamExt as _, stream};
 use procfs::process::Process;
-use quorate_bench::cluster::{LocalCluster, LocalOptions};
+use quorate_bench::cluster::{LocalCluster, LocalClusterOptions};
 use quorate_client::Client;
 use rand_core::{Rng as _, SeedableRng as _};
 use rand_xoshiro::Xoshiro256PlusPlus;
-use s3::{Door, Line};
+use s3::{S3Connection, S3Endpoint};
 use tokio::task::JoinSet;
 
 #[global_allocator]
@@ -41,7 +41,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const MIB: usize = 1 << 20;
 /// Bytes of an upload under way while memory is looked at.
-const HELD_MIB: usize = 8;
+const UPLOAD_MIB: usize = 8;
 const BUCKET: &str = "bench";
 
 #[derive(Debug, Parser)]
@@ -98,27 +98,27 @@ struct Options {
 
 /// What is measured, in the order of a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    NativeIn,
-    NativeOut,
-    DoorIn,
-    DoorOut,
-    SmallIn,
-    SmallOut,
+enum Scenario {
+    NativePut,
+    NativeGet,
+    S3Put,
+    S3Get,
+    SmallPut,
+    SmallGet,
 }
 
-impl Kind {
+impl Scenario {
     const ALL: [(Self, &'static str); 6] = [
-        (Self::NativeIn, "large in, native client"),
-        (Self::NativeOut, "large out, native client"),
-        (Self::DoorIn, "large in, S3 door"),
-        (Self::DoorOut, "large out, S3 door"),
-        (Self::SmallIn, "small in, S3 door"),
-        (Self::SmallOut, "small out, S3 door"),
+        (Self::NativePut, "large in, native client"),
+        (Self::NativeGet, "large out, native client"),
+        (Self::S3Put, "large in, S3 door"),
+        (Self::S3Get, "large out, S3 door"),
+        (Self::SmallPut, "small in, S3 door"),
+        (Self::SmallGet, "small out, S3 door"),
     ];
 
     const fn is_small(self) -> bool {
-        matches!(self, Self::SmallIn | Self::SmallOut)
+        matches!(self, Self::SmallPut | Self::SmallGet)
     }
 }
 
@@ -130,9 +130,9 @@ struct Cost {
 }
 
 /// Who is measured.
-struct Stage {
+struct BenchTarget {
     client: Option<Client>,
-    doors: Vec<Door>,
+    endpoints: Vec<S3Endpoint>,
     pids: Vec<u32>,
     content: Bytes,
 }
@@ -145,40 +145,42 @@ fn main() -> anyhow::Result<()> {
 
 async fn bench(options: &Options) -> anyhow::Result<()> {
     // Bytes that do not compress, as backups and pictures are.
-    let mut content = vec![0; options.mib.max(HELD_MIB) * MIB];
+    let mut content = vec![0; options.mib.max(UPLOAD_MIB) * MIB];
     Xoshiro256PlusPlus::seed_from_u64(1).fill_bytes(&mut content);
     let content = Bytes::from(content);
     let other = options.endpoint.zip(options.access_key.clone()).zip(options.secret_key.clone());
-    let (cluster, stage) = if let Some(((address, access_key), secret_key)) = other {
-        let door = Door { address, region: options.region.clone(), access_key, secret_key };
-        (None, Stage { client: None, doors: vec![door], pids: options.pids.clone(), content })
+    let (cluster, target) = if let Some(((address, access_key), secret_key)) = other {
+        let endpoint = S3Endpoint { address, region: options.region.clone(), access_key, secret_key };
+        (None, BenchTarget { client: None, endpoints: vec![endpoint], pids: options.pids.clone(), content })
     } else {
         let server = options.server.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_quorate")));
         let durability = options.durability.clone();
-        let local = LocalOptions { server: Some(server), durability, s3: true, ..LocalOptions::default() };
+        let local =
+            LocalClusterOptions { server: Some(server), durability, s3: true, ..LocalClusterOptions::default() };
         let cluster = LocalCluster::start(&local).await?;
         let client = Client::connect(cluster.client_options()).await?;
-        let (access_key, secret_key) = cluster.access_key().await?;
-        let door = |address| Door {
+        let (access_key, secret_key) = cluster.create_access_key().await?;
+        let endpoint = |address| S3Endpoint {
             address,
             region: options.region.clone(),
             access_key: access_key.clone(),
             secret_key: secret_key.clone(),
         };
-        let doors = cluster.s3_doors().map(door).collect();
-        let pids = cluster.watched().iter().map(|server| server.pid).collect();
+        let endpoints = cluster.s3_addresses().map(endpoint).collect();
+        let pids = cluster.monitored_processes().iter().map(|server| server.pid).collect();
         client.bucket(BUCKET).create().await?;
-        (Some(cluster), Stage { client: Some(client), doors, pids, content })
+        (Some(cluster), BenchTarget { client: Some(client), endpoints, pids, content })
     };
     let wanted = |name: &str| options.only.as_ref().is_none_or(|word| name.split([' ', ',']).any(|part| part == word));
-    let kinds = Kind::ALL.into_iter().filter(|(kind, name)| {
-        let is_native = matches!(kind, Kind::NativeIn | Kind::NativeOut);
-        wanted(name) && (stage.client.is_some() || !is_native)
+    let scenarios = Scenario::ALL.into_iter().filter(|(scenario, name)| {
+        let is_native = matches!(scenario, Scenario::NativePut | Scenario::NativeGet);
+        wanted(name) && (target.client.is_some() || !is_native)
     });
-    let mut costs: Vec<(Kind, &str, Vec<Cost>)> = kinds.map(|(kind, name)| (kind, name, Vec::new())).collect();
+    let mut costs: Vec<(Scenario, &str, Vec<Cost>)> =
+        scenarios.map(|(scenario, name)| (scenario, name, Vec::new())).collect();
     for _ in 0..options.rounds {
-        for (kind, _, costs) in &mut costs {
-            costs.push(stage.measure(*kind, options).await?);
+        for (scenario, _, costs) in &mut costs {
+            costs.push(target.measure(*scenario, options).await?);
         }
     }
     println!(
@@ -186,13 +188,13 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
         options.mib, options.small_bytes
     );
     println!("|---|---|---|---|");
-    for (kind, name, costs) in &costs {
+    for (scenario, name, costs) in &costs {
         let median = |of: fn(&Cost) -> f64| {
             let mut all: Vec<f64> = costs.iter().map(of).collect();
             all.sort_by(f64::total_cmp);
             all[all.len() / 2]
         };
-        let (unit, each) = if kind.is_small() { ("", "request") } else { (" MiB", "MiB") };
+        let (unit, each) = if scenario.is_small() { ("", "request") } else { (" MiB", "MiB") };
         println!(
             "| {name} | {:.0}{unit} | {:.0} us/{each} | {:.0} us/{each} |",
             median(|cost| cost.per_second),
@@ -201,22 +203,26 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
         );
     }
     if options.uploads > 0 && options.only.is_none() {
-        let (before, most) = stage.memory(options.uploads).await?;
-        println!("\nmemory of a node with {} uploads under way: {most} MiB at most, {before} before", options.uploads);
+        let (before, peak) = target.measure_memory(options.uploads).await?;
+        println!("\nmemory of a node with {} uploads under way: {peak} MiB at most, {before} before", options.uploads);
     }
-    if let Some(client) = stage.client {
+    if let Some(client) = target.client {
         client.close().await;
     }
     drop(cluster);
     Ok(())
 }
 
-impl Stage {
-    async fn measure(&self, kind: Kind, options: &Options) -> anyhow::Result<Cost> {
+impl BenchTarget {
+    async fn measure(&self, scenario: Scenario, options: &Options) -> anyhow::Result<Cost> {
         let (servers, own) = (cpu_us(&self.pids)?, cpu_us(&[std::process::id()])?);
-        let began = Instant::now();
-        let count = if kind.is_small() { self.small(kind, options).await? } else { self.large(kind, options).await? };
-        let seconds = began.elapsed().as_secs_f64();
+        let started_at = Instant::now();
+        let count = if scenario.is_small() {
+            self.transfer_small(scenario, options).await?
+        } else {
+            self.transfer_large(scenario, options).await?
+        };
+        let seconds = started_at.elapsed().as_secs_f64();
         Ok(Cost {
             per_second: count / seconds,
             servers_us: (cpu_us(&self.pids)? - servers) / count,
@@ -225,15 +231,15 @@ impl Stage {
     }
 
     /// Transfers large objects. How many MiB.
-    async fn large(&self, kind: Kind, options: &Options) -> anyhow::Result<f64> {
+    async fn transfer_large(&self, scenario: Scenario, options: &Options) -> anyhow::Result<f64> {
         let (next, bytes) = (Arc::new(AtomicUsize::new(0)), options.mib * MIB);
         let mut workers = JoinSet::new();
         for worker in 0..options.at_once {
             let (next, objects) = (next.clone(), options.objects);
             let (client, content) = (self.client.clone(), self.content.slice(..bytes));
-            let door = self.doors[worker % self.doors.len()].clone();
+            let endpoint = self.endpoints[worker % self.endpoints.len()].clone();
             workers.spawn(async move {
-                let mut line = Line::open(&door).await?;
+                let mut connection = S3Connection::open(&endpoint).await?;
                 loop {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     if number >= objects {
@@ -241,26 +247,26 @@ impl Stage {
                     }
                     let (native, other) = (format!("native-{number}"), format!("/{BUCKET}/door-{number}"));
                     let bucket = client.as_ref().map(|client| client.bucket(BUCKET));
-                    let came = match (kind, bucket) {
-                        (Kind::NativeIn, Some(bucket)) => {
-                            let pieces = (0..bytes).step_by(MIB).map(|at| content.slice(at..bytes.min(at + MIB)));
-                            let pieces: Vec<io::Result<Bytes>> = pieces.map(Ok).collect();
-                            usize::try_from(bucket.put(&native, stream::iter(pieces)).await?.size)?
+                    let received = match (scenario, bucket) {
+                        (Scenario::NativePut, Some(bucket)) => {
+                            let chunks = (0..bytes).step_by(MIB).map(|at| content.slice(at..bytes.min(at + MIB)));
+                            let chunks: Vec<io::Result<Bytes>> = chunks.map(Ok).collect();
+                            usize::try_from(bucket.put(&native, stream::iter(chunks)).await?.size)?
                         }
-                        (Kind::NativeOut, Some(bucket)) => {
+                        (Scenario::NativeGet, Some(bucket)) => {
                             let read = bucket.open(&native).await?.read(0..u64::MAX);
                             read.try_fold(0, async |sum, piece| Ok(sum + piece.len())).await?
                         }
-                        (Kind::DoorIn, _) => {
+                        (Scenario::S3Put, _) => {
                             // No MiB is like one before: a server that stores by hash would write nothing.
-                            let mark = UNIX_EPOCH.elapsed()?.as_nanos().to_be_bytes();
-                            let pieces = content.chunks(MIB).flat_map(|chunk| [&mark[..], &chunk[mark.len()..]]);
-                            line.ask("PUT", &other, &pieces.collect::<Vec<_>>()).await?;
+                            let nonce = UNIX_EPOCH.elapsed()?.as_nanos().to_be_bytes();
+                            let chunks = content.chunks(MIB).flat_map(|chunk| [&nonce[..], &chunk[nonce.len()..]]);
+                            connection.request("PUT", &other, &chunks.collect::<Vec<_>>()).await?;
                             bytes
                         }
-                        _ => line.ask("GET", &other, &[]).await?,
+                        _ => connection.request("GET", &other, &[]).await?,
                     };
-                    ensure!(came == bytes, "an object has {came} bytes, not {bytes}");
+                    ensure!(received == bytes, "an object has {received} bytes, not {bytes}");
                 }
             });
         }
@@ -271,22 +277,22 @@ impl Stage {
     }
 
     /// Puts or gets small objects as long as a round lasts. How many.
-    async fn small(&self, kind: Kind, options: &Options) -> anyhow::Result<f64> {
+    async fn transfer_small(&self, scenario: Scenario, options: &Options) -> anyhow::Result<f64> {
         let until = Instant::now() + Duration::from_secs(options.seconds);
         let mut workers = JoinSet::new();
         for worker in 0..options.connections {
-            let door = self.doors[worker % self.doors.len()].clone();
+            let endpoint = self.endpoints[worker % self.endpoints.len()].clone();
             let content = self.content.slice(..options.small_bytes);
             workers.spawn(async move {
-                let (mut line, mut count) = (Line::open(&door).await?, 0_u32);
+                let (mut connection, mut count) = (S3Connection::open(&endpoint).await?, 0_u32);
                 while Instant::now() < until {
                     // As many names as one connection has put in any case.
                     let path = format!("/{BUCKET}/small-{worker}-{}", count % 16);
-                    if kind == Kind::SmallIn {
-                        line.ask("PUT", &path, &[&content]).await?;
+                    if scenario == Scenario::SmallPut {
+                        connection.request("PUT", &path, &[&content]).await?;
                     } else {
-                        let came = line.ask("GET", &path, &[]).await?;
-                        ensure!(came == content.len(), "an object has {came} bytes, not {}", content.len());
+                        let received = connection.request("GET", &path, &[]).await?;
+                        ensure!(received == content.len(), "an object has {received} bytes, not {}", content.len());
                     }
                     count += 1;
                 }
@@ -302,24 +308,27 @@ impl Stage {
 
     /// Memory of the servers' largest before many uploads to the first of them, and at most while they are under way,
     /// MiB.
-    async fn memory(&self, uploads: usize) -> anyhow::Result<(usize, usize)> {
+    async fn measure_memory(&self, uploads: usize) -> anyhow::Result<(usize, usize)> {
         let before = self.resident_mib()?;
         let mut workers = JoinSet::new();
         for worker in 0..uploads {
-            let (door, content) = (self.doors[0].clone(), self.content.slice(..HELD_MIB * MIB));
+            let (endpoint, content) = (self.endpoints[0].clone(), self.content.slice(..UPLOAD_MIB * MIB));
             workers.spawn(async move {
                 let path = format!("/{BUCKET}/held-{worker}");
-                Line::open(&door).await?.ask("PUT", &path, &content.chunks(MIB).collect::<Vec<_>>()).await
+                S3Connection::open(&endpoint)
+                    .await?
+                    .request("PUT", &path, &content.chunks(MIB).collect::<Vec<_>>())
+                    .await
             });
         }
-        let (mut most, mut looks) = (before, tokio::time::interval(Duration::from_millis(20)));
+        let (mut peak, mut ticker) = (before, tokio::time::interval(Duration::from_millis(20)));
         loop {
             tokio::select! {
                 worker = workers.join_next() => match worker {
                     Some(worker) => drop(worker??),
-                    None => return Ok((before, most)),
+                    None => return Ok((before, peak)),
                 },
-                _ = looks.tick() => most = most.max(self.resident_mib()?),
+                _ = ticker.tick() => peak = peak.max(self.resident_mib()?),
             }
         }
     }

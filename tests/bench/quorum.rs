@@ -23,7 +23,7 @@ use bytes::Bytes;
 use clap::Parser;
 use hdrhistogram::Histogram;
 use procfs::process::Process;
-use quorate_bench::cluster::{LocalCluster, LocalOptions};
+use quorate_bench::cluster::{LocalCluster, LocalClusterOptions};
 use quorate_client::{Client, Context};
 use quorate_protocol::types::Address;
 
@@ -102,10 +102,14 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
         // Fresh servers per size: what an earlier size left in memtables would be charged to the next.
         let server = options.server.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_quorate")));
         let durability = options.durability.clone();
-        let cluster =
-            LocalCluster::start(&LocalOptions { server: Some(server), durability, ..LocalOptions::default() }).await?;
+        let cluster = LocalCluster::start(&LocalClusterOptions {
+            server: Some(server),
+            durability,
+            ..LocalClusterOptions::default()
+        })
+        .await?;
         let client = Client::connect(cluster.client_options()).await?;
-        let pids: Vec<u32> = cluster.watched().iter().map(|server| server.pid).collect();
+        let pids: Vec<u32> = cluster.monitored_processes().iter().map(|server| server.pid).collect();
         if options.show_pids {
             println!("servers: {pids:?}");
         }
@@ -179,8 +183,8 @@ async fn round(client: &Client, pids: &[u32], contexts: &Contexts, load: Load) -
     let value = Bytes::from(vec![8; load.bytes]);
     let (servers_before, own_before) = (cpu_us(pids)?, cpu_us(&[std::process::id()])?);
     let wire_before = loopback_bytes()?;
-    let began = Instant::now();
-    let until = began + Duration::from_secs(load.seconds);
+    let started_at = Instant::now();
+    let until = started_at + Duration::from_secs(load.seconds);
     let workers = (0..load.in_flight).map(|worker| {
         let (client, value, contexts) = (client.clone(), value.clone(), contexts.clone());
         tokio::spawn(work(client, value, contexts, worker, load, until))
@@ -189,7 +193,7 @@ async fn round(client: &Client, pids: &[u32], contexts: &Contexts, load: Load) -
     for worker in workers.collect::<Vec<_>>() {
         latency.add(worker.await??)?;
     }
-    let (elapsed, count) = (began.elapsed().as_secs_f64(), latency.len() as f64);
+    let (elapsed, count) = (started_at.elapsed().as_secs_f64(), latency.len() as f64);
     ensure!(count > 0.0, "nothing was done");
     Ok(Round {
         rate: count / elapsed,
@@ -212,7 +216,7 @@ async fn work(
     let mut key = worker;
     while Instant::now() < until {
         let address = address(key)?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         match load.operation {
             Operation::Put => {
                 let context = contexts[key].lock().map_err(|_| anyhow::anyhow!("a worker panicked"))?.clone();
@@ -226,7 +230,7 @@ async fn work(
                 ensure!(found.bytes.len() == value.len(), "key {key} has {} bytes", found.bytes.len());
             }
         }
-        latency.record(u64::try_from(began.elapsed().as_micros())?.max(1))?;
+        latency.record(u64::try_from(started_at.elapsed().as_micros())?.max(1))?;
         key += load.in_flight;
         if key >= contexts.len() {
             key = worker;

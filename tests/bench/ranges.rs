@@ -20,7 +20,7 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::Parser;
 use procfs::process::Process;
-use quorate_bench::cluster::{Act, LocalCluster, LocalOptions};
+use quorate_bench::cluster::{LocalCluster, LocalClusterOptions, NodeAction};
 use quorate_client::Client;
 use quorate_protocol::types::Address;
 
@@ -71,7 +71,8 @@ fn main() -> anyhow::Result<()> {
 
 async fn bench(options: &Options) -> anyhow::Result<()> {
     let server = options.server.clone().unwrap_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_quorate")));
-    let local = LocalOptions { server: Some(server), durability: "os".to_owned(), ..LocalOptions::default() };
+    let local =
+        LocalClusterOptions { server: Some(server), durability: "os".to_owned(), ..LocalClusterOptions::default() };
     let mut cluster = LocalCluster::start(&local).await?;
     let client = Client::connect(cluster.client_options()).await?;
     for sort_keys in &options.sort_keys {
@@ -82,8 +83,8 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
     measure("as they were written", &client, &cluster, options).await?;
     // A node that starts writes what its log has to table files.
     for node in cluster.names().into_iter().map(str::to_owned).collect::<Vec<_>>() {
-        cluster.act(&node, Act::Kill)?;
-        cluster.act(&node, Act::Restart)?;
+        cluster.apply(&node, NodeAction::Kill)?;
+        cluster.apply(&node, NodeAction::Restart)?;
         let all = || client.range(Address::new("bench".into(), "none".into(), Bytes::new()).expect("short")).r(3);
         while all().send().await.is_err() {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -96,7 +97,7 @@ async fn bench(options: &Options) -> anyhow::Result<()> {
 
 /// Measures all keys in turn, and prints their lines.
 async fn measure(state: &str, client: &Client, cluster: &LocalCluster, options: &Options) -> anyhow::Result<()> {
-    let pids: Vec<u32> = cluster.watched().iter().map(|server| server.pid).collect();
+    let pids: Vec<u32> = cluster.monitored_processes().iter().map(|server| server.pid).collect();
     let mut costs = vec![Vec::new(); options.sort_keys.len()];
     for _ in 0..options.rounds {
         for (sort_keys, costs) in options.sort_keys.iter().zip(&mut costs) {
@@ -130,7 +131,7 @@ async fn fill(client: &Client, sort_keys: usize, bytes: usize) -> anyhow::Result
         let client = client.clone();
         tokio::spawn(async move {
             for number in (writer..sort_keys).step_by(64) {
-                client.put(address(sort_keys, number)?, vec![7; bytes]).beside().send().await?;
+                client.put(address(sort_keys, number)?, vec![7; bytes]).sibling().send().await?;
             }
             anyhow::Ok(())
         })

@@ -5,41 +5,41 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::authority::random_node;
-use quorate_pki::{Authority, CredentialFiles, Credentials, Moment, Role};
+use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
 use quorate_protocol::types::limits::{CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, FRAME_BYTES_MAX};
 use quorate_protocol::types::{Address, ClusterId, Strictness};
 use quorate_protocol::wire::{
     Body, FailureCode, Frame, GetReply, GetRequest, HEADER_BYTES, Hello, Kind, encode_control,
 };
 
-use crate::support::cluster::{Cluster, NAMES, Shape, make_certificates, runtime};
-use crate::support::http::item;
+use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, make_certificates, runtime};
+use crate::support::http::item_path;
 use crate::support::process::Signal;
-use crate::support::raw_frames::{Wire, frame, hello_of};
+use crate::support::raw_frames::{RawConnection, frame, hello_for};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// A cluster with items in it, and who can make any certificate for it.
-struct Besieged {
-    cluster: Cluster,
+struct TargetCluster {
+    cluster: TestCluster,
     authority: Authority,
 }
 
-impl Besieged {
+impl TargetCluster {
     fn new() -> Self {
-        let cluster = Cluster::start(Shape::SMALL);
+        let cluster = TestCluster::start(ClusterOptions::SMALL);
         let authority = Authority::load(&cluster.path("certs")).expect("the authority that was just made");
-        let besieged = Self { cluster, authority };
+        let target = Self { cluster, authority };
         for key in 0..20 {
-            besieged.cluster.door(0).put(&item("kept", &key.to_string()), None, b"kept").expect(200);
+            target.cluster.http(0).put(&item_path("kept", &key.to_string()), None, b"kept").expect(200);
         }
-        besieged
+        target
     }
 
     /// Valid credentials of anybody.
     fn issue(&self, role: Role) -> Credentials {
-        let leaf = self.authority.issue("stranger", role, HOUR, Moment::now()).expect("a certificate");
-        Credentials::from_leaf(&self.authority, &leaf, Moment::now()).expect("a certificate that was just made")
+        let leaf = self.authority.issue("stranger", role, HOUR, CertTime::now()).expect("a certificate");
+        Credentials::from_leaf(&self.authority, &leaf, CertTime::now()).expect("a certificate that was just made")
     }
 
     /// Control port and shard port of the first node.
@@ -49,21 +49,21 @@ impl Besieged {
     }
 
     /// All processes run, without a panic, and everything stored is there.
-    fn stands(&mut self) {
-        self.cluster.run_still(&[0, 1, 2]);
+    fn assert_healthy(&mut self) {
+        self.cluster.assert_running(&[0, 1, 2]);
         for node in &self.cluster.nodes {
             assert!(!node.log().contains("panicked"), "{}", node.log());
         }
-        for door in self.cluster.doors() {
+        for http in self.cluster.http_clients() {
             for key in 0..20 {
-                let answer = door.get(&item("kept", &key.to_string())).expect(200);
-                assert_eq!((answer.body.as_slice(), answer.header("quorate-versions")), (&b"kept"[..], Some("1")));
+                let response = http.get(&item_path("kept", &key.to_string())).expect(200);
+                assert_eq!((response.body.as_slice(), response.header("quorate-versions")), (&b"kept"[..], Some("1")));
             }
         }
     }
 }
 
-fn a_get(key: &'static str) -> Bytes {
+fn get_request(key: &'static str) -> Bytes {
     let address = Address::new("kept".into(), key.into(), "".into()).expect("a short key");
     let request = GetRequest { address, r: 0, strictness: Strictness::Sloppy };
     let mut body = Vec::new();
@@ -72,90 +72,93 @@ fn a_get(key: &'static str) -> Bytes {
 }
 
 /// What it says when somebody is not let in, by connecting and waiting.
-async fn turned_away(credentials: &Credentials, address: std::net::SocketAddr, hello: &Hello) -> String {
-    match Wire::greet_saying(credentials, address, hello).await {
-        Ok(wire) => wire.closed().await,
+async fn rejection_reason(credentials: &Credentials, address: std::net::SocketAddr, hello: &Hello) -> String {
+    match RawConnection::connect_with_hello(credentials, address, hello).await {
+        Ok(conn) => conn.closed().await,
         Err(reason) => reason,
     }
 }
 
-fn has(reason: &str, words: &[&str]) {
-    for word in words {
-        assert!(reason.contains(word), "no {word:?} in {reason:?}");
+fn assert_contains(reason: &str, needles: &[&str]) {
+    for needle in needles {
+        assert!(reason.contains(needle), "no {needle:?} in {reason:?}");
     }
 }
 
 #[test]
 fn certificates_that_do_not_fit_are_told_why() {
-    let mut besieged = Besieged::new();
+    let mut target = TargetCluster::new();
     let runtime = runtime();
-    let past = Moment::now().before(HOUR * 48);
+    let past = CertTime::now().before(HOUR * 48);
     let role = Role::client("late").expect("a name");
-    let leaf = besieged.authority.issue("late", role, HOUR, past).expect("a certificate of the past");
-    let expired = Credentials::from_leaf(&besieged.authority, &leaf, past).expect("it was valid then");
+    let leaf = target.authority.issue("late", role, HOUR, past).expect("a certificate of the past");
+    let expired = Credentials::from_leaf(&target.authority, &leaf, past).expect("it was valid then");
     // The cluster's own id, but another key behind it.
-    let forger = Authority::generate(besieged.authority.cluster(), HOUR, Moment::now()).expect("an authority");
-    let leaf = forger.issue("app", Role::client("app").expect("a name"), HOUR, Moment::now()).expect("a certificate");
-    let unsigned = Credentials::from_leaf(&besieged.authority, &leaf, Moment::now()).is_err();
+    let forger = Authority::generate(target.authority.cluster(), HOUR, CertTime::now()).expect("an authority");
+    let leaf = forger.issue("app", Role::client("app").expect("a name"), HOUR, CertTime::now()).expect("a certificate");
+    let unsigned = Credentials::from_leaf(&target.authority, &leaf, CertTime::now()).is_err();
     assert!(unsigned, "credentials that nobody would believe are refused before they are used");
     let other = tempfile::tempdir().expect("a temporary directory");
     make_certificates(other.path());
-    let foreign = |who: &str| {
-        let files = CredentialFiles::named(&other.path().join("certs"), who);
-        Credentials::load_at(&files, Moment::now()).expect("certificates that were just made")
+    let foreign = |identity: &str| {
+        let files = CredentialFiles::named(&other.path().join("certs"), identity);
+        Credentials::load_at(&files, CertTime::now()).expect("certificates that were just made")
     };
-    let stranger = besieged.issue(Role::Node(random_node().expect("entropy")));
-    let itself = besieged.cluster.credentials("n1");
-    let twin = besieged.cluster.credentials("n2");
-    let app = besieged.cluster.credentials("app");
-    let as_n2 = Hello { node: hello_of(&twin).node, ..hello_of(&app) };
-    let elsewhere = Hello { cluster: Some(ClusterId::new(1)), ..hello_of(&app) };
-    let newer = Hello { version_min: 200, version_max: 201, ..hello_of(&app) };
-    for address in besieged.ports() {
-        let away = |who: &Credentials, hello: &Hello| runtime.block_on(turned_away(who, address, hello));
-        has(&away(&expired, &hello_of(&expired)), &["expired"]);
+    let non_member = target.issue(Role::Node(random_node().expect("entropy")));
+    let itself = target.cluster.credentials("n1");
+    let duplicate = target.cluster.credentials("n2");
+    let app = target.cluster.credentials("app");
+    let as_n2 = Hello { node: hello_for(&duplicate).node, ..hello_for(&app) };
+    let elsewhere = Hello { cluster: Some(ClusterId::new(1)), ..hello_for(&app) };
+    let newer = Hello { version_min: 200, version_max: 201, ..hello_for(&app) };
+    for address in target.ports() {
+        let reject_reason =
+            |identity: &Credentials, hello: &Hello| runtime.block_on(rejection_reason(identity, address, hello));
+        assert_contains(&reject_reason(&expired, &hello_for(&expired)), &["expired"]);
         // This end refuses first: it does not know the node's authority either.
-        let reason = away(&foreign("app"), &hello_of(&app));
+        let reason = reject_reason(&foreign("app"), &hello_for(&app));
         assert!(reason.contains("authority") || reason.contains("trust domain"), "{reason}");
-        has(&away(&stranger, &hello_of(&stranger)), &["not on the roster", "administrator"]);
-        has(&away(&itself, &hello_of(&itself)), &["own certificate is in use elsewhere"]);
-        has(&away(&twin, &hello_of(&twin)), &["another process of node", "of its own"]);
-        has(&away(&app, &as_n2), &["certificate is of client app"]);
-        has(&away(&app, &elsewhere), &["belongs to cluster", "check the address"]);
-        has(&away(&app, &newer), &["no common protocol version", "upgrade"]);
+        assert_contains(&reject_reason(&non_member, &hello_for(&non_member)), &["not on the roster", "administrator"]);
+        assert_contains(&reject_reason(&itself, &hello_for(&itself)), &["own certificate is in use elsewhere"]);
+        assert_contains(&reject_reason(&duplicate, &hello_for(&duplicate)), &["another process of node", "of its own"]);
+        assert_contains(&reject_reason(&app, &as_n2), &["certificate is of client app"]);
+        assert_contains(&reject_reason(&app, &elsewhere), &["belongs to cluster", "check the address"]);
+        assert_contains(&reject_reason(&app, &newer), &["no common protocol version", "upgrade"]);
     }
-    assert!(besieged.cluster.door(0).metric("quorate_sessions_refused_total") >= 10.0);
-    besieged.cluster.all_connected();
-    besieged.stands();
+    assert!(target.cluster.http(0).metric("quorate_sessions_refused_total") >= 10.0);
+    target.cluster.wait_all_ready();
+    target.assert_healthy();
 }
 
 #[test]
 fn client_that_asks_for_what_nodes_do_is_refused() {
-    let mut besieged = Besieged::new();
-    let [control, shard] = besieged.ports();
+    let mut target = TargetCluster::new();
+    let [control, shard] = target.ports();
     runtime().block_on(async {
         for role in [Role::client("app").expect("a name"), Role::admin("ops").expect("a name")] {
-            let credentials = besieged.issue(role.clone());
-            let mut wire = Wire::greet(&credentials, shard).await.expect("anybody with a certificate is greeted");
+            let credentials = target.issue(role.clone());
+            let mut conn =
+                RawConnection::connect(&credentials, shard).await.expect("anybody with a certificate is greeted");
             for kind in [Kind::Read, Kind::Merge, Kind::Vouch] {
-                let failure = wire.refused(&frame(kind, 7, a_get("0"))).await;
+                let failure = conn.expect_failure(&frame(kind, 7, get_request("0"))).await;
                 assert_eq!(failure.code, FailureCode::NotAllowed, "{kind:?} by {role}: {failure}");
-                has(&failure.message, &["may not send", "its certificate is of"]);
+                assert_contains(&failure.message, &["may not send", "its certificate is of"]);
             }
             // Answers are nobody's to send to a node.
-            let failure = wire.refused(&frame(Kind::MergeReply, 8, Bytes::new())).await;
+            let failure = conn.expect_failure(&frame(Kind::MergeReply, 8, Bytes::new())).await;
             assert_eq!(failure.code, FailureCode::NotAllowed, "{failure}");
             // The same session goes on.
-            wire.send(&frame(Kind::Get, 9, a_get("0"))).await;
-            let answer = wire.next().await.expect("an answer");
-            assert_eq!(answer.kind(), Some(Kind::GetReply), "{answer:?}");
-            assert_eq!(GetReply::decode(answer.body).expect("a reply").versions.len(), 1);
-            let mut wire = Wire::greet(&credentials, control).await.expect("anybody with a certificate is greeted");
-            assert_eq!(wire.refused(&frame(Kind::Vouch, 1, Bytes::new())).await.code, FailureCode::NotAllowed);
+            conn.send(&frame(Kind::Get, 9, get_request("0"))).await;
+            let response = conn.next().await.expect("an answer");
+            assert_eq!(response.kind(), Some(Kind::GetReply), "{response:?}");
+            assert_eq!(GetReply::decode(response.body).expect("a reply").versions.len(), 1);
+            let mut conn =
+                RawConnection::connect(&credentials, control).await.expect("anybody with a certificate is greeted");
+            assert_eq!(conn.expect_failure(&frame(Kind::Vouch, 1, Bytes::new())).await.code, FailureCode::NotAllowed);
         }
     });
-    assert!(besieged.cluster.door(0).metric("quorate_frames_not_allowed_total") >= 8.0);
-    besieged.stands();
+    assert!(target.cluster.http(0).metric("quorate_frames_not_allowed_total") >= 8.0);
+    target.assert_healthy();
 }
 
 /// A length field with this number, and nothing else.
@@ -164,115 +167,117 @@ fn length(bytes: usize) -> [u8; 4] {
 }
 
 /// What can be wrong with a frame, by somebody who is let in. `limit` is the largest that he may send there.
-async fn misbehave(credentials: &Credentials, address: std::net::SocketAddr, limit: usize) {
-    let greet = async || Wire::greet(credentials, address).await.unwrap_or_else(|error| panic!("{address}: {error}"));
+async fn send_malformed_frames(credentials: &Credentials, address: std::net::SocketAddr, limit: usize) {
+    let connect = async || {
+        RawConnection::connect(credentials, address).await.unwrap_or_else(|error| panic!("{address}: {error}"))
+    };
     // Frames that can be cut out of the stream are answered, and the session goes on.
-    let mut wire = greet().await;
+    let mut conn = connect().await;
     let mut unknown = frame(Kind::Ping, 1, Bytes::new());
     unknown.header.kind = 250;
-    let failure = wire.refused(&unknown).await;
+    let failure = conn.expect_failure(&unknown).await;
     assert_eq!(failure.code, FailureCode::Unsupported, "{failure}");
-    has(&failure.message, &["kind 250", "version 1"]);
+    assert_contains(&failure.message, &["kind 250", "version 1"]);
     let mut critical = frame(Kind::Ping, 2, Bytes::new());
     critical.header.flags = 0x8000;
-    let failure = wire.refused(&critical).await;
+    let failure = conn.expect_failure(&critical).await;
     assert_eq!(failure.code, FailureCode::Unsupported, "{failure}");
-    has(&failure.message, &["0x8000"]);
+    assert_contains(&failure.message, &["0x8000"]);
     for (at, body) in [&b""[..], b"\xff", b"\x04kept\0\x010\0\0\x03\x09", &[0xff; 1000]].into_iter().enumerate() {
         for kind in [Kind::Get, Kind::Put, Kind::Scan] {
-            let failure = wire.refused(&frame(kind, 10 + at as u64, body)).await;
+            let failure = conn.expect_failure(&frame(kind, 10 + at as u64, body)).await;
             let expected = [FailureCode::BadInput, FailureCode::Unsupported, FailureCode::TooLarge];
             assert!(expected.contains(&failure.code), "{kind:?} with {body:?}: {failure:?}");
         }
     }
-    drop(wire);
+    drop(conn);
     // What cannot be ends the session, with the reason.
-    for (bytes, words) in [
+    for (bytes, needles) in [
         (length(limit + 1).to_vec(), vec![(limit + 1).to_string(), limit.to_string()]),
         (length(u32::MAX as usize).to_vec(), vec![limit.to_string()]),
         (length(HEADER_BYTES - 5).to_vec(), vec!["length".to_owned(), (HEADER_BYTES - 5).to_string()]),
         (vec![0xff; 5000], vec![limit.to_string()]),
         (
-            frame(Kind::Hello, 0, encode_control(&hello_of(credentials))).to_bytes().to_vec(),
+            frame(Kind::Hello, 0, encode_control(&hello_for(credentials))).to_bytes().to_vec(),
             vec!["second hello".into()],
         ),
     ] {
-        let mut wire = greet().await;
-        wire.send_raw(&bytes).await;
-        let reason = wire.closed().await;
-        for word in words {
-            has(&reason, &[&word]);
+        let mut conn = connect().await;
+        conn.send_raw(&bytes).await;
+        let reason = conn.closed().await;
+        for needle in needles {
+            assert_contains(&reason, &[&needle]);
         }
     }
     // Cut short: the end of the lane in the middle of a header and of a body.
-    let whole = frame(Kind::Get, 1, a_get("0")).to_bytes();
-    for cut in [2, HEADER_BYTES, whole.len() - 1] {
-        let mut wire = greet().await;
-        wire.send_raw(&whole[..cut]).await;
-        wire.finish();
-        let reason = wire.closed().await;
-        has(&reason, &["cut short"]);
+    let full_frame = frame(Kind::Get, 1, get_request("0")).to_bytes();
+    for cut in [2, HEADER_BYTES, full_frame.len() - 1] {
+        let mut conn = connect().await;
+        conn.send_raw(&full_frame[..cut]).await;
+        conn.finish();
+        let reason = conn.closed().await;
+        assert_contains(&reason, &["cut short"]);
     }
     // Before any hello: something else, half of one, and too large a one.
-    for (bytes, words) in [
-        (whole.to_vec(), ["first frame must be a hello"]),
+    for (bytes, needles) in [
+        (full_frame.to_vec(), ["first frame must be a hello"]),
         (frame(Kind::Hello, 0, vec![0xff; 40]).to_bytes().to_vec(), ["hello"]),
         (length(70_000).to_vec(), ["65536"]),
     ] {
-        let mut wire = Wire::dial(credentials, address).await.expect("a certificate of the cluster");
-        wire.send_raw(&bytes).await;
-        has(&wire.closed().await, &words);
+        let mut conn = RawConnection::dial(credentials, address).await.expect("a certificate of the cluster");
+        conn.send_raw(&bytes).await;
+        assert_contains(&conn.closed().await, &needles);
     }
 }
 
 #[test]
 fn frames_that_a_client_mangles_end_its_session_and_nothing_else() {
-    let mut besieged = Besieged::new();
-    let app = besieged.cluster.credentials("app");
-    let [control, shard] = besieged.ports();
+    let mut target = TargetCluster::new();
+    let app = target.cluster.credentials("app");
+    let [control, shard] = target.ports();
     runtime().block_on(async {
-        misbehave(&app, shard, CLIENT_FRAME_BYTES_MAX).await;
-        misbehave(&app, control, CONTROL_FRAME_BYTES_MAX).await;
+        send_malformed_frames(&app, shard, CLIENT_FRAME_BYTES_MAX).await;
+        send_malformed_frames(&app, control, CONTROL_FRAME_BYTES_MAX).await;
     });
-    assert!(besieged.cluster.door(0).metric("quorate_frames_malformed_total") >= 10.0);
-    besieged.stands();
+    assert!(target.cluster.http(0).metric("quorate_frames_malformed_total") >= 10.0);
+    target.assert_healthy();
 }
 
 #[test]
 fn frames_that_a_member_mangles_end_its_session_and_nothing_else() {
-    let mut besieged = Besieged::new();
+    let mut target = TargetCluster::new();
     // Somebody has the third node's certificate, and the node itself is down.
-    besieged.cluster.nodes[2].signal(Signal::TERM);
-    besieged.cluster.nodes[2].ended();
-    let member = besieged.cluster.credentials("n3");
-    let [control, shard] = besieged.ports();
+    target.cluster.nodes[2].signal(Signal::TERM);
+    target.cluster.nodes[2].wait();
+    let member = target.cluster.credentials("n3");
+    let [control, shard] = target.ports();
     let runtime = runtime();
-    crate::until("the first node lets the new process of the third in", || {
+    crate::wait_for("the first node lets the new process of the third in", || {
         runtime.block_on(async {
-            let first = Wire::greet(&member, shard).await.map(drop);
-            first.and(Wire::greet(&member, control).await.map(drop))
+            let first = RawConnection::connect(&member, shard).await.map(drop);
+            first.and(RawConnection::connect(&member, control).await.map(drop))
         })
     });
     runtime.block_on(async {
-        misbehave(&member, shard, FRAME_BYTES_MAX).await;
-        misbehave(&member, control, CONTROL_FRAME_BYTES_MAX).await;
-        let mut wire = Wire::greet(&member, shard).await.expect("a member");
+        send_malformed_frames(&member, shard, FRAME_BYTES_MAX).await;
+        send_malformed_frames(&member, control, CONTROL_FRAME_BYTES_MAX).await;
+        let mut conn = RawConnection::connect(&member, shard).await.expect("a member");
         for body in [&b""[..], b"\x04kept\0\x010\0\0", &[0; 64], &[0xff; 4096]] {
             for kind in [Kind::Merge, Kind::Read] {
-                let asked: Frame = frame(kind, 3, body);
-                wire.send(&asked).await;
-                let answer = wire.next().await.expect("an answer");
+                let request: Frame = frame(kind, 3, body);
+                conn.send(&request).await;
+                let response = conn.next().await.expect("an answer");
                 // It names nobody's owners, so that it is told them.
-                let is_refused = matches!(answer.kind(), Some(Kind::Error | Kind::Held));
-                let is_read = kind == Kind::Read && answer.kind() == Some(Kind::ReadReply);
-                assert!(is_refused || is_read, "{kind:?} {body:?}: {answer:?}");
+                let is_refused = matches!(response.kind(), Some(Kind::Error | Kind::Held));
+                let is_read = kind == Kind::Read && response.kind() == Some(Kind::ReadReply);
+                assert!(is_refused || is_read, "{kind:?} {body:?}: {response:?}");
             }
         }
     });
-    assert!(besieged.cluster.door(0).metric("quorate_frames_malformed_total") >= 10.0);
-    besieged.cluster.start_node(2);
-    besieged.cluster.all_connected();
-    besieged.stands();
-    let names: Vec<_> = besieged.cluster.status(0)["nodes"].as_array().expect("nodes").clone();
+    assert!(target.cluster.http(0).metric("quorate_frames_malformed_total") >= 10.0);
+    target.cluster.start_node(2);
+    target.cluster.wait_all_ready();
+    target.assert_healthy();
+    let names: Vec<_> = target.cluster.status(0)["nodes"].as_array().expect("nodes").clone();
     assert_eq!(names.len(), NAMES.len());
 }

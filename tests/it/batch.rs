@@ -2,34 +2,41 @@
 
 use serde_json::{Value, json};
 
-use crate::support::cluster::{Cluster, Shape};
-use crate::support::http::{Answer, Door};
+use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::http::{HttpClient, HttpResponse};
 
-fn batch(door: &Door, operations: &Value) -> Answer {
-    door.ask("POST", "/v1/batch", &[], operations.to_string().as_bytes())
+fn batch(http: &HttpClient, operations: &Value) -> HttpResponse {
+    http.request("POST", "/v1/batch", &[], operations.to_string().as_bytes())
 }
 
 /// One quorum that is not met costs the other operations nothing, and what was refused is repeated as the same write.
 #[test]
 fn each_operation_of_a_batch_has_its_own_quorum_and_answer() {
-    let mut cluster = Cluster::start(Shape::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let put = |n: usize, w: usize| json!({"put": {"table": "t", "key": format!("k{n}"), "value": "eA==", "w": w}});
     let all: Vec<Value> = (0..100).map(|n| put(n, 3)).collect();
-    let told = batch(&cluster.door(0), &all.into()).expect(200).json();
-    let stored = |told: &Value| told["stored"]["primaries"].as_u64();
-    assert!(told.as_array().expect("a list").iter().all(|told| stored(told) == Some(3)), "{told}");
+    let results = batch(&cluster.http(0), &all.into()).expect(200).json();
+    let stored = |results: &Value| results["stored"]["primaries"].as_u64();
+    assert!(results.as_array().expect("a list").iter().all(|results| stored(results) == Some(3)), "{results}");
 
     cluster.nodes[2].kill();
     let mut strict = put(7, 3);
     strict["put"]["quorum"] = "strict".into();
     let get = json!({"get": {"table": "t", "key": "k99", "r": 2}});
-    let told = batch(&cluster.door(0), &json!([put(1, 2), strict, get])).expect(200).json();
-    assert_eq!((stored(&told[0]), told[2]["versions"][0]["value"].as_str()), (Some(2), Some("eA==")), "{told}");
-    assert_eq!((&told[1]["error"]["code"], &told[1]["error"]["retryable"]), (&json!("quorum_not_met"), &json!(true)));
+    let results = batch(&cluster.http(0), &json!([put(1, 2), strict, get])).expect(200).json();
+    assert_eq!(
+        (stored(&results[0]), results[2]["versions"][0]["value"].as_str()),
+        (Some(2), Some("eA==")),
+        "{results}"
+    );
+    assert_eq!(
+        (&results[1]["error"]["code"], &results[1]["error"]["retryable"]),
+        (&json!("quorum_not_met"), &json!(true))
+    );
 
     cluster.start_node(2);
-    cluster.all_connected();
-    strict["put"]["write_id"] = told[1]["error"]["write_id"].clone();
-    let again = batch(&cluster.door(1), &json!([strict])).expect(200).json();
+    cluster.wait_all_ready();
+    strict["put"]["write_id"] = results[1]["error"]["write_id"].clone();
+    let again = batch(&cluster.http(1), &json!([strict])).expect(200).json();
     assert_eq!((stored(&again[0]), again[0]["versions"].as_u64()), (Some(3), Some(1)), "{again}");
 }

@@ -4,19 +4,19 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use bytes::Bytes;
-use quorate_bench::report::{Distribution, Report, Run};
+use quorate_bench::report::{LatencyDistribution, Report, RunReport};
 use quorate_client::Client;
 use quorate_protocol::types::Address;
 
-use crate::support::cluster::{Cluster, Shape, runtime, text_of};
-use crate::support::command::Invocation;
+use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::support::command::CliCommand;
 use crate::support::process::{Process, Signal};
-use crate::until;
+use crate::wait_for;
 
 /// How long all nodes stand still.
 const STALL: Duration = Duration::from_secs(1);
 /// What a run says when its measured time begins.
-const BEGINS: &str = "the measured time begins";
+const MEASUREMENT_START_LOG: &str = "the measured time begins";
 
 /// A run in the background, with its report in a file.
 struct Bench {
@@ -26,35 +26,36 @@ struct Bench {
 
 impl Bench {
     /// Starts `quorate bench run` and waits until its measured time begins.
-    fn start(cluster: &Cluster, name: &str, arguments: &[&str]) -> Self {
+    fn start(cluster: &TestCluster, name: &str, arguments: &[&str]) -> Self {
         let report = cluster.path(&format!("{name}.json"));
-        let (profile, out) = (text_of(&cluster.path("client.toml")), text_of(&report));
-        let whole = ["--profile", &profile, "bench", "run", "--out", &out].into_iter().chain(arguments.iter().copied());
-        let mut process = Process::new(whole, &cluster.path("."), &cluster.path(&format!("{name}.log")));
+        let (profile, out) = (path_string(&cluster.path("client.toml")), path_string(&report));
+        let full_args =
+            ["--profile", &profile, "bench", "run", "--out", &out].into_iter().chain(arguments.iter().copied());
+        let mut process = Process::new(full_args, &cluster.path("."), &cluster.path(&format!("{name}.log")));
         process.start();
-        process.says(BEGINS);
+        process.wait_for_log(MEASUREMENT_START_LOG);
         Self { process, report }
     }
 
     /// Waits for its end: the exit code and the report's one run.
-    fn end(&mut self) -> (Option<i32>, Run) {
-        let code = self.process.ended().code();
-        (code, run_of(&fs::read(&self.report).expect("the report was asked for")))
+    fn wait(&mut self) -> (Option<i32>, RunReport) {
+        let code = self.process.wait().code();
+        (code, parse_run(&fs::read(&self.report).expect("the report was asked for")))
     }
 }
 
-fn run_of(json: &[u8]) -> Run {
+fn parse_run(json: &[u8]) -> RunReport {
     let report: Report = serde_json::from_slice(json).expect("a report");
     let [run] = &report.runs[..] else { panic!("one run was asked for: {report:?}") };
     run.clone()
 }
 
-fn quantile(latency: &Distribution, share: f64) -> Duration {
-    Duration::from_micros(latency.quantile(share))
+fn quantile(latency: &LatencyDistribution, fraction: f64) -> Duration {
+    Duration::from_micros(latency.quantile(fraction))
 }
 
 /// All nodes stand still for a while.
-fn stall(cluster: &mut Cluster) {
+fn stall(cluster: &mut TestCluster) {
     cluster.nodes.iter_mut().for_each(|node| node.signal(Signal::STOP));
     // Not waited for anything: the standstill is what is measured.
     thread::sleep(STALL);
@@ -63,21 +64,21 @@ fn stall(cluster: &mut Cluster) {
 
 #[test]
 fn standstill_is_in_the_open_loop_s_p99_and_hidden_by_a_closed_loop_s_median() {
-    let mut cluster = Cluster::start(Shape::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let common = ["--keys", "500", "--value-size", "100", "--warmup", "0s", "--duration", "4s", "--timeout", "20s"];
     let mut bench = Bench::start(&cluster, "open", &[&common[..], &["--rate", "200"]].concat());
     stall(&mut cluster);
-    let (_, open) = bench.end();
+    let (_, open) = bench.wait();
     let all = open.all().expect("a sum");
     assert!(all.count + open.schedule.expect("an open loop").unsent >= 800, "200/s for four seconds: {all:?}");
     // A quarter of the requests was meant to be sent in the standstill; the longest waited for all of it.
     let (p90, p99) = (quantile(&all.latency, 0.9), quantile(&all.latency, 0.99));
     assert!(p99 > STALL / 2 && p90 > STALL / 4, "p90 {p90:?}, p99 {p99:?}");
 
-    cluster.all_connected();
+    cluster.wait_all_ready();
     let mut bench = Bench::start(&cluster, "closed", &[&common[..], &["--keep", "--in-flight", "4"]].concat());
     stall(&mut cluster);
-    let (_, closed) = bench.end();
+    let (_, closed) = bench.wait();
     let all = closed.all().expect("a sum");
     let (p50, max) = (quantile(&all.latency, 0.5), quantile(&all.latency, 1.0));
     assert!(p50 < STALL / 4, "p50 {p50:?}");
@@ -95,14 +96,14 @@ fn address(key: u64) -> Address {
 }
 
 /// Puts bytes in place of all that is there.
-async fn plant(client: &Client, key: u64, bytes: Bytes) {
+async fn overwrite(client: &Client, key: u64, bytes: Bytes) {
     let read = client.get(address(key)).send().await.expect("a healthy cluster");
     client.put(address(key), bytes).context(&read.context).send().await.expect("a healthy cluster");
 }
 
 #[test]
 fn planted_values_are_caught_wrong_and_stale() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let arguments = ["--mix", "get=90,put=10", "--keys", "40", "--value-size", "100", "--in-flight", "4", "--verify"];
     let times = ["--rate", "2000", "--warmup", "0s", "--duration", "5s"];
     let mut bench = Bench::start(&cluster, "planted", &[&arguments[..], &times].concat());
@@ -113,15 +114,18 @@ fn planted_values_are_caught_wrong_and_stale() {
         read.values.first().map(|value| value.bytes.clone()).ok_or_else(|| "it was loaded".to_owned())
     };
     let old = value().expect("every key was loaded");
-    until("the key is written anew", || if value()? == old { Err("it is the old value".to_owned()) } else { Ok(()) });
+    wait_for(
+        "the key is written anew",
+        || if value()? == old { Err("it is the old value".to_owned()) } else { Ok(()) },
+    );
     // The run writes these keys too, and so heals them: they are planted until it ends.
     while bench.process.is_running() {
         runtime.block_on(async {
-            plant(&client, 7, old.clone()).await;
-            plant(&client, 8, Bytes::from_static(b"nobody in this run has written that")).await;
+            overwrite(&client, 7, old.clone()).await;
+            overwrite(&client, 8, Bytes::from_static(b"nobody in this run has written that")).await;
         });
     }
-    let (code, run) = bench.end();
+    let (code, run) = bench.wait();
     let found = run.verification.expect("it was asked for");
     assert_eq!(code, Some(1), "{found:?}");
     assert!(found.stale > 0 && found.wrong > 0, "{found:?}");
@@ -131,8 +135,8 @@ fn planted_values_are_caught_wrong_and_stale() {
 
 #[test]
 fn healthy_cluster_is_verified_clean_and_its_servers_are_charged() {
-    let cluster = Cluster::start(Shape::WIDE);
-    let out = text_of(&cluster.path("clean.json"));
+    let cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
+    let out = path_string(&cluster.path("clean.json"));
     let mix =
         ["--mix", "get=40,range=10,put=30,delete=10,rmw=5,insert=5", "--distribution", "zipfian", "--keys", "300"];
     let rest = [
@@ -149,9 +153,9 @@ fn healthy_cluster_is_verified_clean_and_its_servers_are_charged() {
         "1s",
     ];
     let command = || cluster.quorate().args(["bench", "run"]).args(mix).args(rest);
-    let ran = command().args(["--out", &out]).run().expect_code(0);
-    println!("{}", ran.text());
-    let run = run_of(&fs::read(&out).expect("the report was asked for"));
+    let output = command().args(["--out", &out]).run().expect_code(0);
+    println!("{}", output.text());
+    let run = parse_run(&fs::read(&out).expect("the report was asked for"));
     let found = run.verification.expect("it was asked for");
     assert!(found.is_clean() && found.checked > 300, "{found:?}");
     assert!(run.invalid.is_empty(), "{:?}", run.invalid);
@@ -162,31 +166,31 @@ fn healthy_cluster_is_verified_clean_and_its_servers_are_charged() {
     }
     let counted: u64 = run.timeline.iter().map(|second| second.operations).sum();
     assert_eq!((counted, run.timeline.len()), (all.count, 3));
-    let charged: Vec<(&str, bool)> = run.processes.iter().map(|process| (&*process.name, process.is_server)).collect();
-    assert_eq!(charged, [("n1", true), ("n2", true), ("n3", true), ("client", false)]);
+    let measured: Vec<(&str, bool)> = run.processes.iter().map(|process| (&*process.name, process.is_server)).collect();
+    assert_eq!(measured, [("n1", true), ("n2", true), ("n3", true), ("client", false)]);
     for process in &run.processes {
         assert!(process.cpu_us > 0 && process.memory_bytes > 1 << 20, "{process:?}");
         assert!(process.memory_peak_bytes >= process.memory_bytes, "{process:?}");
     }
-    assert!(ran.text().contains("durability os"), "{ran}");
+    assert!(output.text().contains("durability os"), "{output}");
 
     // What is there is taken over: values, numbers, inserted keys; and the next run inserts beyond them.
-    command().arg("--keep").run().expect_code(0).complains(&["reading 300 keys"]);
+    command().arg("--keep").run().expect_code(0).expect_stderr(&["reading 300 keys"]);
     // A run that does not check has other values; they are refused, not called wrong.
     let plain = ["bench", "run", "--workload", "e", "--keys", "300", "--duration", "1s", "--warmup", "0s", "--json"];
-    let ranges = run_of(&cluster.quorate().args(plain).run().expect_code(0).stdout);
+    let ranges = parse_run(&cluster.quorate().args(plain).run().expect_code(0).stdout);
     assert!(ranges.operations["range"].count > 0 && ranges.operations["insert"].count > 0, "{ranges:?}");
     assert!(ranges.versions.max == 1, "loaded over what was there: {:?}", ranges.versions);
-    command().arg("--keep").run().expect_code(1).complains(&["no run with --verify wrote", "without --keep"]);
+    command().arg("--keep").run().expect_code(1).expect_stderr(&["no run with --verify wrote", "without --keep"]);
 }
 
 #[test]
 fn several_processes_share_a_run_and_their_counts_add_up() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let arguments = ["bench", "run", "--processes", "2", "--keys", "301", "--in-flight", "9", "--verify", "--json"];
     let mix = ["--mix", "get=5,put=5,insert=1", "--distribution", "latest", "--duration", "2s", "--warmup", "1s"];
-    let ran = cluster.quorate().args(arguments).args(mix).run().expect_code(0);
-    let run = run_of(&ran.stdout);
+    let output = cluster.quorate().args(arguments).args(mix).run().expect_code(0);
+    let run = parse_run(&output.stdout);
     let found = run.verification.expect("it was asked for");
     assert!(found.is_clean() && found.checked > 301, "{found:?}");
     let names: Vec<&str> = run.processes.iter().map(|process| &*process.name).collect();
@@ -201,11 +205,11 @@ fn several_processes_share_a_run_and_their_counts_add_up() {
 
 #[test]
 fn open_loop_keeps_its_rate_and_several_processes_share_it() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let common =
         ["bench", "run", "--keys", "500", "--value-size", "10", "--duration", "3s", "--warmup", "0s", "--json"];
     for more in [&["--rate", "300"][..], &["--rate", "300", "--poisson", "--processes", "3", "--keep"]] {
-        let run = run_of(&cluster.quorate().args(common).args(more).run().expect_code(0).stdout);
+        let run = parse_run(&cluster.quorate().args(common).args(more).run().expect_code(0).stdout);
         let (all, schedule) = (run.all().expect("a sum"), run.schedule.expect("an open loop"));
         assert!((schedule.offered - 300.0).abs() < 1e-6, "{schedule:?}");
         let intended = all.count + schedule.unsent;
@@ -220,11 +224,12 @@ fn open_loop_keeps_its_rate_and_several_processes_share_it() {
 fn redis_is_asked_for_the_same_in_turn_and_all_servers_are_charged() {
     let nowhere = tempfile::tempdir().expect("a temporary directory");
     let versus = |line: &str| {
-        let command = Invocation::new().inside(nowhere.path()).args(["bench", "versus", "redis"]);
+        let command = CliCommand::new().current_dir(nowhere.path()).args(["bench", "versus", "redis"]);
         command.args(line.split(' ')).run()
     };
-    let ran = versus("--durability sync --value-size 300 --keys 2000 --rounds 2 --duration 1s --json").expect_code(0);
-    let found: serde_json::Value = serde_json::from_slice(&ran.stdout).expect("JSON");
+    let output =
+        versus("--durability sync --value-size 300 --keys 2000 --rounds 2 --duration 1s --json").expect_code(0);
+    let found: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!((&found[0]["durability"], &found[0]["value_bytes"]), (&"sync".into(), &300.into()));
     for line in ["redis_put", "put", "put_unread", "redis_get", "get"] {
         let slices = found[0]["slices"][line].as_array().expect("each line has its slices");
@@ -233,12 +238,12 @@ fn redis_is_asked_for_the_same_in_turn_and_all_servers_are_charged() {
             assert!(["cpu_us", "rate", "p50_us"].iter().all(|of| slice[of].as_f64() > Some(0.0)), "{line}: {slice}");
         }
     }
-    let refused = versus("--redis /nonexistent/redis-server").expect_code(1);
-    refused.complains(&["/nonexistent/redis-server", "apt install redis-server"]);
-    versus("--duration 1500ms").expect_code(2).complains(&["--duration: ", "whole seconds"]);
+    let rejected = versus("--redis /nonexistent/redis-server").expect_code(1);
+    rejected.expect_stderr(&["/nonexistent/redis-server", "apt install redis-server"]);
+    versus("--duration 1500ms").expect_code(2).expect_stderr(&["--duration: ", "whole seconds"]);
     versus("--keys 2000 --in-flight 1024 --value-size 9000000")
         .expect_code(2)
-        .complains(&["--value-size: ", "8388608"]);
+        .expect_stderr(&["--value-size: ", "8388608"]);
 }
 
 #[test]
@@ -248,24 +253,26 @@ fn two_builds_are_asked_in_turn() {
     std::fs::write(&report, "{}").expect("a file");
     let (program, report) = (env!("CARGO_BIN_EXE_quorate"), report.to_str().expect("a name"));
     let compare = |arguments: &[&str]| {
-        Invocation::new().inside(nowhere.path()).args(["bench", "compare"]).args(arguments.iter().copied()).run()
+        CliCommand::new().current_dir(nowhere.path()).args(["bench", "compare"]).args(arguments.iter().copied()).run()
     };
     // Two rounds prove no difference, so that equal programs are never called worse.
-    let ran = compare(&[program, program, "--rounds", "2", "--value-size", "100", "--keys", "2000"]).expect_code(0);
-    let told = String::from_utf8(ran.stdout).expect("text");
-    for words in ["put 100 B, 64 in flight (2 runs and 2 runs)", "get 100 B", "server CPU/op, us", "0 worse"] {
-        assert!(told.contains(words), "no {words:?} in\n{told}");
+    let output = compare(&[program, program, "--rounds", "2", "--value-size", "100", "--keys", "2000"]).expect_code(0);
+    let stdout = String::from_utf8(output.stdout).expect("text");
+    for needles in ["put 100 B, 64 in flight (2 runs and 2 runs)", "get 100 B", "server CPU/op, us", "0 worse"] {
+        assert!(stdout.contains(needles), "no {needles:?} in\n{stdout}");
     }
-    compare(&[program, report]).expect_code(2).complains(&["is a program and", "two reports"]);
-    compare(&[report, report, "--rounds", "2"]).expect_code(2).complains(&["--rounds: it is for programs"]);
-    compare(&[report, report, "--in-flight", "1"]).expect_code(2).complains(&["--in-flight: it is for programs"]);
-    compare(&[program, program, "--value-size", "9000000"]).expect_code(2).complains(&["--value-size: ", "8388608"]);
+    compare(&[program, report]).expect_code(2).expect_stderr(&["is a program and", "two reports"]);
+    compare(&[report, report, "--rounds", "2"]).expect_code(2).expect_stderr(&["--rounds: it is for programs"]);
+    compare(&[report, report, "--in-flight", "1"]).expect_code(2).expect_stderr(&["--in-flight: it is for programs"]);
+    compare(&[program, program, "--value-size", "9000000"])
+        .expect_code(2)
+        .expect_stderr(&["--value-size: ", "8388608"]);
 }
 
 #[test]
 fn mistakes_are_told_before_anything_is_contacted() {
     let nowhere = tempfile::tempdir().expect("a temporary directory");
-    for (line, words) in [
+    for (line, needles) in [
         ("--keys 10 --in-flight 10", ["--keys: 10 keys are too few", "--blind"]),
         ("--keys 0", ["--keys: ", "at least 1"]),
         ("--items-per-key 0", ["--items-per-key: ", "1 to 1000"]),
@@ -280,12 +287,17 @@ fn mistakes_are_told_before_anything_is_contacted() {
         ("--in-flight 0", ["--in-flight: ", "16384"]),
         ("--mix get=0", ["--mix: ", "get=95,put=5"]),
     ] {
-        let command = Invocation::new().inside(nowhere.path()).args(["bench", "run"]).args(line.split(' '));
-        command.run().expect_code(2).complains(&words);
+        let command = CliCommand::new().current_dir(nowhere.path()).args(["bench", "run"]).args(line.split(' '));
+        command.run().expect_code(2).expect_stderr(&needles);
     }
     let unwritable = ["bench", "run", "--out", "no/such/directory/r.json"];
-    Invocation::new().inside(nowhere.path()).args(unwritable).run().expect_code(1).complains(&["no/such/directory"]);
+    CliCommand::new()
+        .current_dir(nowhere.path())
+        .args(unwritable)
+        .run()
+        .expect_code(1)
+        .expect_stderr(&["no/such/directory"]);
     // Another client process without a first one ends.
-    let cluster = Cluster::start(Shape::SMALL);
-    cluster.quorate().args(["bench", "assist"]).run().expect_code(1).complains(&["the assignment"]);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    cluster.quorate().args(["bench", "assist"]).run().expect_code(1).expect_stderr(&["the assignment"]);
 }

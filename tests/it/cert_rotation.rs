@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use quorate_client::{Client, ClientOptions};
 use quorate_protocol::types::Address;
 
-use crate::support::cluster::{Cluster, NAMES, Shape, runtime, text_of};
-use crate::support::command::Invocation;
+use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string, runtime};
+use crate::support::command::CliCommand;
 use crate::support::process::Signal;
-use crate::until;
+use crate::wait_for;
 
 /// What the tests' certificates last.
-const SHORT: Duration = Duration::from_secs(60);
+const SHORT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// `quorate cert` in the cluster's directory.
-fn cert(cluster: &Cluster, line: &str) -> crate::support::command::Ran {
-    let certs = text_of(&cluster.path("certs"));
-    let ran = Invocation::new().args(["cert", "--dir", &certs]).args(line.split_whitespace()).run();
-    ran.expect_code(0)
+fn cert(cluster: &TestCluster, line: &str) -> crate::support::command::CommandOutput {
+    let certs = path_string(&cluster.path("certs"));
+    let output = CliCommand::new().args(["cert", "--dir", &certs]).args(line.split_whitespace()).run();
+    output.expect_code(0)
 }
 
 /// A client that writes all the time and remembers every failure.
@@ -32,15 +32,15 @@ struct Writer {
 }
 
 impl Writer {
-    fn start(cluster: &Cluster) -> Self {
+    fn start(cluster: &TestCluster) -> Self {
         let options = ClientOptions::new(cluster.addresses(), cluster.credentials("app"));
         let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (told, count) = (stop.clone(), written.clone());
+        let (shared, count) = (stop.clone(), written.clone());
         let thread = thread::spawn(move || {
             let runtime = runtime();
             let client = runtime.block_on(Client::connect(options)).expect("a client of a running cluster");
             let (mut failures, mut started) = (Vec::new(), 0_u64);
-            while !told.load(Ordering::Relaxed) {
+            while !shared.load(Ordering::Relaxed) {
                 let number = count.load(Ordering::Relaxed);
                 started += 1;
                 // Each its own: without a context a key takes 64 versions and no more.
@@ -63,15 +63,15 @@ impl Writer {
     }
 
     /// Waits for some more writes, so that what was done before is behind them.
-    fn goes_on(&self) {
+    fn wait_for_progress(&self) {
         let before = self.written();
-        until("more writes", || {
+        wait_for("more writes", || {
             let written = self.written();
             if written > before + 20 { Ok(()) } else { Err(format!("{written} writes, {before} before")) }
         });
     }
 
-    fn succeeded(self) {
+    fn assert_no_failures(self) {
         self.stop.store(true, Ordering::Relaxed);
         let failures = self.thread.join().expect("a writer that did not panic");
         assert!(failures.is_empty(), "{} failed: {:?}", failures.len(), failures.first());
@@ -79,9 +79,9 @@ impl Writer {
 }
 
 /// Every node says so, since its start.
-fn all_say(cluster: &mut Cluster, words: &str) {
+fn wait_for_log_on_all(cluster: &mut TestCluster, needles: &str) {
     for node in &mut cluster.nodes {
-        node.says(words);
+        node.wait_for_log(needles);
     }
 }
 
@@ -89,7 +89,7 @@ fn all_say(cluster: &mut Cluster, words: &str) {
 /// client whose certificate is not renewed is let in no more, and is told why.
 #[test]
 fn certificates_of_60_seconds_are_renewed_under_load() {
-    let mut cluster = Cluster::prepare(Shape::SMALL);
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     for name in NAMES {
         cert(&cluster, &format!("renew {name} --lifetime 60s"));
     }
@@ -97,7 +97,7 @@ fn certificates_of_60_seconds_are_renewed_under_load() {
     let made = Instant::now();
     (0..NAMES.len()).for_each(|node| cluster.start_node(node));
     cluster.create().expect_code(0);
-    cluster.all_connected();
+    cluster.wait_all_ready();
     let runtime = runtime();
     let forgotten = ClientOptions::new(cluster.addresses(), cluster.credentials("forgotten"));
     let forgotten = runtime.block_on(Client::connect(forgotten)).expect("a certificate that still holds");
@@ -105,49 +105,49 @@ fn certificates_of_60_seconds_are_renewed_under_load() {
     runtime.block_on(forgotten.put(address.clone(), "1").send()).expect("a certificate that still holds");
 
     let writer = Writer::start(&cluster);
-    writer.goes_on();
+    writer.wait_for_progress();
     for name in NAMES {
         cert(&cluster, &format!("renew {name} --lifetime 1h"));
     }
     // By themselves: nobody sends a signal.
-    all_say(&mut cluster, "renewed the certificate");
+    wait_for_log_on_all(&mut cluster, "renewed the certificate");
     // The first certificates end here. A session that stood on one of them would end, and a write with it.
-    let left = (SHORT + Duration::from_secs(5)).saturating_sub(made.elapsed());
+    let left = (SHORT_LIFETIME + Duration::from_secs(5)).saturating_sub(made.elapsed());
     thread::sleep(left);
-    writer.goes_on();
-    writer.succeeded();
+    writer.wait_for_progress();
+    writer.assert_no_failures();
     let error =
         runtime.block_on(forgotten.put(address, "2").send()).expect_err("its certificate has ended").to_string();
     assert!(error.contains("expired"), "{error}");
-    cluster.run_still(&[0, 1, 2]);
+    cluster.assert_running(&[0, 1, 2]);
 }
 
 #[test]
 fn bad_certificate_files_are_told_and_change_nothing() {
-    let mut cluster = Cluster::start(Shape::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let writer = Writer::start(&cluster);
     let path = cluster.path("certs/n1.crt");
     let good = fs::read(&path).expect("a certificate that was made");
     fs::write(&path, "rubbish").expect("a file of our own");
     cluster.nodes[0].signal(Signal::HUP);
-    cluster.nodes[0].says("the new certificate files cannot be used");
+    cluster.nodes[0].wait_for_log("the new certificate files cannot be used");
     let other = fs::read(cluster.path("certs/n2.crt")).expect("a certificate that was made");
     fs::write(&path, other).expect("a file of our own");
     cluster.nodes[0].signal(Signal::HUP);
-    cluster.nodes[0].says("does not belong to the certificate");
-    writer.goes_on();
+    cluster.nodes[0].wait_for_log("does not belong to the certificate");
+    writer.wait_for_progress();
     fs::write(&path, good).expect("a file of our own");
     cluster.nodes[0].signal(Signal::HUP);
-    cluster.nodes[0].says("the certificate files are what is in use already");
-    writer.succeeded();
+    cluster.nodes[0].wait_for_log("the certificate files are what is in use already");
+    writer.assert_no_failures();
 }
 
 /// A running cluster that goes by this revocation list, and a client's certificate that is still believed.
-fn cluster_with_list(list: &str) -> Cluster {
-    let mut cluster = Cluster::prepare(Shape::SMALL);
+fn cluster_with_crl(list: &str) -> TestCluster {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     // The list has to be there when a node starts; somebody who left long ago is on it.
     cert(&cluster, "client gone");
-    cert(&cluster, &format!("revoke {}", text_of(&cluster.path("certs/gone.crt"))));
+    cert(&cluster, &format!("revoke {}", path_string(&cluster.path("certs/gone.crt"))));
     if list != "ca.crl" {
         fs::copy(cluster.path("certs/ca.crl"), cluster.path("certs").join(list)).expect("a file of our own");
     }
@@ -157,27 +157,27 @@ fn cluster_with_list(list: &str) -> Cluster {
         cluster.start_node(node);
     }
     cluster.create().expect_code(0);
-    cluster.all_connected();
+    cluster.wait_all_ready();
     cert(&cluster, "client stolen");
     cluster
 }
 
 /// A client with the certificate that will be revoked, which has written.
-fn thief(cluster: &Cluster, runtime: &tokio::runtime::Runtime) -> Client {
+fn client_to_revoke(cluster: &TestCluster, runtime: &tokio::runtime::Runtime) -> Client {
     let options = ClientOptions::new(cluster.addresses(), cluster.credentials("stolen"));
-    let thief = runtime.block_on(Client::connect(options)).expect("not revoked yet");
+    let revoked_client = runtime.block_on(Client::connect(options)).expect("not revoked yet");
     let address = Address::new("renewed".into(), "x".into(), "".into()).expect("small");
-    runtime.block_on(thief.put(address, "1").send()).expect("not revoked yet");
-    thief
+    runtime.block_on(revoked_client.put(address, "1").send()).expect("not revoked yet");
+    revoked_client
 }
 
 /// Its open sessions end, and it gets no new ones.
-fn is_cut_off(thief: &Client, cluster: &Cluster, runtime: &tokio::runtime::Runtime) {
+fn assert_disconnected(revoked_client: &Client, cluster: &TestCluster, runtime: &tokio::runtime::Runtime) {
     let mut number = 0;
-    until("the revoked client is refused", || {
+    wait_for("the revoked client is refused", || {
         number += 1;
         let address = Address::new("renewed".into(), format!("x {number}").into_bytes().into(), "".into());
-        match runtime.block_on(thief.put(address.expect("small"), "2").send()) {
+        match runtime.block_on(revoked_client.put(address.expect("small"), "2").send()) {
             Ok(_) => Err("it still writes".to_owned()),
             // Between the end of a session and the refusal of the next one there is just no connection.
             Err(error) if !error.to_string().contains("revoked") => Err(error.to_string()),
@@ -185,44 +185,44 @@ fn is_cut_off(thief: &Client, cluster: &Cluster, runtime: &tokio::runtime::Runti
         }
     });
     let options = ClientOptions::new(cluster.addresses(), cluster.credentials("stolen"));
-    let refused = runtime.block_on(Client::connect(options)).err().expect("it is revoked").to_string();
-    assert!(refused.contains("revoked"), "{refused}");
+    let rejected = runtime.block_on(Client::connect(options)).err().expect("it is revoked").to_string();
+    assert!(rejected.contains("revoked"), "{rejected}");
 }
 
 #[test]
 fn revoked_client_is_cut_off_within_seconds_and_nobody_else() {
-    let cluster = cluster_with_list("ca.crl");
+    let cluster = cluster_with_crl("ca.crl");
     let runtime = runtime();
-    let thief = thief(&cluster, &runtime);
+    let revoked_client = client_to_revoke(&cluster, &runtime);
     let writer = Writer::start(&cluster);
-    writer.goes_on();
-    cert(&cluster, &format!("revoke {}", text_of(&cluster.path("certs/stolen.crt"))));
-    is_cut_off(&thief, &cluster, &runtime);
-    writer.goes_on();
-    writer.succeeded();
+    writer.wait_for_progress();
+    cert(&cluster, &format!("revoke {}", path_string(&cluster.path("certs/stolen.crt"))));
+    assert_disconnected(&revoked_client, &cluster, &runtime);
+    writer.wait_for_progress();
+    writer.assert_no_failures();
 }
 
 #[test]
 fn revoked_client_is_cut_off_where_the_new_list_was_appended_to_the_old_one() {
-    let cluster = cluster_with_list("all.crl");
+    let cluster = cluster_with_crl("all.crl");
     let runtime = runtime();
-    let thief = thief(&cluster, &runtime);
-    cert(&cluster, &format!("revoke {}", text_of(&cluster.path("certs/stolen.crt"))));
+    let revoked_client = client_to_revoke(&cluster, &runtime);
+    cert(&cluster, &format!("revoke {}", path_string(&cluster.path("certs/stolen.crt"))));
     let read = |name: &str| fs::read(cluster.path("certs").join(name)).expect("a file of our own");
     fs::write(cluster.path("certs/all.crl"), [read("all.crl"), read("ca.crl")].concat()).expect("a file of our own");
-    is_cut_off(&thief, &cluster, &runtime);
+    assert_disconnected(&revoked_client, &cluster, &runtime);
 }
 
 /// The three steps of certs/README.md, under load.
 #[test]
 fn authority_is_replaced_in_three_steps_under_load() {
-    let mut cluster = Cluster::start(Shape::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let writer = Writer::start(&cluster);
-    writer.goes_on();
+    writer.wait_for_progress();
     let (old, new) = (cluster.path("certs"), cluster.path("certs-new"));
     let id = cluster.credentials("app").cluster();
     let make = |line: &str| {
-        Invocation::new().args(["cert", "--dir", &text_of(&new)]).args(line.split_whitespace()).run().expect_code(0)
+        CliCommand::new().args(["cert", "--dir", &path_string(&new)]).args(line.split_whitespace()).run().expect_code(0)
     };
     let read = |path: &std::path::Path| fs::read(path).expect("a file of our own");
     let put = |from: &std::path::Path, to: &str| fs::copy(from, old.join(to)).map(drop).expect("files of our own");
@@ -231,16 +231,16 @@ fn authority_is_replaced_in_three_steps_under_load() {
     make(&format!("ca --cluster {id}"));
     let both = [read(&new.join("ca.crt")), read(&old.join("ca.crt"))].concat();
     fs::write(old.join("ca.crt"), both).expect("a file of our own");
-    all_say(&mut cluster, "renewed the certificate");
+    wait_for_log_on_all(&mut cluster, "renewed the certificate");
     // 2. Issue all again.
     for name in NAMES.into_iter().chain(["app", "ops"]) {
-        make(&format!("renew {name} --from {}", text_of(&old.join(format!("{name}.crt")))));
+        make(&format!("renew {name} --from {}", path_string(&old.join(format!("{name}.crt")))));
     }
     for name in NAMES {
         put(&new.join(format!("{name}.key")), &format!("{name}.key"));
         put(&new.join(format!("{name}.crt")), &format!("{name}.crt"));
     }
-    until("all nodes have renewed twice", || {
+    wait_for("all nodes have renewed twice", || {
         let twice =
             |node: &crate::support::process::Process| node.log().matches("renewed the certificate").count() >= 2;
         if cluster.nodes.iter().all(twice) { Ok(()) } else { Err("not yet".to_owned()) }
@@ -248,20 +248,20 @@ fn authority_is_replaced_in_three_steps_under_load() {
     // The client's turn: a new one with a new certificate, beside the one that still has its old one.
     put(&new.join("app.key"), "app.key");
     put(&new.join("app.crt"), "app.crt");
-    writer.goes_on();
-    writer.succeeded();
+    writer.wait_for_progress();
+    writer.assert_no_failures();
     let writer = Writer::start(&cluster);
-    writer.goes_on();
-    writer.succeeded();
+    writer.wait_for_progress();
+    writer.assert_no_failures();
     // 3. Forget the old one.
     put(&new.join("ca.crt"), "ca.crt");
-    until("all nodes have renewed three times", || {
+    wait_for("all nodes have renewed three times", || {
         let thrice =
             |node: &crate::support::process::Process| node.log().matches("renewed the certificate").count() >= 3;
         if cluster.nodes.iter().all(thrice) { Ok(()) } else { Err("not yet".to_owned()) }
     });
     let writer = Writer::start(&cluster);
-    writer.goes_on();
-    writer.succeeded();
-    cluster.all_connected();
+    writer.wait_for_progress();
+    writer.assert_no_failures();
+    cluster.wait_all_ready();
 }

@@ -3,41 +3,41 @@
 use std::process::Command;
 use std::time::SystemTime;
 
-use crate::support::cluster::{Cluster, Shape, text_of};
-use crate::support::http::item;
-use crate::until;
+use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
+use crate::support::http::item_path;
+use crate::wait_for;
 
 const TABLE: &str = "latest";
 /// Seconds; far beyond the five minutes that a clock may be off.
-const AHEAD: i64 = 3_600;
+const SKEW_SECS: i64 = 3_600;
 
 /// From its next start on a node's wall clock is so many seconds ahead.
-pub(crate) fn set_clock(cluster: &mut Cluster, node: usize, ahead: i64) {
+pub(crate) fn set_clock(cluster: &mut TestCluster, node: usize, ahead: i64) {
     let shim = cluster.path("wall_clock.so");
     if !shim.exists() {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/wall_clock.c");
-        let built = Command::new("cc").args(["-shared", "-fPIC", "-o", &text_of(&shim), source, "-ldl"]).output();
+        let built = Command::new("cc").args(["-shared", "-fPIC", "-o", &path_string(&shim), source, "-ldl"]).output();
         let built = built.unwrap_or_else(|error| panic!("cc is needed for a wrong clock: {error}"));
         assert!(built.status.success(), "{built:?}");
     }
-    cluster.nodes[node].set_variable("LD_PRELOAD", text_of(&shim));
-    cluster.nodes[node].set_variable("WALL_CLOCK_AHEAD", ahead.to_string());
+    cluster.nodes[node].set_env("LD_PRELOAD", path_string(&shim));
+    cluster.nodes[node].set_env("WALL_CLOCK_AHEAD", ahead.to_string());
 }
 
 /// A cluster with a table that keeps the last write, and these clocks.
-fn with_clocks(ahead: [i64; 3]) -> Cluster {
-    let mut cluster = Cluster::prepare(Shape::SMALL);
+fn with_clocks(ahead: [i64; 3]) -> TestCluster {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     for (node, ahead) in ahead.into_iter().enumerate() {
         set_clock(&mut cluster, node, ahead);
         cluster.start_node(node);
     }
     cluster.create_with(&["--table", &format!("{TABLE}=lww")]).expect_code(0);
-    cluster.all_connected();
+    cluster.wait_all_ready();
     cluster
 }
 
 /// What nodes say of their own clocks, in seconds.
-fn errors(cluster: &Cluster) -> [i64; 3] {
+fn clock_errors(cluster: &TestCluster) -> [i64; 3] {
     [0, 1, 2].map(|node| {
         let status = cluster.status(node);
         let error = status["node"]["clock_error_ms"].as_i64();
@@ -46,61 +46,61 @@ fn errors(cluster: &Cluster) -> [i64; 3] {
 }
 
 /// Waits until each node finds its own clock so far off, give or take a few seconds.
-fn until_off(cluster: &Cluster, expected: [i64; 3]) {
-    until("each node knows whether its clock is right", || {
-        let found = errors(cluster);
+fn wait_for_skew(cluster: &TestCluster, expected: [i64; 3]) {
+    wait_for("each node knows whether its clock is right", || {
+        let found = clock_errors(cluster);
         let near = found.iter().zip(expected).all(|(found, expected)| (found - expected).abs() < 30);
         if near { Ok(()) } else { Err(format!("{found:?}, not {expected:?}")) }
     });
 }
 
 /// Stops all nodes, and starts them with right clocks.
-fn correct_clocks(cluster: &mut Cluster) {
+fn correct_clocks(cluster: &mut TestCluster) {
     for node in 0..3 {
         cluster.nodes[node].kill();
         set_clock(cluster, node, 0);
         cluster.start_node(node);
     }
-    cluster.all_connected();
+    cluster.wait_all_ready();
 }
 
 /// Two of three clocks were an hour ahead, so nobody could know. Then they are corrected, and for an hour nobody could
 /// write over what had been written, nor delete it: 409, "correct the clocks", which were right.
 #[test]
 fn what_a_wrong_clock_has_stamped_stays_writable_and_deletable() {
-    let mut cluster = with_clocks([AHEAD, AHEAD, 0]);
+    let mut cluster = with_clocks([SKEW_SECS, SKEW_SECS, 0]);
     let keys: Vec<String> = (0..12).map(|key| format!("key {key}")).collect();
     for key in &keys {
-        cluster.door(0).put(&format!("{}?w=3", item(TABLE, key)), None, b"of the future").expect(200);
+        cluster.http(0).put(&format!("{}?w=3", item_path(TABLE, key)), None, b"of the future").expect(200);
     }
     correct_clocks(&mut cluster);
-    until_off(&cluster, [0, 0, 0]);
-    let shows = |key: &str, value: &[u8]| {
-        for door in cluster.doors() {
-            let answer = door.get(&item(TABLE, key)).expect(200);
-            assert_eq!(String::from_utf8_lossy(&answer.body), String::from_utf8_lossy(value), "{key}: {answer}");
+    wait_for_skew(&cluster, [0, 0, 0]);
+    let assert_value = |key: &str, value: &[u8]| {
+        for http in cluster.http_clients() {
+            let response = http.get(&item_path(TABLE, key)).expect(200);
+            assert_eq!(String::from_utf8_lossy(&response.body), String::from_utf8_lossy(value), "{key}: {response}");
         }
     };
     for (at, key) in keys.iter().enumerate() {
         // All three have each write before the next one comes.
-        let target = format!("{}?w=3", item(TABLE, key));
-        let read = item(TABLE, key);
-        shows(key, b"of the future");
+        let target = format!("{}?w=3", item_path(TABLE, key));
+        let read = item_path(TABLE, key);
+        assert_value(key, b"of the future");
         // With a context and without, at every node: the later write is the one that stays.
-        let seen = cluster.door(at % 3).get(&read).context();
-        cluster.door((at + 1) % 3).put(&target, Some(&seen), b"seen").expect(200);
-        shows(key, b"seen");
-        cluster.door((at + 2) % 3).put(&target, None, b"unseen").expect(200);
-        shows(key, b"unseen");
+        let context = cluster.http(at % 3).get(&read).context();
+        cluster.http((at + 1) % 3).put(&target, Some(&context), b"seen").expect(200);
+        assert_value(key, b"seen");
+        cluster.http((at + 2) % 3).put(&target, None, b"unseen").expect(200);
+        assert_value(key, b"unseen");
         let row = [key.as_str(), "--table", TABLE];
         cluster.quorate().args(["put", key, "by hand", "--table", TABLE, "-w", "3"]).run().expect_code(0);
-        shows(key, b"by hand");
+        assert_value(key, b"by hand");
         cluster.quorate().args(["delete"]).args(row).run().expect_code(0);
         cluster.quorate().args(["get"]).args(row).run().expect_code(4);
-        cluster.door(at % 3).put(&target, None, b"again").expect(200);
-        shows(key, b"again");
-        cluster.door(at % 3).ask("DELETE", &target, &[], &[]).expect(200);
-        cluster.door((at + 1) % 3).get(&read).expect(404);
+        cluster.http(at % 3).put(&target, None, b"again").expect(200);
+        assert_value(key, b"again");
+        cluster.http(at % 3).request("DELETE", &target, &[], &[]).expect(200);
+        cluster.http((at + 1) % 3).get(&read).expect(404);
     }
 }
 
@@ -108,14 +108,14 @@ fn what_a_wrong_clock_has_stamped_stays_writable_and_deletable() {
 /// told which clock it is.
 #[test]
 fn node_with_a_wrong_clock_stamps_no_write_and_is_named() {
-    let mut cluster = with_clocks([0, AHEAD, 0]);
-    until_off(&cluster, [0, AHEAD, 0]);
-    cluster.nodes[1].says("the clock of this node is not that of most members");
+    let mut cluster = with_clocks([0, SKEW_SECS, 0]);
+    wait_for_skew(&cluster, [0, SKEW_SECS, 0]);
+    cluster.nodes[1].wait_for_log("the clock of this node is not that of most members");
     for key in 0..12 {
-        let target = item(TABLE, &format!("key {key}"));
+        let target = item_path(TABLE, &format!("key {key}"));
         // Through the door of the wrong node, whoever owns the item first.
-        cluster.door(1).put(&target, None, b"1").expect(200);
-        let json = cluster.door(0).ask("GET", &target, &[("accept", "application/json")], &[]).expect(200).json();
+        cluster.http(1).put(&target, None, b"1").expect(200);
+        let json = cluster.http(0).request("GET", &target, &[("accept", "application/json")], &[]).expect(200).json();
         let written = json["versions"][0]["written_at"].as_str().expect("a time");
         let stamp = humantime::parse_rfc3339(written).expect("a time as RFC 3339 writes it");
         let ahead = stamp.duration_since(SystemTime::now()).unwrap_or_default();
@@ -125,18 +125,22 @@ fn node_with_a_wrong_clock_stamps_no_write_and_is_named() {
     // An hour, less half of a round trip perhaps.
     let named = |ahead: &str| format!("the clock of n2 is {ahead} ahead of those of most members");
     assert!(["59m", "1h"].iter().any(|ahead| status.text().contains(&named(ahead))), "{status}");
-    assert!((cluster.door(1).metric("quorate_clock_error_seconds") - AHEAD as f64).abs() < 30.0);
-    assert!(cluster.door(0).metric("quorate_clock_error_seconds").abs() < 30.0);
+    assert!((cluster.http(1).metric("quorate_clock_error_seconds") - SKEW_SECS as f64).abs() < 30.0);
+    assert!(cluster.http(0).metric("quorate_clock_error_seconds").abs() < 30.0);
 
     // Where it is the only one left to ask, it says what is wrong with it. W = 1, so that only the stamp is missing.
     cluster.nodes[0].kill();
     cluster.nodes[2].kill();
-    let target = format!("{}?w=1&timeout_ms=2000", item(TABLE, "alone"));
-    until("it says what is wrong with it", || {
-        let answer = cluster.door(1).put(&target, None, b"1");
-        let told = answer.status == 503 && answer.json()["error"]["code"] == "unreadable";
-        if told { Ok(answer.refuses(503, "unreadable", &["clock of n2", "correct"])) } else { Err(answer.to_string()) }
+    let target = format!("{}?w=1&timeout_ms=2000", item_path(TABLE, "alone"));
+    wait_for("it says what is wrong with it", || {
+        let response = cluster.http(1).put(&target, None, b"1");
+        let is_reported = response.status == 503 && response.json()["error"]["code"] == "unreadable";
+        if is_reported {
+            Ok(response.expect_error(503, "unreadable", &["clock of n2", "correct"]))
+        } else {
+            Err(response.to_string())
+        }
     });
     // Other tables order nothing by it.
-    cluster.door(1).put(&format!("{}?w=1", item("t", "alone")), None, b"1").expect(200);
+    cluster.http(1).put(&format!("{}?w=1", item_path("t", "alone")), None, b"1").expect(200);
 }

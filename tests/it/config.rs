@@ -3,51 +3,51 @@
 use std::fs;
 use std::path::Path;
 
-use crate::support::cluster::{Cluster, Shape, text_of};
-use crate::support::command::{Invocation, shell};
+use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
+use crate::support::command::{CliCommand, shell};
 use crate::support::process::PROGRAM;
 
 #[test]
 fn reference_is_the_example_that_is_installed() {
-    let printed = Invocation::new().args(["config", "reference"]).run().expect_code(0).text();
+    let printed = CliCommand::new().args(["config", "reference"]).run().expect_code(0).text();
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/quorate.toml");
     assert_eq!(printed, fs::read_to_string(example).expect("a file of the project"));
 }
 
 #[test]
 fn configuration_is_checked_without_starting_anything() {
-    let cluster = Cluster::prepare(Shape::SMALL);
-    let file = text_of(&cluster.path("n1.toml"));
-    let check = |more: &[&str]| Invocation::new().args(["config", "check", &file]).args(more).run();
+    let cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    let file = path_string(&cluster.path("n1.toml"));
+    let check = |more: &[&str]| CliCommand::new().args(["config", "check", &file]).args(more).run();
     let report = check(&["--tls", "--show"]).expect_code(0).text();
-    for words in ["is a configuration", "node n1, data in ", "certificate of node ", "storage.read_threads = 2"] {
-        assert!(report.contains(words), "no {words:?} in {report}");
+    for needles in ["is a configuration", "node n1, data in ", "certificate of node ", "storage.read_threads = 2"] {
+        assert!(report.contains(needles), "no {needles:?} in {report}");
     }
     assert!(!cluster.path("n1").exists(), "a check has made the data directory");
 
     fs::write(&file, cluster.config(0).replace("durability = \"os\"", "durabilty = \"os\"")).expect("our own file");
     let expected = "n1.toml:5: unknown field \"durabilty\"; did you mean \"durability\"?";
-    check(&[]).expect_code(1).complains(&[expected]);
+    check(&[]).expect_code(1).expect_stderr(&[expected]);
     fs::write(&file, cluster.config(0)).expect("our own file");
     fs::rename(cluster.path("certs/app.crt"), cluster.path("certs/n1.crt")).expect("our own files");
     fs::rename(cluster.path("certs/app.key"), cluster.path("certs/n1.key")).expect("our own files");
     check(&[]).expect_code(0);
-    check(&["--tls"]).expect_code(1).complains(&["n1.crt is the certificate of client app, not of a node"]);
+    check(&["--tls"]).expect_code(1).expect_stderr(&["n1.crt is the certificate of client app, not of a node"]);
 }
 
 #[test]
 fn environment_overrides_the_file_of_a_running_node() {
-    let mut cluster = Cluster::prepare(Shape::SMALL);
-    cluster.nodes[0].set_variable("QUORATE_NAME", "renamed");
-    cluster.nodes[0].set_variable("QUORATE_SERVICE_HOST", "10.96.0.1");
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    cluster.nodes[0].set_env("QUORATE_NAME", "renamed");
+    cluster.nodes[0].set_env("QUORATE_SERVICE_HOST", "10.96.0.1");
     cluster.start_node(0);
-    let log = cluster.nodes[0].says("renamed (");
+    let log = cluster.nodes[0].wait_for_log("renamed (");
     assert!(log.contains("the environment overrides the configuration") && log.contains("QUORATE_NAME"), "{log}");
     assert!(log.contains("these environment variables mean nothing here"), "{log}");
     cluster.nodes[0].kill();
-    cluster.nodes[0].set_variable("QUORATE_SHARD", "3");
+    cluster.nodes[0].set_env("QUORATE_SHARD", "3");
     cluster.nodes[0].start();
-    assert!(!cluster.nodes[0].ended().success());
+    assert!(!cluster.nodes[0].wait().success());
     let log = cluster.nodes[0].log();
     assert!(log.contains("environment: unknown variable QUORATE_SHARD; did you mean QUORATE_SHARDS?"), "{log}");
 }
@@ -56,7 +56,7 @@ fn environment_overrides_the_file_of_a_running_node() {
 fn every_subcommand_has_a_man_page_with_examples() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let man = dir.path().join("man");
-    Invocation::new().args(["man", &text_of(&man)]).run().expect_code(0);
+    CliCommand::new().args(["man", &path_string(&man)]).run().expect_code(0);
     let mut pages: Vec<_> = fs::read_dir(&man)
         .expect("it was just written")
         .map(|page| page.expect("an entry").file_name().to_string_lossy().into_owned())
@@ -76,7 +76,7 @@ fn every_subcommand_has_a_man_page_with_examples() {
 fn completions_complete() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     for shell_name in ["bash", "zsh", "fish"] {
-        let script = Invocation::new().args(["completions", shell_name]).run().expect_code(0).text();
+        let script = CliCommand::new().args(["completions", shell_name]).run().expect_code(0).text();
         assert!(script.contains("accept-loss"), "no option of a subcommand for {shell_name}: {script}");
         fs::write(dir.path().join(shell_name), script).expect("our own directory");
     }
@@ -84,5 +84,5 @@ fn completions_complete() {
                 echo \"${COMPREPLY[@]}\"'";
     assert_eq!(shell(line, dir.path()).expect_code(0).text(), "check\n");
     assert!(Path::new(PROGRAM).exists());
-    Invocation::new().args(["completions", "tcsh"]).run().expect_code(2).complains(&["possible values: bash"]);
+    CliCommand::new().args(["completions", "tcsh"]).run().expect_code(2).expect_stderr(&["possible values: bash"]);
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_server::metrics::{Kind, catalogue};
+use quorate_server::metrics::{MetricKind, catalog};
 use serde_json::Value as Json;
 
 /// The dashboards, in the order in which they are read.
@@ -55,50 +55,50 @@ pub(crate) fn expressions(panel: &Json) -> Vec<&str> {
 
 /// The names of our metrics in an expression.
 pub(crate) fn metrics_in(expression: &str) -> BTreeSet<&str> {
-    let words = expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'));
-    words.filter(|word| word.starts_with("quorate_") || word.starts_with("process_")).collect()
+    let needles = expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'));
+    needles.filter(|needle| needle.starts_with("quorate_") || needle.starts_with("process_")).collect()
 }
 
 /// The row of the catalogue that a name in an expression belongs to.
-fn row_of(name: &str) -> Option<&'static str> {
+fn catalog_entry(name: &str) -> Option<&'static str> {
     let of = |metric: &quorate_server::metrics::Metric| {
         let part = |suffix| name.strip_suffix(suffix) == Some(metric.name);
         match metric.kind {
-            Kind::Histogram => part("_bucket") || part("_sum") || part("_count"),
-            Kind::Counter | Kind::Gauge => metric.name == name,
+            MetricKind::Histogram => part("_bucket") || part("_sum") || part("_count"),
+            MetricKind::Counter | MetricKind::Gauge => metric.name == name,
         }
     };
-    catalogue().find(of).map(|metric| metric.name)
+    catalog().find(of).map(|metric| metric.name)
 }
 
 /// The lines of the rule files that are expressions or belong to one: everything but labels and annotations.
 fn rule_lines() -> Vec<String> {
     let lines = |name| read(name).lines().map(str::trim).map(str::to_owned).collect::<Vec<_>>();
-    let told = ["summary:", "description:", "runbook:", "#", "- alert:", "- name:", "labels:"];
+    let annotations = ["summary:", "description:", "runbook:", "#", "- alert:", "- name:", "labels:"];
     let all = lines("rules.yml").into_iter().chain(lines("alerts.yml"));
-    all.filter(|line| !told.iter().any(|prefix| line.starts_with(prefix))).collect()
+    all.filter(|line| !annotations.iter().any(|prefix| line.starts_with(prefix))).collect()
 }
 
 #[test]
 fn every_metric_is_on_a_dashboard_and_no_panel_shows_one_that_does_not_exist() {
     let dashboards = dashboards();
-    let mut shown = BTreeSet::new();
+    let mut charted = BTreeSet::new();
     for (file, dashboard) in &dashboards {
         for panel in panels(dashboard) {
             for name in expressions(panel).into_iter().flat_map(metrics_in) {
-                let row = row_of(name);
-                shown.extend(row);
+                let row = catalog_entry(name);
+                charted.extend(row);
                 assert!(row.is_some(), "{file}.json, {:?}: there is no metric {name}", title(panel));
             }
         }
     }
-    let unseen: Vec<_> = catalogue().map(|metric| metric.name).filter(|name| !shown.contains(name)).collect();
+    let unseen: Vec<_> = catalog().map(|metric| metric.name).filter(|name| !charted.contains(name)).collect();
     assert!(unseen.is_empty(), "on no dashboard under grafana/dashboards/: {unseen:?}");
 }
 
 #[test]
 fn a_metric_that_does_not_exist_is_noticed() {
-    let names = |expression| metrics_in(expression).into_iter().map(row_of).collect::<Vec<_>>();
+    let names = |expression| metrics_in(expression).into_iter().map(catalog_entry).collect::<Vec<_>>();
     assert_eq!(names("rate(quorate_no_such_total{cluster=\"$cluster\"}[5m])"), [None]);
     assert_eq!(names("rate(quorate_fsync_seconds{node=~\"n1\"}[5m])"), [None], "a histogram has parts only");
     assert_eq!(names("sum by (le) (quorate_fsync_seconds_bucket)"), [Some("quorate_fsync_seconds")]);
@@ -110,7 +110,7 @@ fn every_rule_names_metrics_that_exist() {
     let named: BTreeSet<&str> = lines.iter().flat_map(|line| metrics_in(line)).collect();
     assert!(named.len() > 10, "the rules were not understood: {named:?}");
     for name in named {
-        assert!(row_of(name).is_some(), "a rule names {name}, which no node has");
+        assert!(catalog_entry(name).is_some(), "a rule names {name}, which no node has");
     }
 }
 
@@ -119,43 +119,43 @@ fn every_panel_has_a_unit_a_description_and_the_data_source_of_the_dashboard() {
     for (file, dashboard) in dashboards() {
         let mut titles = BTreeSet::new();
         for panel in panels(&dashboard) {
-            let place = format!("{file}.json, {:?}", title(panel));
+            let location = format!("{file}.json, {:?}", title(panel));
             assert!(
                 !title(panel).is_empty() && titles.insert(title(panel).to_owned() + &panel["type"].to_string()),
-                "{place}: title"
+                "{location}: title"
             );
             let description = panel["description"].as_str().unwrap_or_default();
             assert!(
                 description.len() > 20 && description.ends_with('.'),
-                "{place}: what is it, what to do? {description:?}"
+                "{location}: what is it, what to do? {description:?}"
             );
             let unit = panel["fieldConfig"]["defaults"]["unit"].as_str().unwrap_or_default();
-            assert!(UNITS.contains(&unit), "{place}: unit {unit:?}; known are {UNITS:?}");
+            assert!(UNITS.contains(&unit), "{location}: unit {unit:?}; known are {UNITS:?}");
             let targets = panel["targets"].as_array().cloned().unwrap_or_default();
-            assert!(!targets.is_empty(), "{place} shows nothing");
+            assert!(!targets.is_empty(), "{location} shows nothing");
             for source in targets.iter().chain([panel]).map(|part| &part["datasource"]) {
-                assert_eq!(source["uid"], "${datasource}", "{place}: another data source cannot be chosen");
+                assert_eq!(source["uid"], "${datasource}", "{location}: another data source cannot be chosen");
             }
             for expression in expressions(panel) {
                 let chosen = expression.contains("cluster=\"$cluster\"") && expression.contains("node=~\"$node\"");
-                assert!(chosen, "{place}: {expression} ignores what is chosen above");
-                check_unit(&place, unit, expression);
+                assert!(chosen, "{location}: {expression} ignores what is chosen above");
+                check_unit(&location, unit, expression);
             }
         }
     }
 }
 
 /// What is measured in seconds or bytes is shown so, unless it is compared or counted.
-fn check_unit(place: &str, unit: &str, expression: &str) {
+fn check_unit(location: &str, unit: &str, expression: &str) {
     let derived = expression.contains('/') || expression.contains("_count{") || expression.contains("count(");
     if derived || !matches!(unit, "short" | "cps" | "reqps") {
         return;
     }
-    let plain = metrics_in(expression).into_iter().filter_map(row_of).find(|name| {
+    let plain = metrics_in(expression).into_iter().filter_map(catalog_entry).find(|name| {
         let rate_of_time = expression.contains("process_cpu_seconds_total");
         !rate_of_time && (name.ends_with("_seconds") || name.contains("_bytes"))
     });
-    assert_eq!(plain, None, "{place}: shown as {unit}");
+    assert_eq!(plain, None, "{location}: shown as {unit}");
 }
 
 #[test]

@@ -10,9 +10,9 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::support::cluster::{Cluster, NAMES, Shape, text_of};
-use crate::support::http::item;
-use crate::until;
+use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
+use crate::support::http::item_path;
+use crate::wait_for;
 
 /// The disk. RocksDB takes about 30 MiB of it at first.
 const DISK_MIB: usize = 224;
@@ -31,12 +31,12 @@ impl SmallDisk {
         let dir = tempfile::Builder::new().prefix("quorate-disk-").tempdir().expect("a temporary directory");
         let size = format!("size={DISK_MIB}m");
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(dir.path()).output();
-        let refused = match mounted {
+        let rejected = match mounted {
             Ok(output) if output.status.success() => return Some(Self { dir }),
             Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
             Err(error) => error.to_string(),
         };
-        eprintln!("*** SKIPPED: no file system can be mounted here, so a full disk is NOT tested: {refused}");
+        eprintln!("*** SKIPPED: no file system can be mounted here, so a full disk is NOT tested: {rejected}");
         None
     }
 
@@ -45,7 +45,7 @@ impl SmallDisk {
     }
 
     /// Writes a file of so many bytes, or as many as there is room for.
-    fn put_in_the_way(&self, name: &str, bytes: usize) {
+    fn write_ballast(&self, name: &str, bytes: usize) {
         let mut file = File::create(self.path(name)).expect("a file on the small disk");
         let block = vec![7; 64 * 1024];
         for _ in 0..bytes.div_ceil(block.len()) {
@@ -74,9 +74,10 @@ fn value(key: usize) -> Vec<u8> {
 }
 
 /// A cluster whose first node lives on the small disk.
-fn cluster_on(disk: &SmallDisk) -> Cluster {
-    let mut cluster = Cluster::prepare(Shape::SAFE);
-    let config = cluster.config(0).replace("data_dir = \"n1\"", &format!("data_dir = {:?}", text_of(&disk.path("n1"))));
+fn cluster_on(disk: &SmallDisk) -> TestCluster {
+    let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
+    let config =
+        cluster.config(0).replace("data_dir = \"n1\"", &format!("data_dir = {:?}", path_string(&disk.path("n1"))));
     // A start writes what the log has into table files before the log goes: the reserve, an eighth of this disk, has to
     // hold what is not flushed yet.
     assert!(config.contains("write_buffers = \"64 MiB\""), "{config}");
@@ -84,7 +85,7 @@ fn cluster_on(disk: &SmallDisk) -> Cluster {
     fs::write(cluster.path("n1.toml"), config).expect("a configuration");
     (0..NAMES.len()).for_each(|node| cluster.start_node(node));
     cluster.create().expect_code(0);
-    cluster.all_connected();
+    cluster.wait_all_ready();
     cluster
 }
 
@@ -92,23 +93,23 @@ fn cluster_on(disk: &SmallDisk) -> Cluster {
 fn full_disk_refuses_values_keeps_deletes_and_takes_values_again_when_there_is_room() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&disk);
-    let (full, other) = (cluster.door(0), cluster.door(1));
-    full.put(&format!("{}?w=3", item("full", "early")), None, b"early").expect(200);
-    disk.put_in_the_way("ballast", BALLAST_MIB * 1024 * 1024);
+    let (full, other) = (cluster.http(0), cluster.http(1));
+    full.put(&format!("{}?w=3", item_path("full", "early")), None, b"early").expect(200);
+    disk.write_ballast("ballast", BALLAST_MIB * 1024 * 1024);
 
     // Puts fill the rest, until they are refused: long before the disk is full.
     let mut stored = 0;
-    let refused = loop {
-        let answer = full.put(&item("full", &stored.to_string()), None, &value(stored));
-        if answer.status != 200 {
-            break answer;
+    let rejected = loop {
+        let response = full.put(&item_path("full", &stored.to_string()), None, &value(stored));
+        if response.status != 200 {
+            break response;
         }
         stored += 1;
         assert!(stored < DISK_MIB * 2, "the disk must be full by now");
     };
-    let refused =
-        refused.refuses(507, "disk_full", &["the disk of n1", "bytes are free", "disk_reserve", "free space"]);
-    assert_eq!(refused.json()["error"]["retryable"], true, "through another node");
+    let rejected =
+        rejected.expect_error(507, "disk_full", &["the disk of n1", "bytes are free", "disk_reserve", "free space"]);
+    assert_eq!(rejected.json()["error"]["retryable"], true, "through another node");
     assert!(stored > 10, "{stored} values were stored before");
     let status = &cluster.status(0)["node"];
     assert!(status["disk"] == "reserve" || status["disk"] == "emergency", "{status}");
@@ -118,56 +119,56 @@ fn full_disk_refuses_values_keeps_deletes_and_takes_values_again_when_there_is_r
     assert!(lines.contains("the disk of n1 is nearly full"), "{lines}");
 
     // Reads and deletes go on, and so do writes through the others.
-    assert_eq!(full.get(&item("full", "early")).expect(200).body, b"early");
-    full.ask("DELETE", &item("full", "0"), &[], &[]).expect(200);
-    full.get(&item("full", "0")).expect(404);
-    other.put(&item("full", "through another"), None, b"fine").expect(200);
+    assert_eq!(full.get(&item_path("full", "early")).expect(200).body, b"early");
+    full.request("DELETE", &item_path("full", "0"), &[], &[]).expect(200);
+    full.get(&item_path("full", "0")).expect(404);
+    other.put(&item_path("full", "through another"), None, b"fine").expect(200);
 
     // A restart in this state is a start like any other.
     cluster.nodes[0].kill();
     cluster.start_node(0);
-    cluster.linked(&[0, 1, 2]);
-    full.put(&item("full", "more"), None, b"more").refuses(507, "disk_full", &["the disk of n1"]);
-    assert_eq!(full.get(&item("full", "early")).expect(200).body, b"early");
+    cluster.wait_connected(&[0, 1, 2]);
+    full.put(&item_path("full", "more"), None, b"more").expect_error(507, "disk_full", &["the disk of n1"]);
+    assert_eq!(full.get(&item_path("full", "early")).expect(200).body, b"early");
 
     // Room is made, and it takes values again.
     fs::remove_file(disk.path("ballast")).expect("the ballast");
-    until("n1 takes values again", || {
-        let answer = full.try_ask("PUT", &item("full", "again"), &[], b"again")?;
-        if answer.status == 200 { Ok(()) } else { Err(answer.to_string()) }
+    wait_for("n1 takes values again", || {
+        let response = full.try_request("PUT", &item_path("full", "again"), &[], b"again")?;
+        if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
     });
     assert!(full.metric("quorate_disk_full") < 1.0);
-    cluster.all_connected();
-    full.put(&format!("{}?quorum=strict&w=3", item("full", "all three")), None, b"x").expect(200);
-    for door in cluster.doors() {
-        assert_eq!(door.get(&item("full", "through another")).expect(200).body, b"fine");
-        door.get(&item("full", "0")).expect(404);
+    cluster.wait_all_ready();
+    full.put(&format!("{}?quorum=strict&w=3", item_path("full", "all three")), None, b"x").expect(200);
+    for http in cluster.http_clients() {
+        assert_eq!(http.get(&item_path("full", "through another")).expect(200).body, b"fine");
+        http.get(&item_path("full", "0")).expect(404);
     }
-    cluster.run_still(&[0, 1, 2]);
+    cluster.assert_running(&[0, 1, 2]);
 }
 
 #[test]
 fn node_that_cannot_start_for_want_of_room_says_so_and_starts_when_there_is_some() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&disk);
-    cluster.door(0).put(&format!("{}?w=3", item("full", "kept")), None, b"kept").expect(200);
+    cluster.http(0).put(&format!("{}?w=3", item_path("full", "kept")), None, b"kept").expect(200);
     cluster.nodes[0].kill();
-    disk.put_in_the_way("ballast", DISK_MIB * 1024 * 1024);
+    disk.write_ballast("ballast", DISK_MIB * 1024 * 1024);
     cluster.nodes[0].start();
-    let status = cluster.nodes[0].ended();
+    let status = cluster.nodes[0].wait();
     let log = cluster.nodes[0].log();
     assert_eq!(status.code(), Some(1), "{log}");
-    for words in [
+    for needles in [
         "is full",
         "bytes are free",
         "No space left on device",
         "nothing that was acknowledged",
         "start this node again",
     ] {
-        assert!(log.contains(words), "no {words:?} in\n{log}");
+        assert!(log.contains(needles), "no {needles:?} in\n{log}");
     }
     fs::remove_file(disk.path("ballast")).expect("the ballast");
     cluster.start_node(0);
-    cluster.all_connected();
-    assert_eq!(cluster.door(0).get(&item("full", "kept")).expect(200).body, b"kept");
+    cluster.wait_all_ready();
+    assert_eq!(cluster.http(0).get(&item_path("full", "kept")).expect(200).body, b"kept");
 }

@@ -10,12 +10,12 @@ use quorate_protocol::types::Address;
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 
-use crate::support::cluster::{Cluster, Shape, runtime};
-use crate::support::http::item;
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::http::item_path;
 
 /// The three ways in, to one cluster.
-struct Ways {
-    cluster: Cluster,
+struct Interfaces {
+    cluster: TestCluster,
     client: Client,
     runtime: Runtime,
 }
@@ -27,9 +27,9 @@ fn address(key: &str) -> Address {
     Address::new(TABLE.into(), Bytes::copy_from_slice(key.as_bytes()), "".into()).expect("a short key")
 }
 
-impl Ways {
-    fn into(shape: Shape) -> Self {
-        let (cluster, runtime) = (Cluster::start(shape), runtime());
+impl Interfaces {
+    fn start(options: ClusterOptions) -> Self {
+        let (cluster, runtime) = (TestCluster::start(options), runtime());
         let client = cluster.client(&runtime);
         Self { cluster, client, runtime }
     }
@@ -42,16 +42,16 @@ impl Ways {
     fn values(&self, key: &str) -> Vec<Vec<u8>> {
         let mut by_client: Vec<_> = self.read(key).values.iter().map(|value| value.bytes.to_vec()).collect();
         by_client.sort();
-        for door in self.cluster.doors() {
-            let answer = door.ask("GET", &item(TABLE, key), &[("accept", "application/json")], &[]);
-            let mut by_http = if answer.status == 404 { Vec::new() } else { values_of(&answer.expect(200).json()) };
+        for http in self.cluster.http_clients() {
+            let response = http.request("GET", &item_path(TABLE, key), &[("accept", "application/json")], &[]);
+            let mut by_http = if response.status == 404 { Vec::new() } else { values_of(&response.expect(200).json()) };
             by_http.sort();
-            assert_eq!(by_http, by_client, "{key} at {} and by the Rust client", door.address);
+            assert_eq!(by_http, by_client, "{key} at {} and by the Rust client", http.address);
         }
-        let ran = self.cluster.quorate().args(["get", key, "--json"]).run();
-        let mut by_command = values_of(&ran.json());
+        let output = self.cluster.quorate().args(["get", key, "--json"]).run();
+        let mut by_command = values_of(&output.json());
         by_command.sort();
-        assert_eq!(by_command, by_client, "{key} by the command line and by the Rust client:\n{ran}");
+        assert_eq!(by_command, by_client, "{key} by the command line and by the Rust client:\n{output}");
         by_client
     }
 
@@ -69,8 +69,8 @@ fn values_of(json: &Json) -> Vec<Vec<u8>> {
     versions.iter().map(value).collect()
 }
 
-fn interfaces_agree(shape: Shape) {
-    let ways = Ways::into(shape);
+fn interfaces_agree(options: ClusterOptions) {
+    let interfaces = Interfaces::start(options);
     // Enough keys that every shard has some; each way writes a third of them.
     let value = |key: usize| format!("value {key} \u{e9}\0\r\n").into_bytes();
     for key in 0..30 {
@@ -78,143 +78,148 @@ fn interfaces_agree(shape: Shape) {
         match key % 3 {
             0 => {
                 let put = ["put", name.as_str(), "-", "--json"];
-                let json = ways.cluster.quorate().args(put).input(&value(key)).run().expect_code(0).json();
+                let json = interfaces.cluster.quorate().args(put).stdin(&value(key)).run().expect_code(0).json();
                 assert_eq!(json["stored"]["fallbacks"], 0, "{json}");
                 assert!(json["stored"]["primaries"].as_u64() >= Some(2), "{json}");
             }
             1 => {
-                let answer = ways.cluster.door(key % 2).put(&item(TABLE, &name), None, &value(key)).expect(200);
-                assert!(answer.json()["stored"]["primaries"].as_u64() >= Some(2), "{answer}");
+                let response =
+                    interfaces.cluster.http(key % 2).put(&item_path(TABLE, &name), None, &value(key)).expect(200);
+                assert!(response.json()["stored"]["primaries"].as_u64() >= Some(2), "{response}");
             }
             _ => {
-                let put = ways.client.put(address(&name), value(key)).send();
-                let written = ways.runtime.block_on(put).expect("a write to a whole cluster");
+                let put = interfaces.client.put(address(&name), value(key)).send();
+                let written = interfaces.runtime.block_on(put).expect("a write to a whole cluster");
                 assert!(written.stored.primaries() >= 2, "{written:?}");
             }
         }
-        assert_eq!(ways.values(&name), [value(key)], "{name}");
+        assert_eq!(interfaces.values(&name), [value(key)], "{name}");
     }
-    let ran = ways.cluster.quorate().args(["get", "a key/0 \u{e4}%"]).run().expect_code(0);
-    assert_eq!(ran.stdout, value(0), "the raw value and nothing else:\n{ran}");
+    let output = interfaces.cluster.quorate().args(["get", "a key/0 \u{e4}%"]).run().expect_code(0);
+    assert_eq!(output.stdout, value(0), "the raw value and nothing else:\n{output}");
 }
 
 #[test]
 fn command_line_http_and_client_agree_with_one_shard() {
-    interfaces_agree(Shape::SAFE);
+    interfaces_agree(ClusterOptions::DURABLE);
 }
 
 #[test]
 fn command_line_http_and_client_agree_with_three_shards() {
-    interfaces_agree(Shape::WIDE);
+    interfaces_agree(ClusterOptions::MULTI_SHARD);
 }
 
-fn concurrent_writers_make_siblings(shape: Shape) {
-    let ways = Ways::into(shape);
-    let quorate = || ways.cluster.quorate();
+fn concurrent_writers_make_siblings(options: ClusterOptions) {
+    let interfaces = Interfaces::start(options);
+    let quorate = || interfaces.cluster.quorate();
     quorate().args(["put", "cart", "bread"]).run().expect_code(0);
-    let seen = ways.context("cart");
+    let context = interfaces.context("cart");
     // Two writers that saw the same, by two ways and at two nodes.
-    quorate().args(["put", "cart", "bread, milk", "--context", &seen]).run().expect_code(0);
-    ways.cluster.door(1).put(&item(TABLE, "cart"), Some(&seen), b"bread, eggs").expect(200);
-    assert_eq!(ways.values("cart"), [&b"bread, eggs"[..], b"bread, milk"], "exactly two siblings");
+    quorate().args(["put", "cart", "bread, milk", "--context", &context]).run().expect_code(0);
+    interfaces.cluster.http(1).put(&item_path(TABLE, "cart"), Some(&context), b"bread, eggs").expect(200);
+    assert_eq!(interfaces.values("cart"), [&b"bread, eggs"[..], b"bread, milk"], "exactly two siblings");
 
     let both = quorate().args(["get", "cart"]).run().expect_code(3);
     assert!(both.text().contains("bread, milk") && both.text().contains("bread, eggs"), "{both}");
-    let choices = ways.cluster.door(2).get(&item(TABLE, "cart")).expect(300);
+    let choices = interfaces.cluster.http(2).get(&item_path(TABLE, "cart")).expect(300);
     assert_eq!(choices.header("quorate-versions"), Some("2"), "{choices}");
 
     // A third that has seen both leaves one.
-    let seen = ways.read("cart").context;
-    let put = ways.client.put(address("cart"), "bread, milk, eggs").context(&seen).send();
-    let written = ways.runtime.block_on(put).expect("a write with the context of a read");
+    let context = interfaces.read("cart").context;
+    let put = interfaces.client.put(address("cart"), "bread, milk, eggs").context(&context).send();
+    let written = interfaces.runtime.block_on(put).expect("a write with the context of a read");
     assert_eq!(written.versions, 1, "{written:?}");
-    assert_eq!(ways.values("cart"), [b"bread, milk, eggs"]);
+    assert_eq!(interfaces.values("cart"), [b"bread, milk, eggs"]);
     quorate().args(["get", "cart"]).run().expect_code(0);
     // Whoever asks for a sibling gets one, by each way.
     quorate().args(["put", "cart", "wine", "--beside"]).run().expect_code(0);
-    ways.cluster.door(1).put(&format!("{}?beside=true", item(TABLE, "cart")), None, b"beer").expect(200);
-    ways.runtime.block_on(ways.client.put(address("cart"), "water").beside().send()).expect("a write");
-    assert_eq!(ways.values("cart").len(), 4);
+    interfaces.cluster.http(1).put(&format!("{}?beside=true", item_path(TABLE, "cart")), None, b"beer").expect(200);
+    interfaces.runtime.block_on(interfaces.client.put(address("cart"), "water").sibling().send()).expect("a write");
+    assert_eq!(interfaces.values("cart").len(), 4);
 }
 
 /// What everybody expects who comes from another store, by each way, through each node.
 #[test]
 fn last_put_is_what_get_shows() {
-    let ways = Ways::into(Shape::WIDE);
-    let quorate = || ways.cluster.quorate();
+    let interfaces = Interfaces::start(ClusterOptions::MULTI_SHARD);
+    let quorate = || interfaces.cluster.quorate();
     for value in ["a", "b"] {
         quorate().args(["put", "greeting", value]).run().expect_code(0);
     }
     assert_eq!(quorate().args(["get", "greeting"]).run().expect_code(0).text(), "b");
     for node in 0..3 {
         let value = format!("by n{}", node + 1);
-        ways.cluster.door(node).put(&item(TABLE, "greeting"), None, value.as_bytes()).expect(200);
-        assert_eq!(ways.values("greeting"), [value.as_bytes()]);
+        interfaces.cluster.http(node).put(&item_path(TABLE, "greeting"), None, value.as_bytes()).expect(200);
+        assert_eq!(interfaces.values("greeting"), [value.as_bytes()]);
     }
-    let written = ways.runtime.block_on(ways.client.put(address("greeting"), "by the client").send()).expect("a write");
+    let written = interfaces
+        .runtime
+        .block_on(interfaces.client.put(address("greeting"), "by the client").send())
+        .expect("a write");
     assert_eq!(written.versions, 1, "{written:?}");
-    assert_eq!(ways.values("greeting"), [b"by the client"]);
+    assert_eq!(interfaces.values("greeting"), [b"by the client"]);
 }
 
 /// Two clients make one cart at once, after each has seen that there is none.
 #[test]
 fn first_writes_of_two_clients_are_both_kept() {
-    let ways = Ways::into(Shape::SAFE);
-    let absent = ways.cluster.door(0).get(&item(TABLE, "new cart")).refuses(404, "not_found", &["no such item"]);
-    let seen = ways.context("new cart");
-    ways.cluster.door(1).put(&item(TABLE, "new cart"), Some(&absent.context()), b"bread").expect(200);
-    ways.cluster.quorate().args(["put", "new cart", "milk", "--context", &seen]).run().expect_code(0);
-    assert_eq!(ways.values("new cart"), [&b"bread"[..], b"milk"]);
+    let interfaces = Interfaces::start(ClusterOptions::DURABLE);
+    let absent =
+        interfaces.cluster.http(0).get(&item_path(TABLE, "new cart")).expect_error(404, "not_found", &["no such item"]);
+    let context = interfaces.context("new cart");
+    interfaces.cluster.http(1).put(&item_path(TABLE, "new cart"), Some(&absent.context()), b"bread").expect(200);
+    interfaces.cluster.quorate().args(["put", "new cart", "milk", "--context", &context]).run().expect_code(0);
+    assert_eq!(interfaces.values("new cart"), [&b"bread"[..], b"milk"]);
 }
 
 #[test]
 fn writers_with_one_context_make_two_siblings_with_one_shard() {
-    concurrent_writers_make_siblings(Shape::SMALL);
+    concurrent_writers_make_siblings(ClusterOptions::SMALL);
 }
 
 #[test]
 fn writers_with_one_context_make_two_siblings_with_three_shards() {
-    concurrent_writers_make_siblings(Shape::WIDE);
+    concurrent_writers_make_siblings(ClusterOptions::MULTI_SHARD);
 }
 
 #[test]
 fn delete_removes_what_was_seen_and_nothing_else() {
-    let ways = Ways::into(Shape::WIDE);
-    let quorate = || ways.cluster.quorate();
+    let interfaces = Interfaces::start(ClusterOptions::MULTI_SHARD);
+    let quorate = || interfaces.cluster.quorate();
     quorate().args(["get", "never"]).run().expect_code(4);
-    ways.cluster.door(0).get(&item(TABLE, "never")).refuses(404, "not_found", &[]);
+    interfaces.cluster.http(0).get(&item_path(TABLE, "never")).expect_error(404, "not_found", &[]);
 
     // Without a context: what a quorum holds.
     quorate().args(["put", "one", "1"]).run().expect_code(0);
     quorate().args(["delete", "one"]).run().expect_code(0);
-    assert!(ways.values("one").is_empty());
+    assert!(interfaces.values("one").is_empty());
     let gone = quorate().args(["get", "one"]).run().expect_code(4);
     assert!(gone.stdout.is_empty(), "{gone}");
-    let gone = ways.cluster.door(1).get(&item(TABLE, "one")).refuses(404, "not_found", &["deleted"]);
+    let gone = interfaces.cluster.http(1).get(&item_path(TABLE, "one")).expect_error(404, "not_found", &["deleted"]);
     // Written anew with the tombstone's context it is one version.
-    ways.cluster.door(2).put(&item(TABLE, "one"), Some(&gone.context()), b"again").expect(200);
-    assert_eq!(ways.values("one"), [b"again"]);
+    interfaces.cluster.http(2).put(&item_path(TABLE, "one"), Some(&gone.context()), b"again").expect(200);
+    assert_eq!(interfaces.values("one"), [b"again"]);
 
     // With a context: what that read saw; what was written since stays.
     quorate().args(["put", "two", "old"]).run().expect_code(0);
-    let seen = ways.context("two");
-    quorate().args(["put", "two", "new", "--context", &seen]).run().expect_code(0);
-    quorate().args(["delete", "two", "--context", &seen]).run().expect_code(0);
-    assert_eq!(ways.values("two"), [b"new"]);
-    let target = item(TABLE, "two");
-    ways.cluster.door(0).ask("DELETE", &target, &[], &[]).expect(200);
-    assert!(ways.values("two").is_empty());
+    let context = interfaces.context("two");
+    quorate().args(["put", "two", "new", "--context", &context]).run().expect_code(0);
+    quorate().args(["delete", "two", "--context", &context]).run().expect_code(0);
+    assert_eq!(interfaces.values("two"), [b"new"]);
+    let target = item_path(TABLE, "two");
+    interfaces.cluster.http(0).request("DELETE", &target, &[], &[]).expect(200);
+    assert!(interfaces.values("two").is_empty());
 }
 
 #[test]
 fn command_line_takes_values_and_names_in_every_form() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let quorate = || cluster.quorate();
     let binary: Vec<u8> = (0..=255).cycle().take(200_000).collect();
     fs::write(cluster.path("value.bin"), &binary).expect("a file in our own directory");
     quorate().args(["put", "file", "@value.bin"]).run().expect_code(0);
     assert!(quorate().args(["get", "file"]).run().expect_code(0).stdout == binary, "@FILE gives the file's bytes");
-    quorate().args(["put", "input", "-"]).input(&binary).run().expect_code(0);
+    quorate().args(["put", "input", "-"]).stdin(&binary).run().expect_code(0);
     assert!(quorate().args(["get", "input"]).run().expect_code(0).stdout == binary, "- gives standard input");
     quorate().args(["put", "empty", ""]).run().expect_code(0);
     assert!(quorate().args(["get", "empty"]).run().expect_code(0).stdout.is_empty());
@@ -222,7 +227,7 @@ fn command_line_takes_values_and_names_in_every_form() {
     let row = ["--table", "rows", "--sort", "2024"];
     quorate().args(["put", "file", "a row"]).args(row).run().expect_code(0);
     assert_eq!(quorate().args(["get", "file", "-r", "3", "--strict"]).args(row).run().expect_code(0).text(), "a row");
-    cluster.door(1).get("/v1/kv/rows/file/2024").expect(200);
+    cluster.http(1).get("/v1/kv/rows/file/2024").expect(200);
     quorate().args(["get", "file", "--table", "rows"]).run().expect_code(4);
 
     let written = quorate().args(["put", "json", "1", "-w", "3", "--strict", "--json"]).run().expect_code(0).json();
@@ -248,13 +253,13 @@ fn command_line_takes_values_and_names_in_every_form() {
         &["put", &"k".repeat(1025), "value"],
         &["frobnicate"],
     ] {
-        let ran = quorate().args(bad).run().expect_code(2);
-        assert!(!ran.stderr.is_empty() && ran.stdout.is_empty(), "{ran}");
+        let output = quorate().args(bad).run().expect_code(2);
+        assert!(!output.stderr.is_empty() && output.stdout.is_empty(), "{output}");
     }
     // Nothing was written by any of them.
     quorate().args(["get", "key"]).run().expect_code(4);
     // W above N: only the cluster knows N.
-    quorate().args(["put", "key", "value", "-w", "5"]).run().complains(&["5", "3"]);
+    quorate().args(["put", "key", "value", "-w", "5"]).run().expect_stderr(&["5", "3"]);
     let status = quorate().args(["status"]).run().expect_code(0);
     for name in crate::support::cluster::NAMES {
         assert!(status.text().contains(name), "{status}");

@@ -98,27 +98,27 @@ use std::time::{Duration, Instant};
 /// taken 40 s beside five compilers; a test that passes never waits for this.
 const DEADLINE: Duration = Duration::from_secs(120);
 /// Between two looks at a condition.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Looks until there is an answer; fails with the last reason why there is none.
-pub(crate) fn until<T>(what: &str, look: impl FnMut() -> Result<T, String>) -> T {
-    until_within(DEADLINE, what, look)
+pub(crate) fn wait_for<T>(what: &str, check: impl FnMut() -> Result<T, String>) -> T {
+    wait_for_within(DEADLINE, what, check)
 }
 
 /// The same with a deadline of its own.
-pub(crate) fn until_within<T>(deadline: Duration, what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
-    let began = Instant::now();
+pub(crate) fn wait_for_within<T>(deadline: Duration, what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
+    let started = Instant::now();
     loop {
-        match look() {
+        match check() {
             Ok(found) => return found,
-            Err(reason) => assert!(began.elapsed() < deadline, "not within {deadline:?}: {what}; last: {reason}"),
+            Err(reason) => assert!(started.elapsed() < deadline, "not within {deadline:?}: {what}; last: {reason}"),
         }
-        std::thread::sleep(LOOK_AGAIN);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 #[test]
 fn help_is_given_and_is_no_error() {
-    let ran = support::command::Invocation::new().args(["--help"]).run();
-    ran.expect_code(0);
+    let output = support::command::CliCommand::new().args(["--help"]).run();
+    output.expect_code(0);
 }

@@ -6,14 +6,14 @@ use std::{fs, io};
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use quorate_client::Client;
-use quorate_model::objects::{Labels, ObjectError};
+use quorate_model::objects::{ObjectError, ObjectLabels};
 
 use crate::clock_skew::set_clock;
-use crate::support::cluster::{Cluster, Shape, runtime, text_of};
-use crate::until;
+use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::wait_for;
 
 const MIB: usize = 1 << 20;
-const PIECE: usize = 300_000;
+const WRITE_CHUNK_BYTES: usize = 300_000;
 
 /// Bytes that nobody else has, the same for the same seed.
 fn content(bytes: usize, seed: u64) -> Bytes {
@@ -25,61 +25,64 @@ fn content(bytes: usize, seed: u64) -> Bytes {
     (0..bytes.div_ceil(8)).flat_map(|_| next()).take(bytes).collect::<Vec<u8>>().into()
 }
 
-fn pieces(content: &Bytes) -> Vec<io::Result<Bytes>> {
-    (0..content.len()).step_by(PIECE).map(|at| Ok(content.slice(at..content.len().min(at + PIECE)))).collect()
+fn split_content(content: &Bytes) -> Vec<io::Result<Bytes>> {
+    (0..content.len())
+        .step_by(WRITE_CHUNK_BYTES)
+        .map(|at| Ok(content.slice(at..content.len().min(at + WRITE_CHUNK_BYTES))))
+        .collect()
 }
 
 #[test]
 fn node_dies_during_an_upload_and_another_during_the_download() {
-    let mut cluster = Cluster::start(Shape::SAFE);
-    let (runtime, whole) = (runtime(), content(48 * MIB + 7, 1));
+    let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
+    let (runtime, original) = (runtime(), content(48 * MIB + 7, 1));
     let client = cluster.client(&runtime);
     let bucket = client.bucket("photos");
     runtime.block_on(bucket.create()).expect("a quorum");
-    runtime.block_on(bucket.put("cat", stream::iter(pieces(&content(5 * MIB, 2))))).expect("a quorum");
+    runtime.block_on(bucket.put("cat", stream::iter(split_content(&content(5 * MIB, 2))))).expect("a quorum");
 
     // The cluster dies piece by piece while the bytes are asked for.
     let shared = Mutex::new(&mut cluster);
-    let all = pieces(&whole);
+    let all = split_content(&original);
     let half = all.len() / 2;
-    let dying = all.into_iter().enumerate().map(|(number, piece)| {
+    let dying = all.into_iter().enumerate().map(|(number, chunk)| {
         if number == half {
             shared.lock().expect("one thread").nodes[0].kill();
         }
-        piece
+        chunk
     });
     let info = runtime.block_on(bucket.put("cat", stream::iter(dying))).expect("two nodes are a quorum");
-    assert_eq!(info.size, whole.len() as u64);
+    assert_eq!(info.size, original.len() as u64);
     cluster.start_node(0);
-    cluster.all_connected();
+    cluster.wait_all_ready();
 
     let object = runtime.block_on(bucket.open("cat")).expect("it was acknowledged");
     assert_eq!(object.info().etag, info.etag);
     let mut fetched = Vec::new();
     let mut bytes = Box::pin(object.read(0..u64::MAX));
-    while let Some(piece) = runtime.block_on(bytes.try_next()).expect("two nodes are a quorum") {
-        fetched.extend_from_slice(&piece);
+    while let Some(chunk) = runtime.block_on(bytes.try_next()).expect("two nodes are a quorum") {
+        fetched.extend_from_slice(&chunk);
         if fetched.len() == 10 * MIB {
             // Another owner has what this one was asked for.
             cluster.nodes[1].kill();
         }
     }
-    assert!(fetched == whole, "what was fetched is not what was stored");
+    assert!(fetched == original, "what was fetched is not what was stored");
     cluster.start_node(1);
-    cluster.all_connected();
+    cluster.wait_all_ready();
 }
 
 #[test]
 fn command_line_stores_lists_fetches_and_deletes() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let object = |arguments: &[&str]| cluster.quorate().arg("object").args(arguments).run();
     object(&["ls"]).expect_code(4);
-    object(&["get", "photos/cat.jpg"]).complains(&["there is no bucket photos"]);
-    let whole = content(3 * MIB + 11, 3);
-    fs::write(cluster.path("cat.jpg"), &whole).expect("a file of our own");
-    let file = text_of(&cluster.path("cat.jpg"));
+    object(&["get", "photos/cat.jpg"]).expect_stderr(&["there is no bucket photos"]);
+    let original = content(3 * MIB + 11, 3);
+    fs::write(cluster.path("cat.jpg"), &original).expect("a file of our own");
+    let file = path_string(&cluster.path("cat.jpg"));
     object(&["put", "photos/2026/cat.jpg", &file, "--content-type", "image/jpeg", "--meta", "Who=Tom"]).expect_code(0);
-    cluster.quorate().args(["object", "put", "photos/list"]).input(b"cat").run().expect_code(0);
+    cluster.quorate().args(["object", "put", "photos/list"]).stdin(b"cat").run().expect_code(0);
     assert_eq!(object(&["get", "photos/list"]).expect_code(0).stdout, b"cat");
 
     let listed = object(&["ls", "photos"]).expect_code(0).text();
@@ -90,67 +93,68 @@ fn command_line_stores_lists_fetches_and_deletes() {
     assert!(info.contains("content-type: image/jpeg\n") && info.contains("meta who=Tom\n"), "{info}");
 
     let copy = cluster.path("copy.jpg");
-    object(&["get", "photos/2026/cat.jpg", &text_of(&copy)]).expect_code(0);
-    assert!(fs::read(&copy).expect("it was fetched") == whole);
-    object(&["rm", "photos"]).complains(&["the bucket photos has objects"]);
+    object(&["get", "photos/2026/cat.jpg", &path_string(&copy)]).expect_code(0);
+    assert!(fs::read(&copy).expect("it was fetched") == original);
+    object(&["rm", "photos"]).expect_stderr(&["the bucket photos has objects"]);
     object(&["rm", "photos/2026/cat.jpg"]).expect_code(0);
     object(&["rm", "photos/2026/cat.jpg"]).expect_code(4);
     object(&["rm", "photos/list"]).expect_code(0);
     object(&["rm", "photos"]).expect_code(0);
     object(&["ls"]).expect_code(4);
-    object(&["put", "Photos/cat", &file]).complains(&["cannot be a bucket"]);
+    object(&["put", "Photos/cat", &file]).expect_stderr(&["cannot be a bucket"]);
 }
 
 #[test]
 fn tables_of_objects_are_closed_to_plain_writes() {
-    let cluster = Cluster::start(Shape::SMALL);
-    let words = &["quorate.objects belongs to the buckets of objects"];
-    cluster.quorate().args(["put", "photos", "x", "--table", "quorate.objects"]).run().complains(words);
-    cluster.quorate().args(["delete", "photos", "--table", "quorate.objects"]).run().complains(words);
-    let refused = cluster.door(0).ask("PUT", "/v1/kv/quorate.objects/photos/cat", &[], b"x").expect(400);
-    assert!(refused.to_string().contains(words[0]), "{refused}");
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let needles = &["quorate.objects belongs to the buckets of objects"];
+    cluster.quorate().args(["put", "photos", "x", "--table", "quorate.objects"]).run().expect_stderr(needles);
+    cluster.quorate().args(["delete", "photos", "--table", "quorate.objects"]).run().expect_stderr(needles);
+    let rejected = cluster.http(0).request("PUT", "/v1/kv/quorate.objects/photos/cat", &[], b"x").expect(400);
+    assert!(rejected.to_string().contains(needles[0]), "{rejected}");
     cluster.quorate().args(["get", "photos", "--table", "quorate.objects"]).run().expect_code(4);
 }
 
 #[test]
 fn interrupted_transfers_go_on_where_they_were() {
-    let cluster = Cluster::start(Shape::SMALL);
-    let (runtime, whole) = (runtime(), content(70 * MIB, 4));
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let (runtime, original) = (runtime(), content(70 * MIB, 4));
     let file = cluster.path("big");
-    fs::write(&file, &whole).expect("a file of our own");
+    fs::write(&file, &original).expect("a file of our own");
     let client = cluster.client(&runtime);
     let bucket = client.bucket("photos");
     runtime.block_on(bucket.create()).expect("a quorum");
     // The second part is under way when the power goes.
-    let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
+    let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
     let progress = move |bytes: u64| {
         if bytes > 65 * MIB as u64 {
-            tell.send(()).unwrap_or_default();
+            tx.send(()).unwrap_or_default();
         }
     };
     runtime.block_on(async {
         tokio::select! {
-            put = bucket.put_file("big", Labels::default(), &file, progress) => panic!("it ended: {put:?}"),
-            _ = told.recv() => {}
+            put = bucket.put_file("big", ObjectLabels::default(), &file, progress) => panic!("it ended: {put:?}"),
+            _ = rx.recv() => {}
         }
     });
     assert!(matches!(runtime.block_on(bucket.open("big")), Err(ObjectError::NoSuchObject(..))));
 
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let noted = seen.clone();
-    let progress = move |bytes| noted.lock().expect("one thread").push(bytes);
-    runtime.block_on(bucket.put_file("big", Labels::default(), &file, progress)).expect("a quorum");
+    let recorded = seen.clone();
+    let progress = move |bytes| recorded.lock().expect("one thread").push(bytes);
+    runtime.block_on(bucket.put_file("big", ObjectLabels::default(), &file, progress)).expect("a quorum");
     assert_eq!(seen.lock().expect("one thread").first(), Some(&(64 * MIB as u64)), "the first part is there");
 
     let target = cluster.path("copy");
     let etag = runtime.block_on(bucket.open("big")).expect("it was acknowledged").info().etag.replace('-', "");
-    fs::write(cluster.path(&format!(".copy.{etag}.quorate-partial")), &whole[..33 * MIB]).expect("a file of our own");
-    cluster.quorate().args(["object", "get", "photos/big", &text_of(&target)]).run().expect_code(0);
-    assert!(fs::read(&target).expect("it was fetched") == whole);
+    fs::write(cluster.path(&format!(".copy.{etag}.quorate-partial")), &original[..33 * MIB])
+        .expect("a file of our own");
+    cluster.quorate().args(["object", "get", "photos/big", &path_string(&target)]).run().expect_code(0);
+    assert!(fs::read(&target).expect("it was fetched") == original);
 }
 
 /// How many chunks the cluster has.
-fn chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<usize, String> {
+fn count_chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<usize, String> {
     let table = quorate_protocol::types::TableName::new("quorate.object-chunks".into()).expect("a good name");
     let mut scan = client.scan(Some(&table));
     let mut count = 0;
@@ -162,16 +166,16 @@ fn chunks(client: &Client, runtime: &tokio::runtime::Runtime) -> Result<usize, S
 
 #[test]
 fn chunks_of_a_replaced_object_go_by_themselves() {
-    let mut cluster = Cluster::start(Shape::SAFE);
+    let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
     let (runtime, new) = (runtime(), content(3 * MIB, 6));
     {
         let client = cluster.client(&runtime);
         let bucket = client.bucket("photos");
         runtime.block_on(bucket.create()).expect("a quorum");
-        for whole in [&content(5 * MIB, 5), &new] {
-            runtime.block_on(bucket.put("cat", stream::iter(pieces(whole)))).expect("a quorum");
+        for original in [&content(5 * MIB, 5), &new] {
+            runtime.block_on(bucket.put("cat", stream::iter(split_content(original)))).expect("a quorum");
         }
-        assert_eq!(chunks(&client, &runtime), Ok(8));
+        assert_eq!(count_chunks(&client, &runtime), Ok(8));
     }
     // Two hours later.
     for node in 0..3 {
@@ -179,9 +183,9 @@ fn chunks_of_a_replaced_object_go_by_themselves() {
         set_clock(&mut cluster, node, 7_200);
         cluster.start_node(node);
     }
-    cluster.all_connected();
+    cluster.wait_all_ready();
     let client = cluster.client(&runtime);
-    until("the chunks of the old object are gone", || match chunks(&client, &runtime)? {
+    wait_for("the chunks of the old object are gone", || match count_chunks(&client, &runtime)? {
         3 => Ok(()),
         count => Err(format!("{count} chunks")),
     });
@@ -192,15 +196,15 @@ fn chunks_of_a_replaced_object_go_by_themselves() {
 
 #[test]
 fn import_writes_behind_buckets_only_when_it_is_told_to() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
     run("object put photos/cat client.toml").expect_code(0);
     let exported = run("export --table quorate.objects").expect_code(0).stdout;
     fs::write(cluster.path("all.jsonl"), exported).expect("a file of the test");
     run("object rm photos/cat").expect_code(0);
-    run("import all.jsonl").expect_code(1).complains(&["--objects"]);
+    run("import all.jsonl").expect_code(1).expect_stderr(&["--objects"]);
     run("object info photos/cat").expect_code(4);
     run("import all.jsonl --objects").expect_code(0);
     run("object info photos/cat").expect_code(0);
-    run("table drop quorate.objects --yes --admin ops").expect_code(1).complains(&["nothing was changed"]);
+    run("table drop quorate.objects --yes --admin ops").expect_code(1).expect_stderr(&["nothing was changed"]);
 }

@@ -9,25 +9,25 @@ use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{Address, Expiry, Strictness, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, Want, decode_control,
+    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, WriteMode, decode_control,
 };
 use tokio::runtime::Runtime;
 
-use crate::support::cluster::{Cluster, Shape};
-use crate::support::http::item;
+use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::http::item_path;
 use crate::support::process::Signal;
-use crate::support::raw_frames::{Wire, frame};
-use crate::until;
+use crate::support::raw_frames::{RawConnection, frame};
+use crate::wait_for;
 
 const MIB: u64 = 1024 * 1024;
 /// Clients that read nothing: each could pin 4 MiB of a lane and 1 MiB of QUIC's, a gigabyte in all.
-const DEAF: usize = 200;
+const STALLED_CLIENTS: usize = 200;
 /// What they may pin together: the node's purse of unread answers with its margin, and QUIC's send windows.
-const DEAF_BYTES_MAX: u64 = 128 * MIB * 9 / 8 + DEAF as u64 * MIB;
+const STALLED_BYTES_MAX: u64 = 128 * MIB * 9 / 8 + STALLED_CLIENTS as u64 * MIB;
 /// What the requests under way may hold: frames that were taken in, what the shard counts, and the copies it makes.
 const REQUEST_BYTES_MAX: u64 = (128 + 128 + 128) * MIB;
 /// Write buffers and block cache as configured, sessions, and what an allocator keeps.
-const REST_BYTES_MAX: u64 = (64 + 32 + 96) * MIB;
+const OTHER_BYTES_MAX: u64 = (64 + 32 + 96) * MIB;
 
 fn address(key: &str) -> Address {
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
@@ -47,9 +47,9 @@ fn get(correlation: u64, key: &str) -> Frame {
 fn put(correlation: u64, budget_ms: u32, key: &str, value: Vec<u8>) -> Frame {
     let (address, write_id, value) = (address(key), WriteId::new(u128::from(correlation) + 1), Bytes::from(value));
     let checksum = checksum(&address, write_id, false, &value);
-    let (want, strictness, token) = (Want::Value, Strictness::Strict, Bytes::new());
+    let (want, strictness, token) = (WriteMode::Put, Strictness::Strict, Bytes::new());
     let mut body = Vec::new();
-    PutRequest { address, write_id, want, w: 2, strictness, token, checksum, value, expires_at: Expiry::NEVER }
+    PutRequest { address, write_id, mode: want, w: 2, strictness, token, checksum, value, expires_at: Expiry::NEVER }
         .encode(&mut body);
     frame_of(Kind::Put, correlation, budget_ms, body)
 }
@@ -58,185 +58,193 @@ fn failure_of(frame: &Frame) -> Option<Failure> {
     (frame.kind() == Some(Kind::Error)).then(|| decode_control(&frame.body, "error").expect("our own failure"))
 }
 
-fn shard_of(cluster: &Cluster, node: usize) -> std::net::SocketAddr {
+fn shard_address(cluster: &TestCluster, node: usize) -> std::net::SocketAddr {
     let control = cluster.ports.control(node);
     (control.ip(), control.port() + 1).into()
 }
 
-fn clients(runtime: &Runtime, who: &Credentials, at: std::net::SocketAddr, count: usize, window: u32) -> Vec<Wire> {
-    let greet = |_| runtime.block_on(Wire::greet_narrowly(who, at, window)).expect("a client is let in");
-    (0..count).map(greet).collect()
+fn clients(
+    runtime: &Runtime,
+    identity: &Credentials,
+    at: std::net::SocketAddr,
+    count: usize,
+    window: u32,
+) -> Vec<RawConnection> {
+    let connect =
+        |_| runtime.block_on(RawConnection::connect_with_window(identity, at, window)).expect("a client is let in");
+    (0..count).map(connect).collect()
 }
 
 #[test]
 fn clients_that_read_no_answers_are_served_no_further_and_pin_a_bounded_memory() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("a runtime");
-    let (door, app) = (cluster.door(0), cluster.credentials("app"));
-    door.put(&item("flood", "large"), None, &vec![7; 900_000]).expect(200);
-    let at = shard_of(&cluster, 0);
-    let mut deaf = clients(&runtime, &app, at, DEAF, 64 * 1024);
+    let (http, app) = (cluster.http(0), cluster.credentials("app"));
+    http.put(&item_path("flood", "large"), None, &vec![7; 900_000]).expect(200);
+    let at = shard_address(&cluster, 0);
+    let mut stalled = clients(&runtime, &app, at, STALLED_CLIENTS, 64 * 1024);
     let before = cluster.nodes[0].resident_bytes();
-    for (number, client) in deaf.iter_mut().enumerate() {
+    for (number, client) in stalled.iter_mut().enumerate() {
         let gets: Vec<u8> = (0..24).flat_map(|n| get(number as u64 * 100 + n, "large").to_bytes()).collect();
         runtime.block_on(client.send_raw(&gets));
     }
     // One who reads is told to come back, and by when: there is no more room for large answers.
-    let mut honest = runtime.block_on(Wire::greet(&app, at)).expect("a client is let in");
+    let mut well_behaved = runtime.block_on(RawConnection::connect(&app, at)).expect("a client is let in");
     let mut correlation = 0;
-    let failure = until("a large answer is refused", || {
+    let failure = wait_for("a large answer is refused", || {
         correlation += 1;
-        runtime.block_on(honest.send(&get(correlation, "large")));
-        let answer = runtime.block_on(honest.next())?;
-        failure_of(&answer).ok_or_else(|| format!("{:?}", answer.header))
+        runtime.block_on(well_behaved.send(&get(correlation, "large")));
+        let response = runtime.block_on(well_behaved.next())?;
+        failure_of(&response).ok_or_else(|| format!("{:?}", response.header))
     });
     assert_eq!(failure.code, FailureCode::Overloaded, "{failure}");
     assert!(failure.retry_after_ms > 0, "{failure}");
-    let limit = before + DEAF_BYTES_MAX + REST_BYTES_MAX;
-    let held = cluster.nodes[0].resident_bytes();
+    let limit = before + STALLED_BYTES_MAX + OTHER_BYTES_MAX;
+    let resident = cluster.nodes[0].resident_bytes();
     println!(
-        "resident: {} MiB before, {} MiB with {DEAF} clients that read nothing, limit {} MiB",
+        "resident: {} MiB before, {} MiB with {STALLED_CLIENTS} clients that read nothing, limit {} MiB",
         before / MIB,
-        held / MIB,
+        resident / MIB,
         limit / MIB
     );
-    assert!(held < limit, "{held} bytes are resident, {before} were before; the limit is {limit}");
+    assert!(resident < limit, "{resident} bytes are resident, {before} were before; the limit is {limit}");
     // Whoever has another certificate gets large answers all the while.
     let ops = cluster.credentials("ops");
-    let mut other = runtime.block_on(Wire::greet(&ops, at)).expect("an administrator is let in");
+    let mut other = runtime.block_on(RawConnection::connect(&ops, at)).expect("an administrator is let in");
     runtime.block_on(other.send(&get(1, "large")));
-    let answer = runtime.block_on(other.next()).expect("an answer");
-    assert_eq!(answer.kind(), Some(Kind::GetReply), "{:?}", failure_of(&answer));
+    let response = runtime.block_on(other.next()).expect("an answer");
+    assert_eq!(response.kind(), Some(Kind::GetReply), "{:?}", failure_of(&response));
     // Small answers still go, and members are not kept from each other.
-    door.put(&item("flood", "small"), None, b"small").expect(200);
-    assert_eq!(cluster.door(1).get(&item("flood", "small")).expect(200).body, b"small");
+    http.put(&item_path("flood", "small"), None, b"small").expect(200);
+    assert_eq!(cluster.http(1).get(&item_path("flood", "small")).expect(200).body, b"small");
     // They go, and it recovers.
-    drop(deaf);
-    until("large answers are given again", || {
+    drop(stalled);
+    wait_for("large answers are given again", || {
         correlation += 1;
-        runtime.block_on(honest.send(&get(correlation, "large")));
-        let answer = runtime.block_on(honest.next())?;
-        if answer.kind() == Some(Kind::GetReply) { Ok(()) } else { Err(format!("{:?}", failure_of(&answer))) }
+        runtime.block_on(well_behaved.send(&get(correlation, "large")));
+        let response = runtime.block_on(well_behaved.next())?;
+        if response.kind() == Some(Kind::GetReply) { Ok(()) } else { Err(format!("{:?}", failure_of(&response))) }
     });
 }
 
 /// What is asked on each lane of the control port: answers for 7 MiB.
-const QUESTIONS: u64 = 30_000;
+const REQUESTS_PER_STREAM: u64 = 30_000;
 
 #[test]
 fn clients_that_read_no_answers_on_the_control_port_pin_a_bounded_memory() {
     const SESSIONS: usize = 64;
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("a runtime");
     let at = cluster.ports.control(0);
-    let deaf = clients(&runtime, &cluster.credentials("app"), at, SESSIONS, 64 * 1024);
+    let stalled = clients(&runtime, &cluster.credentials("app"), at, SESSIONS, 64 * 1024);
     let before = cluster.nodes[0].resident_bytes();
     let counts = |correlation| frame(Kind::Counts, correlation, Bytes::new());
-    let questions: Bytes = (0..QUESTIONS).flat_map(|n| counts(n).to_bytes()).collect::<Vec<u8>>().into();
-    let askers: Vec<_> = deaf
+    let requests: Bytes = (0..REQUESTS_PER_STREAM).flat_map(|n| counts(n).to_bytes()).collect::<Vec<u8>>().into();
+    let requesters: Vec<_> = stalled
         .iter()
-        .flat_map(|client| std::iter::repeat_n(client, LANES - 1))
+        .flat_map(|client| std::iter::repeat_n(client, STREAMS - 1))
         .map(|client| {
-            let (connection, questions) = (client.connection.clone(), questions.clone());
+            let (connection, requests) = (client.connection.clone(), requests.clone());
             runtime.spawn(async move {
-                let mut lane = connection.open_bi().await.expect("a client may have several lanes");
+                let mut stream = connection.open_bi().await.expect("a client may have several lanes");
                 // The node need not take them all: it may leave them unread, or close.
-                let taken = lane.0.write_all(&questions).await;
-                (lane, taken.is_ok())
+                let taken = stream.0.write_all(&requests).await;
+                (stream, taken.is_ok())
             })
         })
         .collect();
     // Somebody who reads is answered all the while: so often that the others had their turn, unless they had it before.
-    let mut honest =
-        runtime.block_on(Wire::greet(&cluster.credentials("ops"), at)).expect("an administrator is let in");
+    let mut well_behaved =
+        runtime.block_on(RawConnection::connect(&cluster.credentials("ops"), at)).expect("an administrator is let in");
     let mut answered = 0;
     let mut bytes = 0;
-    until("the node tells its counts again and again", || {
-        runtime.block_on(honest.send(&counts(answered)));
-        let answer = runtime.block_on(honest.next())?;
-        if answer.kind() == Some(Kind::CountsReply) {
-            (answered, bytes) = (answered + 1, answer.body.len() as u64);
+    wait_for("the node tells its counts again and again", || {
+        runtime.block_on(well_behaved.send(&counts(answered)));
+        let response = runtime.block_on(well_behaved.next())?;
+        if response.kind() == Some(Kind::CountsReply) {
+            (answered, bytes) = (answered + 1, response.body.len() as u64);
         }
         let had_their_turn =
-            answered >= 1_000 || answered > 0 && askers.iter().all(tokio::task::JoinHandle::is_finished);
-        had_their_turn.then_some(()).ok_or_else(|| format!("{answered} answers; the last was {:?}", answer.kind()))
+            answered >= 1_000 || answered > 0 && requesters.iter().all(tokio::task::JoinHandle::is_finished);
+        had_their_turn.then_some(()).ok_or_else(|| format!("{answered} answers; the last was {:?}", response.kind()))
     });
     // QUIC's windows to and from each of them are over a megabyte.
-    let limit = before + NAME_BYTES_MAX + 2 * SESSIONS as u64 * MIB + REST_BYTES_MAX;
-    let held = cluster.nodes[0].resident_bytes();
-    let asked = askers.len() as u64 * QUESTIONS * bytes;
+    let limit = before + CLIENT_BYTES_MAX + 2 * SESSIONS as u64 * MIB + OTHER_BYTES_MAX;
+    let resident = cluster.nodes[0].resident_bytes();
+    let requested = requesters.len() as u64 * REQUESTS_PER_STREAM * bytes;
     println!(
         "resident: {} MiB before, {} MiB with questions for {} MiB of answers, limit {} MiB",
         before / MIB,
-        held / MIB,
-        asked / MIB,
+        resident / MIB,
+        requested / MIB,
         limit / MIB
     );
-    assert!(before + asked > limit, "too little was asked to tell anything");
-    assert!(held < limit, "{held} bytes are resident, {before} were before; the limit is {limit}");
-    cluster.door(0).put(&item("flood", "after"), None, b"small").expect(200);
+    assert!(before + requested > limit, "too little was asked to tell anything");
+    assert!(resident < limit, "{resident} bytes are resident, {before} were before; the limit is {limit}");
+    cluster.http(0).put(&item_path("flood", "after"), None, b"small").expect(200);
 }
 
 /// Lanes that a client may open on one connection.
-const LANES: usize = 4;
+const STREAMS: usize = 4;
 /// What one name may have a node hold of anything that is paid for from a purse of 128 MiB: half, and one frame more.
-const NAME_BYTES_MAX: u64 = (64 + 8) * MIB;
+const CLIENT_BYTES_MAX: u64 = (64 + 8) * MIB;
 
 #[test]
 fn values_that_one_client_leaves_unfinished_pin_a_bounded_memory_and_not_for_ever() {
     const SESSIONS: usize = 16;
-    let mut cluster = Cluster::start(Shape::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("a runtime");
     let app = cluster.credentials("app");
-    let whole = put(7, 60_000, "never", vec![7; 8 * 1024 * 1024]).to_bytes();
+    let full_frame = put(7, 60_000, "never", vec![7; 8 * 1024 * 1024]).to_bytes();
     let before = cluster.nodes[0].resident_bytes();
-    let mut wires = clients(&runtime, &app, shard_of(&cluster, 0), SESSIONS, 1024 * 1024);
-    let mut lanes = Vec::new();
-    for wire in &mut wires {
-        let connection = wire.connection.clone();
-        let unfinished = whole.slice(..whole.len() - 1);
-        lanes.push(runtime.block_on(async {
-            wire.send_raw(&unfinished).await;
-            let mut lanes = Vec::new();
-            for _ in 1..LANES {
-                let mut lane = connection.open_bi().await.expect("a client may have four lanes");
-                lane.0.write_all(&unfinished).await.expect("the node takes it, or passes it over");
-                lanes.push(lane);
+    let mut connections = clients(&runtime, &app, shard_address(&cluster, 0), SESSIONS, 1024 * 1024);
+    let mut streams = Vec::new();
+    for conn in &mut connections {
+        let connection = conn.connection.clone();
+        let unfinished = full_frame.slice(..full_frame.len() - 1);
+        streams.push(runtime.block_on(async {
+            conn.send_raw(&unfinished).await;
+            let mut streams = Vec::new();
+            for _ in 1..STREAMS {
+                let mut stream = connection.open_bi().await.expect("a client may have four lanes");
+                stream.0.write_all(&unfinished).await.expect("the node takes it, or passes it over");
+                streams.push(stream);
             }
-            lanes
+            streams
         }));
     }
-    let held = cluster.nodes[0].resident_bytes();
-    let limit = before + NAME_BYTES_MAX + SESSIONS as u64 * MIB + REST_BYTES_MAX;
-    let sent = (SESSIONS * LANES * whole.len()) as u64;
+    let resident = cluster.nodes[0].resident_bytes();
+    let limit = before + CLIENT_BYTES_MAX + SESSIONS as u64 * MIB + OTHER_BYTES_MAX;
+    let sent = (SESSIONS * STREAMS * full_frame.len()) as u64;
     println!(
         "resident: {} MiB before, {} MiB with {} MiB of unfinished values, limit {} MiB",
         before / MIB,
-        held / MIB,
+        resident / MIB,
         sent / MIB,
         limit / MIB
     );
     assert!(before + sent > limit, "too few were sent to tell anything");
-    assert!(held < limit, "{held} bytes are resident, {before} were before; the limit is {limit}");
+    assert!(resident < limit, "{resident} bytes are resident, {before} were before; the limit is {limit}");
     // Others have room for theirs.
     let ops = cluster.credentials("ops");
-    let mut other = runtime.block_on(Wire::greet(&ops, shard_of(&cluster, 0))).expect("an administrator is let in");
+    let mut other =
+        runtime.block_on(RawConnection::connect(&ops, shard_address(&cluster, 0))).expect("an administrator is let in");
     runtime.block_on(other.send(&put(1, 20_000, "whole", vec![7; 1_000_000])));
-    let answer = runtime.block_on(other.next()).expect("an answer");
-    assert_eq!(answer.kind(), Some(Kind::PutReply), "{:?}", failure_of(&answer));
+    let response = runtime.block_on(other.next()).expect("an answer");
+    assert_eq!(response.kind(), Some(Kind::PutReply), "{:?}", failure_of(&response));
     // Whoever holds something is told that it took too long.
-    let reason = runtime.block_on(wires[0].closed());
+    let reason = runtime.block_on(connections[0].closed());
     assert!(reason.contains("was not whole after"), "{reason}");
-    cluster.run_still(&[0, 1, 2]);
+    cluster.assert_running(&[0, 1, 2]);
 }
 
 #[test]
 fn flood_of_large_values_leaves_memory_bounded() {
     const WRITERS: usize = 16;
-    let mut cluster = Cluster::start(Shape::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("a runtime");
-    let (door, app) = (cluster.door(0), cluster.credentials("app"));
-    let mut writers = clients(&runtime, &app, shard_of(&cluster, 0), WRITERS, 1024 * 1024);
+    let (http, app) = (cluster.http(0), cluster.credentials("app"));
+    let mut writers = clients(&runtime, &app, shard_address(&cluster, 0), WRITERS, 1024 * 1024);
     let before = cluster.nodes[0].resident_bytes();
     let sending = writers.drain(..).enumerate().map(|(number, mut writer)| {
         runtime.spawn(async move {
@@ -251,7 +259,7 @@ fn flood_of_large_values_leaves_memory_bounded() {
     });
     let sending: Vec<_> = sending.collect();
     let mut most = 0;
-    until("every large value is answered", || {
+    wait_for("every large value is answered", || {
         most = most.max(cluster.nodes[0].resident_bytes());
         let open = sending.iter().filter(|task| !task.is_finished()).count();
         if open == 0 { Ok(()) } else { Err(format!("{open} writers wait")) }
@@ -259,22 +267,22 @@ fn flood_of_large_values_leaves_memory_bounded() {
     for task in sending {
         runtime.block_on(task).expect("a writer");
     }
-    let limit = before + REQUEST_BYTES_MAX + WRITERS as u64 * 2 * MIB + REST_BYTES_MAX;
+    let limit = before + REQUEST_BYTES_MAX + WRITERS as u64 * 2 * MIB + OTHER_BYTES_MAX;
     println!("resident: {} MiB before, {} MiB at most, limit {} MiB", before / MIB, most / MIB, limit / MIB);
     assert!(most < limit, "{most} bytes were resident, {before} before; the limit is {limit}");
-    door.put(&item("flood", "after"), None, b"after").expect(200);
-    cluster.run_still(&[0, 1, 2]);
+    http.put(&item_path("flood", "after"), None, b"after").expect(200);
+    cluster.assert_running(&[0, 1, 2]);
 }
 
 #[test]
 fn requests_of_one_certificate_that_cannot_end_leave_the_node_to_everybody_else() {
     const WRITERS: u64 = 5;
     const REQUESTS: u64 = 4_096;
-    let mut cluster = Cluster::start(Shape::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("a runtime");
-    let (door, app) = (cluster.door(0), cluster.credentials("app"));
-    door.put(&item("flood", "kept"), None, b"kept").expect(200);
-    let writers = clients(&runtime, &app, shard_of(&cluster, 0), 5, 1024 * 1024);
+    let (http, app) = (cluster.http(0), cluster.credentials("app"));
+    http.put(&item_path("flood", "kept"), None, b"kept").expect(200);
+    let writers = clients(&runtime, &app, shard_address(&cluster, 0), 5, 1024 * 1024);
     // Without the two others no write gets its second copy: what is taken in stays until its time is over.
     (1..3).for_each(|node| cluster.nodes[node].signal(Signal::STOP));
     let sending = (0..WRITERS).zip(writers).map(|(number, mut writer)| {
@@ -285,59 +293,60 @@ fn requests_of_one_certificate_that_cannot_end_leave_the_node_to_everybody_else(
             writer
         })
     });
-    let mut writers: Vec<Wire> =
+    let mut writers: Vec<RawConnection> =
         sending.collect::<Vec<_>>().into_iter().map(|task| runtime.block_on(task).expect("a writer")).collect();
     // Not before they have all that they can get.
-    until("they are refused", || {
-        let refused = door.metric("quorate_requests_refused_total");
-        if refused > 0.0 { Ok(()) } else { Err(format!("{refused} refused")) }
+    wait_for("they are refused", || {
+        let rejected = http.metric("quorate_requests_refused_total");
+        if rejected > 0.0 { Ok(()) } else { Err(format!("{rejected} refused")) }
     });
     // Whoever has another certificate, or comes over HTTP, is served as if they were not there.
-    door.get(&format!("{}?quorum=strict&r=1", item("flood", "kept"))).expect(200);
+    http.get(&format!("{}?quorum=strict&r=1", item_path("flood", "kept"))).expect(200);
     let ops = cluster.credentials("ops");
-    let mut other = runtime.block_on(Wire::greet(&ops, shard_of(&cluster, 0))).expect("an administrator is let in");
+    let mut other =
+        runtime.block_on(RawConnection::connect(&ops, shard_address(&cluster, 0))).expect("an administrator is let in");
     runtime.block_on(other.send(&get(1, "kept")));
-    let answer = runtime.block_on(other.next()).expect("an answer");
-    assert_eq!(answer.kind(), Some(Kind::GetReply), "{:?}", failure_of(&answer));
+    let response = runtime.block_on(other.next()).expect("an answer");
+    assert_eq!(response.kind(), Some(Kind::GetReply), "{:?}", failure_of(&response));
     // Whose requests they are is told so, and when to come back.
-    let refused = writers.iter_mut().map(|writer| runtime.block_on(writer.next()).expect("an answer"));
-    let refused = refused.filter_map(|answer| failure_of(&answer)).find(|f| f.code == FailureCode::Overloaded);
-    let refused = refused.expect("one of them is refused at once");
-    assert!(refused.retry_after_ms > 0, "{refused}");
-    for word in ["under way", "of client app", "limits", "ask again"] {
-        assert!(refused.message.contains(word), "no {word:?} in {refused}");
+    let rejected = writers.iter_mut().map(|writer| runtime.block_on(writer.next()).expect("an answer"));
+    let rejected = rejected.filter_map(|response| failure_of(&response)).find(|f| f.code == FailureCode::Overloaded);
+    let rejected = rejected.expect("one of them is refused at once");
+    assert!(rejected.retry_after_ms > 0, "{rejected}");
+    for needle in ["under way", "of client app", "limits", "ask again"] {
+        assert!(rejected.message.contains(needle), "no {needle:?} in {rejected}");
     }
     (1..3).for_each(|node| cluster.nodes[node].signal(Signal::CONT));
-    until("writes are taken again", || {
-        let answer = door.try_ask("PUT", &item("flood", "recovered"), &[], b"other")?;
-        if answer.status == 200 { Ok(()) } else { Err(answer.to_string()) }
+    wait_for("writes are taken again", || {
+        let response = http.try_request("PUT", &item_path("flood", "recovered"), &[], b"other")?;
+        if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
     });
     drop(writers);
-    cluster.run_still(&[0, 1, 2]);
+    cluster.assert_running(&[0, 1, 2]);
 }
 
 #[test]
 fn requests_that_wait_longer_than_their_budget_are_answered_and_not_begun() {
     const CLIENTS: usize = 8;
     const REQUESTS: u64 = 1_500;
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("a runtime");
     let app = cluster.credentials("app");
-    let at = shard_of(&cluster, 0);
+    let at = shard_address(&cluster, 0);
     let senders = (0..CLIENTS as u64).map(|client| {
         let app = app.clone();
         runtime.spawn(async move {
-            let mut wire = Wire::greet(&app, at).await.expect("a client is let in");
+            let mut conn = RawConnection::connect(&app, at).await.expect("a client is let in");
             let first = client * REQUESTS;
             let burst: Vec<u8> =
                 (first..first + REQUESTS).flat_map(|n| put(n, 1, &n.to_string(), vec![7; 64]).to_bytes()).collect();
-            wire.send_raw(&burst).await;
+            conn.send_raw(&burst).await;
             let (mut answered, mut dropped) = (BTreeSet::new(), Vec::new());
             for _ in 0..REQUESTS {
-                let answer = wire.next().await.expect("every request is answered");
-                let correlation = answer.header.correlation;
+                let response = conn.next().await.expect("every request is answered");
+                let correlation = response.header.correlation;
                 assert!(answered.insert(correlation), "{correlation} is answered twice");
-                if failure_of(&answer).is_some_and(|failure| failure.message.contains("was not begun")) {
+                if failure_of(&response).is_some_and(|failure| failure.message.contains("was not begun")) {
                     dropped.push(correlation);
                 }
             }
@@ -349,14 +358,14 @@ fn requests_that_wait_longer_than_their_budget_are_answered_and_not_begun() {
         senders.into_iter().flat_map(|sender| runtime.block_on(sender).expect("a client")).collect();
     println!("{} of {} requests with a budget of 1 ms were dropped unserved", dropped.len(), CLIENTS as u64 * REQUESTS);
     assert!(!dropped.is_empty(), "a burst of so many waits for longer than a millisecond");
-    let door = cluster.door(0);
+    let http = cluster.http(0);
     // A scrape shows what the shards have pinned up last.
-    until("the dropped ones are counted", || {
-        let counted = door.metric("quorate_requests_expired_total");
+    wait_for("the dropped ones are counted", || {
+        let counted = http.metric("quorate_requests_expired_total");
         let are_all = (counted - dropped.len() as f64).abs() < 0.5;
         are_all.then_some(()).ok_or_else(|| format!("{counted} are counted, {} were dropped", dropped.len()))
     });
     for key in dropped.iter().step_by(dropped.len().div_ceil(20)) {
-        door.get(&item("flood", &key.to_string())).expect(404);
+        http.get(&item_path("flood", &key.to_string())).expect(404);
     }
 }

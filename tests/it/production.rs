@@ -18,14 +18,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::cluster::text_of;
-use crate::support::command::shell_within;
+use crate::support::cluster::path_string;
+use crate::support::command::shell_with_timeout;
 use crate::support::process::PROGRAM;
 
 /// At most so many commands, says the issue of a newcomer's patience.
 const COMMANDS_MAX: usize = 10;
 /// Five machines boot, install and start in less than a minute on two idle cores, and a change takes some seconds.
-const WITHIN: Duration = Duration::from_secs(400);
+const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// What the machines have to be after the README's commands; `on` is a command on one of them.
 const CHECKS: &str = r#"
@@ -84,21 +84,21 @@ fn commands(readme: &str) -> Vec<(String, String)> {
     let mut commands: Vec<(String, String)> = Vec::new();
     let mut open = false;
     for line in block.lines().filter(|line| !line.is_empty()) {
-        let (text, goes_on) = line.strip_suffix('\\').map_or((line, false), |text| (text, true));
+        let (text, continues) = line.strip_suffix('\\').map_or((line, false), |text| (text, true));
         if open {
             commands.last_mut().expect("only a command goes on").1.push_str(text.trim_start());
-        } else if let Some((who, text)) = text.split_once("$ ").or_else(|| text.split_once("# ")) {
-            commands.push((who.trim().to_owned(), text.trim_start().to_owned()));
+        } else if let Some((prompt, text)) = text.split_once("$ ").or_else(|| text.split_once("# ")) {
+            commands.push((prompt.trim().to_owned(), text.trim_start().to_owned()));
         } else {
             panic!("no command: {line:?}");
         }
-        open = goes_on;
+        open = continues;
     }
     commands
 }
 
 /// What a page says under "Growing and shrinking".
-fn about_growing(page: &str) -> &str {
+fn scaling_section(page: &str) -> &str {
     let section = page.split("\n## Growing and shrinking\n").nth(1).expect("the page has this section");
     section.split("\n## ").next().unwrap_or_default()
 }
@@ -135,8 +135,8 @@ fn changes(section: &str, each: &[String]) -> (Vec<String>, Vec<String>) {
 fn package(directory: &Path) -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/package");
     let output = Command::new(script).arg(PROGRAM).arg(directory).output().expect("bash");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{script}: {said}\n`.ci/deps package` installs what it needs");
+    let result = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{script}: {result}\n`.ci/deps package` installs what it needs");
     PathBuf::from(String::from_utf8_lossy(&output.stdout).trim())
 }
 
@@ -149,7 +149,7 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
         assert!(output.status.success(), "dpkg-deb {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    let path = text_of(&package);
+    let path = path_string(&package);
     let contents = tool(&["--contents", &path]);
     for file in [
         "./usr/bin/quorate",
@@ -170,12 +170,12 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
     let version = format!("Version: {}", env!("CARGO_PKG_VERSION"));
     assert!(about.contains(&version) && about.contains("libc6 (>= "), "{about}");
     let control = directory.path().join("control");
-    tool(&["--control", &path, &text_of(&control)]);
+    tool(&["--control", &path, &path_string(&control)]);
     assert_eq!(fs::read_to_string(control.join("conffiles")).expect("conffiles"), "/etc/quorate/quorate.toml\n");
     let postinst = fs::read_to_string(control.join("postinst")).expect("a script");
     assert!(!postinst.contains("systemctl start") && !postinst.contains("deb-systemd"), "{postinst}");
     // Debug information is for developers: the installed program is a fraction of what was built.
-    tool(&["--extract", &path, &text_of(&directory.path().join("files"))]);
+    tool(&["--extract", &path, &path_string(&directory.path().join("files"))]);
     let size = |path: &Path| fs::metadata(path).expect("a program").len();
     assert!(size(&directory.path().join("files/usr/bin/quorate")) < size(Path::new(PROGRAM)), "it was not stripped");
 }
@@ -190,40 +190,40 @@ fn readme_runs_in_production_as_it_is_written() {
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
         fs::write(&path, text).expect("our own directory");
-        text_of(&path)
+        path_string(&path)
     };
-    let each = commands.iter().filter(|(who, _)| who == "each").map(|(_, command)| command.clone());
-    let section = [about_growing(&readme), about_growing(&operating)].concat();
+    let each = commands.iter().filter(|(prompt, _)| prompt == "each").map(|(_, command)| command.clone());
+    let section = [scaling_section(&readme), scaling_section(&operating)].concat();
     let (growing, replacing) = changes(&section, &each.collect::<Vec<_>>());
     // Each machine has five lines, and each change three.
     assert_eq!((growing.len(), replacing.len()), (11, 8), "{growing:#?}{replacing:#?}");
     file("growing", &(growing.join("\n") + "\n"));
     file("replacing", &(replacing.join("\n") + "\n"));
-    let typed: Vec<String> = commands.iter().map(|(who, command)| format!("{who}\t{command}\n")).collect();
+    let typed: Vec<String> = commands.iter().map(|(prompt, command)| format!("{prompt}\t{command}\n")).collect();
     let typed = typed.concat();
     let (typed, checks) = (file("commands", &typed), file("checks", CHECKS));
-    let world = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/containers.sh");
-    let inside = format!("{} {PROGRAM} {} {typed} {checks}", text_of(directory.path()), text_of(&package));
+    let containers = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/containers.sh");
+    let inside = format!("{} {PROGRAM} {} {typed} {checks}", path_string(directory.path()), path_string(&package));
     let line = format!(
         "if test \"$(id -u)\" -ne 0; then root='sudo -n'; fi; \
-         $root unshare --mount --net --pid --fork --kill-child --mount-proc bash {world} {inside}"
+         $root unshare --mount --net --pid --fork --kill-child --mount-proc bash {containers} {inside}"
     );
-    let ran = shell_within(&line, directory.path(), WITHIN).expect_code(0);
-    let said = ran.text();
-    let has = |words: &str, count: usize| {
-        let found = said.matches(words).count();
-        assert!(found >= count, "{words:?} {found} times, not {count}, in\n{ran}");
+    let output = shell_with_timeout(&line, directory.path(), TIMEOUT).expect_code(0);
+    let result = output.text();
+    let has = |needles: &str, count: usize| {
+        let found = result.matches(needles).count();
+        assert!(found >= count, "{needles:?} {found} times, not {count}, in\n{output}");
     };
     has("quorate: not started. Put node.crt", 3);
     has("stored on n", 1);
-    for words in ["Type=notify", "ActiveState=active", "SubState=running", "WatchdogUSec=30s"] {
-        has(words, 3);
+    for needles in ["Type=notify", "ActiveState=active", "SubState=running", "WatchdogUSec=30s"] {
+        has(needles, 3);
     }
     has("StatusText=member, serves 64 partitions", 3);
-    for words in
+    for needles in
         ["750 root:quorate /etc/quorate", "600 quorate:root /etc/quorate/node.key", "700 quorate:quorate /var/lib"]
     {
-        has(words, 3);
+        has(needles, 3);
     }
     has("NRestarts=0", 4);
     has("StatusText=reloaded: log level: debug instead of info", 1);
@@ -240,5 +240,5 @@ fn readme_runs_in_production_as_it_is_written() {
     has("has data and stays", 1);
     has("the data is still there", 1);
     // Of the first three machines one is left, and the item is still there.
-    assert!(said.ends_with("hello--- done\n"), "{ran}");
+    assert!(result.ends_with("hello--- done\n"), "{output}");
 }

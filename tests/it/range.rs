@@ -5,8 +5,8 @@ use quorate_client::{Client, Cursor};
 use quorate_protocol::types::Address;
 use tokio::runtime::Runtime;
 
-use crate::support::cluster::{Cluster, Shape, runtime};
-use crate::support::http::Door;
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::http::HttpClient;
 
 const COUNT: usize = 250;
 
@@ -19,10 +19,10 @@ fn first() -> Address {
 }
 
 /// All sort keys by HTTP, page by page.
-fn by_http(door: &Door, query: &str) -> Vec<String> {
+fn list_via_http(http: &HttpClient, query: &str) -> Vec<String> {
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
-        let page = door.get(&format!("/v1/range/log/app?limit=70&{query}{after}")).expect(200).json();
+        let page = http.get(&format!("/v1/range/log/app?limit=70&{query}{after}")).expect(200).json();
         for item in page["items"].as_array().expect("a list") {
             assert_eq!(item["versions"].as_array().map(Vec::len), Some(1), "{item}");
             found.push(item["sort"].as_str().expect("text").to_owned());
@@ -35,7 +35,7 @@ fn by_http(door: &Door, query: &str) -> Vec<String> {
 }
 
 /// The same by the client, one item at a time: the loop of the textbook.
-fn by_client(runtime: &Runtime, client: &Client, mut between: impl FnMut(usize)) -> Vec<String> {
+fn list_via_client(runtime: &Runtime, client: &Client, mut between: impl FnMut(usize)) -> Vec<String> {
     let (mut found, mut cursor) = (Vec::new(), None::<Cursor>);
     loop {
         let range = client.range(first()).limit(1);
@@ -55,48 +55,48 @@ fn by_client(runtime: &Runtime, client: &Client, mut between: impl FnMut(usize))
 
 #[test]
 fn every_way_shows_the_same_range_and_a_cursor_outlives_its_node() {
-    let mut cluster = Cluster::start(Shape::WIDE);
+    let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
     let runtime = runtime();
     let client = cluster.client(&runtime);
     let mut expected: Vec<String> = (0..COUNT).map(sort).collect();
     for (number, sort) in expected.iter().enumerate() {
         let target = format!("/v1/kv/log/app/{sort}");
-        cluster.door(number % 3).put(&target, None, sort.as_bytes()).expect(200);
+        cluster.http(number % 3).put(&target, None, sort.as_bytes()).expect(200);
     }
     // Neighbours that do not belong to it.
     for target in ["/v1/kv/log/ap/x", "/v1/kv/log/app%00/x", "/v1/kv/other/app/x"] {
-        cluster.door(0).put(target, None, b"x").expect(200);
+        cluster.http(0).put(target, None, b"x").expect(200);
     }
-    cluster.door(1).ask("DELETE", "/v1/kv/log/app/0007", &[], &[]).expect(200);
+    cluster.http(1).request("DELETE", "/v1/kv/log/app/0007", &[], &[]).expect(200);
     expected.remove(7);
-    for door in cluster.doors() {
-        assert_eq!(by_http(&door, ""), expected, "at {}", door.address);
+    for http in cluster.http_clients() {
+        assert_eq!(list_via_http(&http, ""), expected, "at {}", http.address);
     }
-    let mut turned = by_http(&cluster.door(2), "reverse=true&values=false");
-    turned.reverse();
-    assert_eq!(turned, expected);
-    assert_eq!(by_http(&cluster.door(0), "prefix=00"), expected[..99]);
-    assert_eq!(by_http(&cluster.door(0), "from=0100&until=0103"), ["0100", "0101", "0102"]);
+    let mut reversed = list_via_http(&cluster.http(2), "reverse=true&values=false");
+    reversed.reverse();
+    assert_eq!(reversed, expected);
+    assert_eq!(list_via_http(&cluster.http(0), "prefix=00"), expected[..99]);
+    assert_eq!(list_via_http(&cluster.http(0), "from=0100&until=0103"), ["0100", "0101", "0102"]);
 
     let quorate = |arguments: &[&str]| cluster.quorate().args(["range", "app", "--table", "log"]).args(arguments).run();
     let lines = |sorts: &[String]| sorts.iter().map(|sort| format!("{sort}\t{sort}\n")).collect::<Vec<_>>().concat();
     assert_eq!(quorate(&["--limit", "1000"]).expect_code(0).stdout, lines(&expected).into_bytes());
-    let ran = quorate(&["--prefix", "01", "--limit", "3"]).expect_code(0);
-    assert_eq!(ran.stdout, lines(&expected[99..102]).into_bytes());
-    assert!(ran.stderr.contains("there is more: --after "), "{ran}");
+    let output = quorate(&["--prefix", "01", "--limit", "3"]).expect_code(0);
+    assert_eq!(output.stdout, lines(&expected[99..102]).into_bytes());
+    assert!(output.stderr.contains("there is more: --after "), "{output}");
     quorate(&["--prefix", "none"]).expect_code(4);
     client_keeps_siblings(&runtime, &client);
     quorate(&["--from", "0249"]).expect_code(3);
-    cluster.door(0).ask("DELETE", "/v1/kv/log/app/0249", &[], &[]).expect(200);
+    cluster.http(0).request("DELETE", "/v1/kv/log/app/0249", &[], &[]).expect(200);
     expected.pop();
 
     // Each node is restarted while the client is on its way.
-    let found = by_client(&runtime, &client, |count| {
+    let found = list_via_client(&runtime, &client, |count| {
         if count % 80 == 40 {
             let node = count / 80 % 3;
             cluster.nodes[node].kill();
             cluster.start_node(node);
-            cluster.all_connected();
+            cluster.wait_all_ready();
         }
     });
     assert_eq!(found, expected);
@@ -104,14 +104,14 @@ fn every_way_shows_the_same_range_and_a_cursor_outlives_its_node() {
 
 fn client_keeps_siblings(runtime: &Runtime, client: &Client) {
     let last = Address::new("log".into(), "app".into(), Bytes::from(sort(COUNT - 1))).expect("a short key");
-    runtime.block_on(client.put(last, "beside").beside().send()).expect("a write");
+    runtime.block_on(client.put(last, "beside").sibling().send()).expect("a write");
 }
 
 #[test]
 fn ranges_that_make_no_sense_are_refused_with_the_way_out() {
-    let cluster = Cluster::start(Shape::SMALL);
-    let door = cluster.door(0);
-    for (target, words) in [
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let http = cluster.http(0);
+    for (target, needles) in [
         ("/v1/range/log", &["names no key", "/v1/range/{table}/{key}"][..]),
         ("/v1/range/log/app/x", &["/v1/range/{table}/{key}, and no more"]),
         ("/v1/range/log/app?limit=0", &["use 1 to 1000"]),
@@ -123,10 +123,10 @@ fn ranges_that_make_no_sense_are_refused_with_the_way_out() {
         ("/v1/range/log/app?size=7", &["unknown name", "a range knows"]),
         ("/v1/range/LOG/app", &["table"]),
     ] {
-        door.get(target).refuses(400, "bad_input", words);
+        http.get(target).expect_error(400, "bad_input", needles);
     }
-    door.put("/v1/range/log/app", None, b"x").refuses(405, "no_such_method", &["GET"]);
-    let empty = door.get("/v1/range/log/app").expect(200).json();
+    http.put("/v1/range/log/app", None, b"x").expect_error(405, "no_such_method", &["GET"]);
+    let empty = http.get("/v1/range/log/app").expect(200).json();
     assert_eq!(empty, serde_json::json!({"items": [], "next": null}));
 }
 
@@ -134,17 +134,17 @@ fn ranges_that_make_no_sense_are_refused_with_the_way_out() {
 /// HTTP says the same at every node, though none of them owns all partitions.
 #[test]
 fn keys_of_a_table_are_listed_each_once_and_in_pages() {
-    let mut cluster = Cluster::start(Shape::FIVE);
-    let door = cluster.door(0);
+    let mut cluster = TestCluster::start(ClusterOptions::FIVE_NODES);
+    let http = cluster.http(0);
     for number in 0..60 {
         for sort in 0..=number % 3 {
-            door.put(&format!("/v1/kv/log/app%20{number}/{sort}"), None, b"x").expect(200);
+            http.put(&format!("/v1/kv/log/app%20{number}/{sort}"), None, b"x").expect(200);
         }
     }
-    door.put("/v1/kv/other/app", None, b"x").expect(200);
+    http.put("/v1/kv/other/app", None, b"x").expect(200);
     for number in 0..5 {
         (0..=number % 3).for_each(|sort| {
-            drop(door.ask("DELETE", &format!("/v1/kv/log/app%20{number}/{sort}"), &[], &[]).expect(200));
+            drop(http.request("DELETE", &format!("/v1/kv/log/app%20{number}/{sort}"), &[], &[]).expect(200));
         });
     }
     let keys = |arguments: &[&str]| cluster.quorate().args(["keys", "--table", "log"]).args(arguments).run();
@@ -157,11 +157,11 @@ fn keys_of_a_table_are_listed_each_once_and_in_pages() {
         let page = keys(&["--limit", "7"].into_iter().chain(arguments).collect::<Vec<_>>()).expect_code(0);
         let query = after.as_ref().map_or_else(String::new, |after| format!("&after={after}"));
         after = page.stderr.split("--after ").nth(1).map(|next| next.trim().to_owned());
-        let door = cluster.door(nodes.next().expect("they go round"));
-        let told = door.get(&format!("/v1/keys/log?limit=7{query}")).expect(200).json();
-        let listed = told["keys"].as_array().expect("a list").iter().map(|key| key["key"].as_str().expect("text"));
-        assert_eq!(listed.collect::<Vec<_>>(), page.text().lines().collect::<Vec<_>>(), "at {}", door.address);
-        assert_eq!(told["next"].as_str(), after.as_deref(), "at {}", door.address);
+        let http = cluster.http(nodes.next().expect("they go round"));
+        let response = http.get(&format!("/v1/keys/log?limit=7{query}")).expect(200).json();
+        let listed = response["keys"].as_array().expect("a list").iter().map(|key| key["key"].as_str().expect("text"));
+        assert_eq!(listed.collect::<Vec<_>>(), page.text().lines().collect::<Vec<_>>(), "at {}", http.address);
+        assert_eq!(response["next"].as_str(), after.as_deref(), "at {}", http.address);
         pages.push_str(&page.text());
         if after.is_none() {
             break;
@@ -174,21 +174,21 @@ fn keys_of_a_table_are_listed_each_once_and_in_pages() {
     assert_eq!(found, expected);
     cluster.quorate().args(["keys", "--table", "none"]).run().expect_code(4);
     keys(&["--after", "AWE"]).expect_code(2);
-    for (target, words) in [
+    for (target, needles) in [
         ("/v1/keys/log?limit=0", &["1 to 1000"][..]),
         ("/v1/keys/log?after=AWE", &["the cursor is none"]),
         ("/v1/keys/other?after=AmxvZwBhcHA", &["one of the table log"]),
         ("/v1/keys/log/app", &["/v1/keys/{table}"]),
         ("/v1/keys/", &["the table name is empty"]),
     ] {
-        door.get(target).refuses(400, "bad_input", words);
+        http.get(target).expect_error(400, "bad_input", needles);
     }
     // Nobody can ask all partitions in a millisecond.
-    door.get("/v1/keys/none?timeout_ms=1").refuses(504, "timed_out", &["a longer timeout_ms"]);
-    assert_eq!(door.get("/v1/keys/none").expect(200).json(), serde_json::json!({"keys": [], "next": null}));
+    http.get("/v1/keys/none?timeout_ms=1").expect_error(504, "timed_out", &["a longer timeout_ms"]);
+    assert_eq!(http.get("/v1/keys/none").expect(200).json(), serde_json::json!({"keys": [], "next": null}));
 
     // Two of three owners tell, whichever they are.
     cluster.nodes[3].kill();
-    let told = door.get("/v1/keys/log?limit=1000&timeout_ms=30000").expect(200).json();
-    assert_eq!(told["keys"].as_array().map(Vec::len), Some(found.len()));
+    let response = http.get("/v1/keys/log?limit=1000&timeout_ms=30000").expect(200).json();
+    assert_eq!(response["keys"].as_array().map(Vec::len), Some(found.len()));
 }

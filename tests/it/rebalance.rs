@@ -16,19 +16,19 @@ use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use crate::support::cluster::{Cluster, Shape};
-use crate::support::command::{Invocation, Ran};
+use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::command::{CliCommand, CommandOutput};
 use crate::support::workload::address;
-use crate::{until, until_within};
+use crate::{wait_for, wait_for_within};
 
 /// Items that are there before anything changes.
 pub(crate) const ITEMS: usize = 200_000;
 /// Bytes of each.
 pub(crate) const VALUE_BYTES: usize = 1_024;
 /// Requests under way at once, while items are written and read.
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 /// 150 MB move in each change, on a machine that does everything else as well.
-pub(crate) const MOVED_WITHIN: Duration = Duration::from_secs(240);
+pub(crate) const REBALANCE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Copies of everything.
 const COPIES: f64 = 64.0 * 3.0;
 /// Where writers write.
@@ -40,55 +40,56 @@ pub(crate) fn value(key: &str) -> Vec<u8> {
 }
 
 /// A command of the administrator.
-pub(crate) fn cluster_command(cluster: &Cluster, arguments: &[&str]) -> Ran {
+pub(crate) fn cluster_command(cluster: &TestCluster, arguments: &[&str]) -> CommandOutput {
     let member = cluster.address(0).to_string();
     let admin = ["--member", &member, "--admin-dir", "certs", "--admin", "ops"];
-    Invocation::new().inside(&cluster.path("")).arg("cluster").args(arguments).args(admin).run()
+    CliCommand::new().current_dir(&cluster.path("")).arg("cluster").args(arguments).args(admin).run()
 }
 
 /// Plans a change, and commits exactly that.
-pub(crate) fn change(cluster: &Cluster, wish: &[&str]) {
-    let plan = cluster_command(cluster, &[&["change"], wish].concat()).expect_code(0).text();
+pub(crate) fn change(cluster: &TestCluster, change_args: &[&str]) {
+    let plan = cluster_command(cluster, &[&["change"], change_args].concat()).expect_code(0).text();
     let name = plan.split("--commit ").nth(1).unwrap_or_else(|| panic!("no name in {plan}")).trim().to_owned();
     assert!(plan.contains("the fewest possible") && plan.contains("nothing was changed"), "{plan}");
-    let done = cluster_command(cluster, &[&["change"], wish, &["--commit", &name]].concat()).expect_code(0).text();
+    let done =
+        cluster_command(cluster, &[&["change"], change_args, &["--commit", &name]].concat()).expect_code(0).text();
     assert!(done.contains("is known to"), "{done}");
 }
 
-pub(crate) fn progress(cluster: &Cluster) -> Json {
+pub(crate) fn progress(cluster: &TestCluster) -> Json {
     cluster_command(cluster, &["progress", "--json"]).json()
 }
 
 /// Waits until some copy is on its way.
-fn moves(cluster: &Cluster) {
-    until("a partition is on the move", || {
+fn wait_for_transfer(cluster: &TestCluster) {
+    wait_for("a partition is on the move", || {
         let now = progress(cluster);
-        let begun = now["pending"].as_array().is_some_and(|all| all.iter().any(|one| one["begun"] == true));
-        if begun { Ok(()) } else { Err(now.to_string()) }
+        let started = now["pending"].as_array().is_some_and(|all| all.iter().any(|one| one["begun"] == true));
+        if started { Ok(()) } else { Err(now.to_string()) }
     });
 }
 
 /// Waits until every copy is where it should be, and nowhere else.
-fn settles(cluster: &Cluster, nodes: &[usize]) {
-    let began = Instant::now();
-    until_within(MOVED_WITHIN, "every copy is where it should be", || {
+fn wait_for_rebalance(cluster: &TestCluster, nodes: &[usize]) {
+    let started = Instant::now();
+    wait_for_within(REBALANCE_TIMEOUT, "every copy is where it should be", || {
         let now = progress(cluster);
-        let silent = now["silent"].as_array().is_some_and(Vec::is_empty);
-        if now["done"] == true && silent { Ok(()) } else { Err(now.to_string().chars().take(900).collect()) }
+        let unresponsive = now["silent"].as_array().is_some_and(Vec::is_empty);
+        if now["done"] == true && unresponsive { Ok(()) } else { Err(now.to_string().chars().take(900).collect()) }
     });
-    until("nodes hold as many copies as there are", || {
-        let held: Vec<f64> = nodes.iter().map(|node| cluster.door(*node).metric("quorate_partitions")).collect();
-        if (held.iter().sum::<f64>() - COPIES).abs() < 0.5 { Ok(()) } else { Err(format!("{held:?}")) }
+    wait_for("nodes hold as many copies as there are", || {
+        let partitions: Vec<f64> = nodes.iter().map(|node| cluster.http(*node).metric("quorate_partitions")).collect();
+        if (partitions.iter().sum::<f64>() - COPIES).abs() < 0.5 { Ok(()) } else { Err(format!("{partitions:?}")) }
     });
-    eprintln!("  settled after {:.1?}", began.elapsed());
+    eprintln!("  settled after {:.1?}", started.elapsed());
 }
 
 /// Does something for every key, some at once.
-pub(crate) fn for_all(runtime: &Runtime, keys: &[String], work: impl AsyncFn(&str) + Clone + 'static) {
+pub(crate) fn for_each_key(runtime: &Runtime, keys: &[String], work: impl AsyncFn(&str) + Clone + 'static) {
     let local = tokio::task::LocalSet::new();
     let next = std::rc::Rc::new(std::cell::Cell::new(0_usize));
     let keys: std::rc::Rc<[String]> = keys.into();
-    for _ in 0..AT_ONCE {
+    for _ in 0..CONCURRENCY {
         let (work, next, keys) = (work.clone(), next.clone(), keys.clone());
         local.spawn_local(async move {
             while let Some(key) = keys.get(next.replace(next.get() + 1)) {
@@ -102,7 +103,7 @@ pub(crate) fn for_all(runtime: &Runtime, keys: &[String], work: impl AsyncFn(&st
 /// A few writers that go on until they are told to stop. What was acknowledged, and what was not.
 pub(crate) struct Writers {
     stop: Arc<AtomicBool>,
-    done: Arc<Mutex<Vec<String>>>,
+    acked: Arc<Mutex<Vec<String>>>,
     failed: Arc<Mutex<Vec<String>>>,
     count: Arc<AtomicUsize>,
     tasks: JoinSet<()>,
@@ -110,32 +111,32 @@ pub(crate) struct Writers {
 
 impl Writers {
     pub(crate) fn start(client: &Client, runtime: &Runtime) -> Self {
-        Self::begin(client, runtime, false)
+        Self::spawn(client, runtime, false)
     }
 
     /// The same with writes as version 0.1 knows them.
-    pub(crate) fn start_as_before(client: &Client, runtime: &Runtime) -> Self {
-        Self::begin(client, runtime, true)
+    pub(crate) fn start_legacy(client: &Client, runtime: &Runtime) -> Self {
+        Self::spawn(client, runtime, true)
     }
 
-    fn begin(client: &Client, runtime: &Runtime, beside: bool) -> Self {
+    fn spawn(client: &Client, runtime: &Runtime, as_sibling: bool) -> Self {
         let mut writers = Self {
             stop: Arc::default(),
-            done: Arc::default(),
+            acked: Arc::default(),
             failed: Arc::default(),
             count: Arc::default(),
             tasks: JoinSet::new(),
         };
         for writer in 0..4 {
             let (client, stop, count) = (client.clone(), writers.stop.clone(), writers.count.clone());
-            let (done, failed) = (writers.done.clone(), writers.failed.clone());
+            let (done, failed) = (writers.acked.clone(), writers.failed.clone());
             let run = async move {
-                let mut pace = tokio::time::interval(Duration::from_millis(10));
+                let mut ticker = tokio::time::interval(Duration::from_millis(10));
                 while !stop.load(Ordering::Relaxed) {
-                    pace.tick().await;
+                    ticker.tick().await;
                     let key = format!("live {writer} {}", count.fetch_add(1, Ordering::Relaxed));
                     let put = client.put(address(TABLE, &key), value(&key)).w(2);
-                    match if beside { put.beside() } else { put }.send().await {
+                    match if as_sibling { put.sibling() } else { put }.send().await {
                         Ok(_) => done.lock().expect("nobody panics with it").push(key),
                         Err(error) => failed.lock().expect("nobody panics with it").push(format!("{key}: {error}")),
                     }
@@ -147,11 +148,11 @@ impl Writers {
     }
 
     /// The keys of all that was acknowledged.
-    pub(crate) fn end(self, runtime: &Runtime) -> Vec<String> {
+    pub(crate) fn stop(self, runtime: &Runtime) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         runtime.block_on(self.tasks.join_all());
         let failed = std::mem::take(&mut *self.failed.lock().expect("nobody panics with it"));
-        let done = std::mem::take(&mut *self.done.lock().expect("nobody panics with it"));
+        let done = std::mem::take(&mut *self.acked.lock().expect("nobody panics with it"));
         assert!(
             failed.is_empty(),
             "{} of {} writes failed: {:#?}",
@@ -172,52 +173,52 @@ fn table_bytes(directory: &Path) -> u64 {
 
 #[test]
 fn cluster_grows_and_shrinks_under_load_while_nodes_die() {
-    let mut cluster = Cluster::prepare(Shape { durability: "os", ..Shape::FIVE });
+    let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
     (0..3).for_each(|node| cluster.start_node(node));
-    cluster.create_of(3, &[]).expect_code(0);
-    cluster.connected(&[0, 1, 2]);
+    cluster.create_with_nodes(3, &[]).expect_code(0);
+    cluster.wait_ready(&[0, 1, 2]);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime needs an epoll descriptor");
     let client = cluster.client(&runtime);
     let mut keys: Vec<String> = (0..ITEMS).map(|at| format!("item {at}")).collect();
     let writing = client.clone();
-    for_all(&runtime, &keys, async move |key: &str| {
+    for_each_key(&runtime, &keys, async move |key: &str| {
         writing.put(address(TABLE, key), value(key)).send().await.expect("a calm cluster takes writes");
     });
     let writers = Writers::start(&client, &runtime);
 
     // Each time another kind of node dies: one that gives, one that takes, and two that stay. A change takes from all
     // or gives to all, so these two have a part in some moves, and of five nodes none in others.
-    let add = |cluster: &Cluster, node: usize| {
+    let add = |cluster: &TestCluster, node: usize| {
         change(cluster, &["--add", &format!("n{}={}", node + 1, cluster.address(node))]);
     };
     for (added, killed) in [(3, 1), (4, 4)] {
         cluster.start_node(added);
         add(&cluster, added);
-        moves(&cluster);
+        wait_for_transfer(&cluster);
         cluster.nodes[killed].kill();
         cluster.start_node(killed);
-        settles(&cluster, &(0..=added).collect::<Vec<_>>());
+        wait_for_rebalance(&cluster, &(0..=added).collect::<Vec<_>>());
     }
     let full = table_bytes(&cluster.path("n4"));
     for (removed, killed, left) in [(3, 2, &[0, 1, 2, 4][..]), (4, 1, &[0, 1, 2])] {
         change(&cluster, &["--remove", &format!("n{}", removed + 1)]);
-        moves(&cluster);
+        wait_for_transfer(&cluster);
         cluster.nodes[killed].kill();
         cluster.start_node(killed);
-        settles(&cluster, left);
-        assert_eq!(cluster.nodes[removed].ended().code(), Some(0), "{}", cluster.nodes[removed].log());
-        let said = cluster_command(&cluster, &["progress"]).expect_code(0).text();
-        assert!(said.contains(&format!("n{} holds nothing any more and has left", removed + 1)), "{said}");
+        wait_for_rebalance(&cluster, left);
+        assert_eq!(cluster.nodes[removed].wait().code(), Some(0), "{}", cluster.nodes[removed].log());
+        let output = cluster_command(&cluster, &["progress"]).expect_code(0).text();
+        assert!(output.contains(&format!("n{} holds nothing any more and has left", removed + 1)), "{output}");
     }
     let empty = table_bytes(&cluster.path("n4"));
     assert!(empty * 10 < full, "n4 has left, and keeps {empty} of {full} bytes");
 
-    keys.extend(writers.end(&runtime));
+    keys.extend(writers.stop(&runtime));
     eprintln!("  {} items, {} of them written meanwhile", keys.len(), keys.len() - ITEMS);
     let wrong = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
     let found = wrong.clone();
-    for_all(&runtime, &keys, async move |key: &str| {
+    for_each_key(&runtime, &keys, async move |key: &str| {
         let read = client.get(address(TABLE, key)).strict().timeout(Duration::from_secs(10)).send().await;
         let values: Result<Vec<_>, _> = read.map(|read| read.values.into_iter().map(|value| value.bytes).collect());
         if !matches!(&values, Ok(values) if values.len() == 1 && *values[0] == *value(key)) {

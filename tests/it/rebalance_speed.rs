@@ -10,16 +10,16 @@ use quorate_client::Client;
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::rebalance::{ITEMS, MOVED_WITHIN, TABLE, VALUE_BYTES, change, for_all};
-use crate::support::cluster::{Cluster, Shape, runtime};
+use crate::rebalance::{ITEMS, REBALANCE_TIMEOUT, TABLE, VALUE_BYTES, change, for_each_key};
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::workload::address;
 
 /// Between two requests, of which every other one writes.
-const EVERY: Duration = Duration::from_millis(2);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
 /// Between two looks at the metrics. Without a pause, looking takes a processor from those who are looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// For so long requests are timed while nothing moves.
-const CALM_FOR: Duration = Duration::from_secs(15);
+const BASELINE_DURATION: Duration = Duration::from_secs(15);
 
 /// Bytes that do not compress.
 fn noise(key: &str) -> Vec<u8> {
@@ -29,32 +29,35 @@ fn noise(key: &str) -> Vec<u8> {
 }
 
 /// Waits until a node has been given its copies and they count, and says how fast that was.
-fn watch(what: &str, cluster: &Cluster, node: usize) {
-    let (began, door) = (Instant::now(), cluster.door(node));
-    let (mut bytes, mut first, mut last) = (0.0, began, began);
+fn measure_transfer(what: &str, cluster: &TestCluster, node: usize) {
+    let (started, http) = (Instant::now(), cluster.http(node));
+    let (mut bytes, mut first, mut last) = (0.0, started, started);
     loop {
-        assert!(began.elapsed() < MOVED_WITHIN, "{what}: {}", cluster.status(node));
-        std::thread::sleep(LOOK_EVERY);
-        let filled = door.metric("quorate_filled_bytes_total");
-        if filled < 1.0 {
+        assert!(started.elapsed() < REBALANCE_TIMEOUT, "{what}: {}", cluster.status(node));
+        std::thread::sleep(POLL_INTERVAL);
+        let received = http.metric("quorate_filled_bytes_total");
+        if received < 1.0 {
             first = Instant::now();
-        } else if filled > bytes {
-            (bytes, last) = (filled, Instant::now());
-        } else if door.metric("quorate_partitions_moving") < 1.0 && cluster.status(node)["node"]["unverified"] == false
+        } else if received > bytes {
+            (bytes, last) = (received, Instant::now());
+        } else if http.metric("quorate_partitions_moving") < 1.0 && cluster.status(node)["node"]["unverified"] == false
         {
             break;
         }
     }
-    let (mib, flowed) = (bytes / f64::from(1 << 20), last - first);
-    let rate = mib / flowed.as_secs_f64();
-    eprintln!("{what}: {mib:.0} MiB in {flowed:.1?}, {rate:.0} MiB/s; all of it counts after {:.1?}", began.elapsed());
+    let (mib, transfer_time) = (bytes / f64::from(1 << 20), last - first);
+    let rate = mib / transfer_time.as_secs_f64();
+    eprintln!(
+        "{what}: {mib:.0} MiB in {transfer_time:.1?}, {rate:.0} MiB/s; all of it counts after {:.1?}",
+        started.elapsed()
+    );
 }
 
 /// Asks at a steady pace, whether answers come or not. A request's time begins when it was due.
-async fn ask(client: Client, times: Arc<Mutex<Vec<Option<Duration>>>>) {
-    let mut pace = tokio::time::interval(EVERY);
+async fn send_requests(client: Client, times: Arc<Mutex<Vec<Option<Duration>>>>) {
+    let mut ticker = tokio::time::interval(REQUEST_INTERVAL);
     for number in 0..usize::MAX {
-        let (due, client, times) = (pace.tick().await, client.clone(), times.clone());
+        let (due, client, times) = (ticker.tick().await, client.clone(), times.clone());
         tokio::spawn(async move {
             let key = format!("item {}", number * 7_919 % ITEMS);
             let is_done = match number % 2 {
@@ -69,28 +72,28 @@ async fn ask(client: Client, times: Arc<Mutex<Vec<Option<Duration>>>>) {
 #[test]
 #[ignore = "minutes, and wants the machine for itself: make bench-moves"]
 fn what_a_move_costs() {
-    let mut cluster = Cluster::prepare(Shape { durability: "os", ..Shape::FIVE });
+    let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
     (0..5).for_each(|node| cluster.start_node(node));
-    cluster.create_of(3, &[]).expect_code(0);
-    cluster.connected(&[0, 1, 2]);
+    cluster.create_with_nodes(3, &[]).expect_code(0);
+    cluster.wait_ready(&[0, 1, 2]);
     let runtime = runtime();
     let client = cluster.client(&runtime);
     let (keys, writing): (Vec<String>, _) = ((0..ITEMS).map(|at| format!("item {at}")).collect(), client.clone());
-    for_all(&runtime, &keys, async move |key: &str| {
-        writing.put(address(TABLE, key), noise(key)).beside().send().await.expect("a calm cluster takes writes");
+    for_each_key(&runtime, &keys, async move |key: &str| {
+        writing.put(address(TABLE, key), noise(key)).sibling().send().await.expect("a calm cluster takes writes");
     });
 
     cluster.nodes[2].kill();
     fs::remove_dir_all(cluster.path("n3")).expect("the data directory of a dead node");
     cluster.start_node(2);
-    cluster.create_of(3, &[]).expect_code(0);
-    watch("a lost disk", &cluster, 2);
+    cluster.create_with_nodes(3, &[]).expect_code(0);
+    measure_transfer("a lost disk", &cluster, 2);
     change(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
-    watch("a fourth node", &cluster, 3);
+    measure_transfer("a fourth node", &cluster, 3);
 
     let times = Arc::new(Mutex::new(Vec::new()));
-    runtime.spawn(ask(client, times.clone()));
-    let tell = |what: &str| {
+    runtime.spawn(send_requests(client, times.clone()));
+    let report = |what: &str| {
         let all = std::mem::take(&mut *times.lock().expect("nobody panics with it"));
         let mut all: Vec<Duration> = all.into_iter().collect::<Option<_>>().expect("no request fails");
         all.sort();
@@ -102,10 +105,10 @@ fn what_a_move_costs() {
         );
     };
     for what in ["warming up", "calm"] {
-        std::thread::sleep(CALM_FOR);
-        tell(what);
+        std::thread::sleep(BASELINE_DURATION);
+        report(what);
     }
     change(&cluster, &["--add", &format!("n5={}", cluster.address(4))]);
-    watch("a fifth node, under load", &cluster, 4);
-    tell("meanwhile");
+    measure_transfer("a fifth node, under load", &cluster, 4);
+    report("meanwhile");
 }

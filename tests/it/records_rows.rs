@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use quorate_client::{Client, Family, Selection};
+use quorate_client::{CellSelection, Client, ColumnFamily};
 use quorate_protocol::types::Address;
 
-use crate::support::cluster::{Cluster, Shape, runtime};
-use crate::support::fault_proxy::Party;
-use crate::support::proxied_cluster::Fleet;
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::fault_proxy::ProxyPeer;
+use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::workload::{EAST, SIDES, WEST};
-use crate::until;
+use crate::wait_for;
 
 /// Enough that partitions of all owners are among them, also such as have none on one of the sides.
 const CARTS: usize = 24;
@@ -22,12 +22,12 @@ fn cart(number: usize) -> Address {
     Address::new("carts".into(), format!("ann {number}").into(), "".into()).expect("a short key")
 }
 
-async fn shown(client: &Client, number: usize) -> Result<serde_json::Value, String> {
+async fn read_cart(client: &Client, number: usize) -> Result<serde_json::Value, String> {
     let read = client.record(cart(number)).r(3).strict().get().await;
     Ok(read.map_err(|error| error.to_string())?.map(|attributes| attributes.to_json()).into())
 }
 
-async fn fill(client: &Client, number: usize, item: &str, note: &str) -> Result<(), String> {
+async fn add_to_cart(client: &Client, number: usize, item: &str, note: &str) -> Result<(), String> {
     let record = client.record(cart(number)).set(item, "1").set("note", note.to_owned()).remove("coupon");
     let sent = record.timeout(Duration::from_secs(10)).send().await;
     sent.map(drop).map_err(|error| format!("cart {number}, {item}: {error}"))
@@ -36,38 +36,38 @@ async fn fill(client: &Client, number: usize, item: &str, note: &str) -> Result<
 /// None of the carts exists when the cut begins, and each side reaches its own nodes only.
 #[test]
 fn cart_that_two_fill_on_both_sides_of_a_cut_has_what_both_have_put_in() {
-    let fleet = Fleet::start();
+    let cluster = ProxiedCluster::start();
     let runtime = runtime();
     let [west, east] = [(SIDES[0], &WEST[..]), (SIDES[1], &EAST[..])].map(|(side, nodes)| {
-        let client = fleet.client(&runtime, side, nodes);
+        let client = cluster.client(&runtime, side, nodes);
         (side, nodes, client)
     });
-    let party = |(side, nodes, _): &(u8, &[usize], Client)| {
-        Fleet::parties(nodes).into_iter().chain([Party::Clients(*side)]).collect::<Vec<_>>()
+    let peers = |(side, nodes, _): &(u8, &[usize], Client)| {
+        ProxiedCluster::peers(nodes).into_iter().chain([ProxyPeer::Clients(*side)]).collect::<Vec<_>>()
     };
-    fleet.proxy.cut(&party(&west), &party(&east));
-    let before = fleet.proxy.lost(Party::Node(WEST[0]), Party::Node(EAST[0]));
+    cluster.proxy.cut(&peers(&west), &peers(&east));
+    let before = cluster.proxy.lost(ProxyPeer::Node(WEST[0]), ProxyPeer::Node(EAST[0]));
     runtime.block_on(async {
         for number in 0..CARTS {
             let (bread, milk) = tokio::join!(
-                fill(&west.2, number, "bread", "ring twice"),
-                fill(&east.2, number, "milk", "at the door"),
+                add_to_cart(&west.2, number, "bread", "ring twice"),
+                add_to_cart(&east.2, number, "milk", "at the door"),
             );
             bread.and(milk).expect("a quorum on each side");
             // The last word on this side.
-            fill(&east.2, number, "milk", "at the back door").await.expect("it was there a moment ago");
+            add_to_cart(&east.2, number, "milk", "at the back door").await.expect("it was there a moment ago");
         }
     });
-    let lost = fleet.proxy.lost(Party::Node(WEST[0]), Party::Node(EAST[0]));
-    assert!(lost > before, "nothing was lost between the sides:\n{}", fleet.proxy.report());
-    fleet.proxy.heal();
+    let lost = cluster.proxy.lost(ProxyPeer::Node(WEST[0]), ProxyPeer::Node(EAST[0]));
+    assert!(lost > before, "nothing was lost between the sides:\n{}", cluster.proxy.report());
+    cluster.proxy.heal();
     // Of the note one side's last word is left. Which one is up to the nodes' stamps: a write that was asked of two of
     // them, because the first was silent, has the later stamp.
     let notes = ["ring twice", "at the back door"];
     let filled = notes.map(|note| serde_json::json!({"bread": "1", "milk": "1", "note": note}));
     for number in 0..CARTS {
-        until("both have put something in", || {
-            let found = runtime.block_on(shown(&west.2, number))?;
+        wait_for("both have put something in", || {
+            let found = runtime.block_on(read_cart(&west.2, number))?;
             if filled.contains(&found) { Ok(()) } else { Err(format!("cart {number}: {found}")) }
         });
     }
@@ -78,17 +78,17 @@ fn cart_that_two_fill_on_both_sides_of_a_cut_has_what_both_have_put_in() {
         assert_eq!(read.values.len(), 1, "{read:?}");
     });
     let without_milk = notes.map(|note| serde_json::json!({"bread": "1", "note": note}));
-    until("the east sees it too", || {
-        let found = runtime.block_on(shown(&east.2, 0))?;
+    wait_for("the east sees it too", || {
+        let found = runtime.block_on(read_cart(&east.2, 0))?;
         if without_milk.contains(&found) { Ok(()) } else { Err(found.to_string()) }
     });
 }
 
 #[test]
 fn attributes_are_changed_one_by_one_and_a_plain_value_is_not_touched() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let record = |arguments: &[&str]| cluster.quorate().arg("record").args(arguments).run();
-    record(&["get", "ann"]).expect_code(4).complains(&["absent"]);
+    record(&["get", "ann"]).expect_code(4).expect_stderr(&["absent"]);
     record(&["set", "ann", "bread=1", "milk=1 l", "formula=a=b"]).expect_code(0);
     record(&["set", "ann", "bread=2"]).expect_code(0);
     record(&["unset", "ann", "milk", "never there"]).expect_code(0);
@@ -100,16 +100,16 @@ fn attributes_are_changed_one_by_one_and_a_plain_value_is_not_touched() {
     let ends = record(&["get", "ann"]).expect_code(0);
     assert!(ends.text() == "rum=\nwine=\n" && ends.stderr.contains("expires: 20"), "{ends}");
     assert!(record(&["get", "ann", "--json"]).expect_code(0).json()["expires_at"].is_string());
-    record(&["set", "ann", "bread"]).expect_code(2).complains(&["NAME=VALUE"]);
+    record(&["set", "ann", "bread"]).expect_code(2).expect_stderr(&["NAME=VALUE"]);
     cluster.quorate().args(["put", "plain", "not a record"]).run().expect_code(0);
     for arguments in [&["get", "plain"][..], &["set", "plain", "a=b"], &["unset", "plain", "a"]] {
-        record(arguments).expect_code(1).complains(&["the item is no record", "under other keys"]);
+        record(arguments).expect_code(1).expect_stderr(&["the item is no record", "under other keys"]);
     }
     assert_eq!(cluster.quorate().args(["get", "plain"]).run().expect_code(0).text(), "not a record");
 }
 
 /// Where Debian keeps the state of its packages.
-const STATUS: &str = "/var/lib/dpkg/status";
+const DPKG_STATUS: &str = "/var/lib/dpkg/status";
 /// Fewer packages show little.
 const PACKAGES_MIN: usize = 100;
 
@@ -118,8 +118,8 @@ type Cells = BTreeMap<(String, String), String>;
 
 /// The machine's packages, each a row: its fields in the family `about`, and what it needs in `depends`.
 fn packages() -> BTreeMap<String, Cells> {
-    let text = std::fs::read_to_string(STATUS);
-    let text = text.unwrap_or_else(|error| panic!("{STATUS}: {error}; run this on a Debian machine"));
+    let text = std::fs::read_to_string(DPKG_STATUS);
+    let text = text.unwrap_or_else(|error| panic!("{DPKG_STATUS}: {error}; run this on a Debian machine"));
     let mut rows = BTreeMap::new();
     for stanza in text.split("\n\n").filter(|stanza| !stanza.trim().is_empty()) {
         let mut fields: Vec<(&str, String)> = Vec::new();
@@ -127,7 +127,7 @@ fn packages() -> BTreeMap<String, Cells> {
             match (line.split_once(':'), fields.last_mut()) {
                 (_, Some((_, last))) if line.starts_with([' ', '\t']) => last.extend(["\n", line]),
                 (Some((name, value)), _) => fields.push((name, value.trim().to_owned())),
-                (None, _) => panic!("{STATUS}: {line:?} is no field"),
+                (None, _) => panic!("{DPKG_STATUS}: {line:?} is no field"),
             }
         }
         let field = |wanted: &str| fields.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value.clone());
@@ -140,13 +140,13 @@ fn packages() -> BTreeMap<String, Cells> {
         cells.extend(fields.into_iter().map(|(name, value)| (("about".to_owned(), name.to_owned()), value)));
         rows.insert(key, cells);
     }
-    assert!(rows.len() >= PACKAGES_MIN, "{STATUS} has {} packages; run this on a Debian machine", rows.len());
+    assert!(rows.len() >= PACKAGES_MIN, "{DPKG_STATUS} has {} packages; run this on a Debian machine", rows.len());
     rows
 }
 
 async fn put(client: &Client, key: &str, (family, column): &(String, String), value: &str) -> Result<(), String> {
     let row = client.row("packages".into(), key.to_owned().into()).expect("a short key");
-    let family = Family::new(family, 1).expect("a family");
+    let family = ColumnFamily::new(family, 1).expect("a family");
     // Thousands of writes may take a busy machine long.
     let sent = row.put(&family, column.clone(), value.to_owned()).timeout(Duration::from_secs(30)).send().await;
     sent.map(drop).map_err(|error| format!("{key} {column}: {error}"))
@@ -161,7 +161,7 @@ async fn store(client: &Client, packages: &BTreeMap<String, Cells>) {
 }
 
 /// All cells of a row, some columns at a time.
-async fn row(client: &Client, key: &str, selection: &Selection) -> Cells {
+async fn row(client: &Client, key: &str, selection: &CellSelection) -> Cells {
     let row = client.row("packages".into(), Bytes::copy_from_slice(key.as_bytes())).expect("a short key");
     let (mut found, mut after) = (Cells::new(), None);
     loop {
@@ -182,14 +182,14 @@ async fn row(client: &Client, key: &str, selection: &Selection) -> Cells {
 #[test]
 fn packages_of_this_machine_are_rows_that_can_be_asked_by_prefix() {
     let packages = packages();
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = runtime();
     let client = cluster.client(&runtime);
     runtime.block_on(store(&client, &packages));
     let count: usize = packages.values().map(BTreeMap::len).sum();
-    println!("{} packages of {STATUS}, {count} cells", packages.len());
+    println!("{} packages of {DPKG_STATUS}, {count} cells", packages.len());
     for (key, expected) in &packages {
-        assert_eq!(runtime.block_on(row(&client, key, &Selection::Row)), *expected, "{key}");
+        assert_eq!(runtime.block_on(row(&client, key, &CellSelection::Row)), *expected, "{key}");
     }
 
     // Which packages whose names begin with lib need others of that kind.
@@ -223,13 +223,13 @@ fn packages_of_this_machine_are_rows_that_can_be_asked_by_prefix() {
     let deleted =
         cluster.quorate().args(["cells", "delete", key, "depends", "--table", "packages"]).run().expect_code(0);
     assert_eq!(deleted.text(), format!("deleted {} cells\n", count(of_one)));
-    let left = runtime.block_on(row(&client, key, &Selection::Row));
+    let left = runtime.block_on(row(&client, key, &CellSelection::Row));
     assert_eq!(left.len(), of_one.len() - count(of_one));
 }
 
 #[test]
 fn family_keeps_its_newest_versions_and_shows_as_many_as_are_asked_for() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let cells = |arguments: &[&str]| cluster.quorate().arg("cells").args(arguments).run();
     cells(&["get", "roof"]).expect_code(4);
     for celsius in ["20", "21", "22", "23"] {
@@ -254,9 +254,9 @@ fn family_keeps_its_newest_versions_and_shows_as_many_as_are_asked_for() {
     assert_eq!(values(&["heat:celsius", "--versions", "3"]), ["23", "22", "21"]);
     cells(&["put", "roof", "heat:celsius=1", "--time", "2001-01-01T00:00:00Z"])
         .expect_code(1)
-        .complains(&["leave the time out"]);
-    cells(&["put", "roof", "Heat:celsius=1"]).expect_code(2).complains(&["no name of a family"]);
-    cells(&["put", "roof", "heat=1"]).expect_code(2).complains(&["FAMILY:COLUMN=VALUE"]);
+        .expect_stderr(&["leave the time out"]);
+    cells(&["put", "roof", "Heat:celsius=1"]).expect_code(2).expect_stderr(&["no name of a family"]);
+    cells(&["put", "roof", "heat=1"]).expect_code(2).expect_stderr(&["FAMILY:COLUMN=VALUE"]);
     assert_eq!(cells(&["delete", "roof", "heat"]).expect_code(0).text(), "deleted 4 cells\n");
     assert_eq!(cells(&["delete", "roof", "--all"]).expect_code(0).text(), "deleted 1 cell\n");
     cells(&["get", "roof"]).expect_code(4);
@@ -264,41 +264,41 @@ fn family_keeps_its_newest_versions_and_shows_as_many_as_are_asked_for() {
 
 #[test]
 fn door_shows_the_rows_and_records_that_others_write() {
-    let cluster = Cluster::start(Shape::SMALL);
-    let door = |node: usize, method: &str, target: &str, body: &str| {
-        cluster.door(node).ask(method, target, &[], body.as_bytes()).expect(200).json()
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let http = |node: usize, method: &str, target: &str, body: &str| {
+        cluster.http(node).request(method, target, &[], body.as_bytes()).expect(200).json()
     };
     let heat = "/v1/cell/sensors/roof/heat/celsius";
     for (node, celsius) in ["20", "21", "22", "23"].into_iter().enumerate() {
-        door(node % 3, "PUT", &format!("{heat}?versions=3"), celsius);
+        http(node % 3, "PUT", &format!("{heat}?versions=3"), celsius);
     }
     for column in ["place", "plan", "owner"] {
         let cell = format!("about:{column}=x");
         cluster.quorate().args(["cells", "put", "roof", &cell, "--table", "sensors"]).run().expect_code(0);
     }
-    let values = |told: &serde_json::Value| {
-        let cells = told["cells"].as_array().expect("a list").iter();
+    let values = |reported: &serde_json::Value| {
+        let cells = reported["cells"].as_array().expect("a list").iter();
         cells.map(|cell| format!("{} {}", cell["column"], cell["value"]).replace('"', "")).collect::<Vec<_>>()
     };
-    assert_eq!(values(&door(1, "GET", &format!("{heat}?versions=9"), "")), ["celsius 23", "celsius 22", "celsius 21"]);
-    let about = door(2, "GET", "/v1/row/sensors/roof/about?columns=pla", "");
+    assert_eq!(values(&http(1, "GET", &format!("{heat}?versions=9"), "")), ["celsius 23", "celsius 22", "celsius 21"]);
+    let about = http(2, "GET", "/v1/row/sensors/roof/about?columns=pla", "");
     assert_eq!(values(&about), ["place x", "plan x"]);
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
-        let page = door(0, "GET", &format!("/v1/row/sensors/roof?limit=1{after}"), "");
+        let page = http(0, "GET", &format!("/v1/row/sensors/roof?limit=1{after}"), "");
         found.extend(values(&page));
         let Some(next) = page["next"].as_str() else { break };
         after = format!("&after={next}");
     }
     assert_eq!(found, ["owner x", "place x", "plan x", "celsius 23"]);
-    assert_eq!(door(0, "DELETE", heat, "")["deleted"], 3);
-    assert_eq!(door(0, "DELETE", "/v1/row/sensors/roof", "")["deleted"], 3);
-    assert_eq!(door(1, "GET", "/v1/row/sensors/roof", ""), serde_json::json!({"cells": [], "next": null}));
-    cluster.door(0).put(&format!("{heat}?time=noon"), None, b"1").refuses(400, "bad_input", &["is no time"]);
-    cluster.door(0).get("/v1/row/sensors/roof?columns=a").refuses(400, "bad_input", &["belong to a family"]);
-    cluster.door(0).get("/v1/row/sensors/roof/Heat").refuses(400, "bad_input", &["no name of a family"]);
+    assert_eq!(http(0, "DELETE", heat, "")["deleted"], 3);
+    assert_eq!(http(0, "DELETE", "/v1/row/sensors/roof", "")["deleted"], 3);
+    assert_eq!(http(1, "GET", "/v1/row/sensors/roof", ""), serde_json::json!({"cells": [], "next": null}));
+    cluster.http(0).put(&format!("{heat}?time=noon"), None, b"1").expect_error(400, "bad_input", &["is no time"]);
+    cluster.http(0).get("/v1/row/sensors/roof?columns=a").expect_error(400, "bad_input", &["belong to a family"]);
+    cluster.http(0).get("/v1/row/sensors/roof/Heat").expect_error(400, "bad_input", &["no name of a family"]);
 
-    door(0, "PATCH", "/v1/record/default/ann", r#"{"bread": "2", "milk": "1 l"}"#);
+    http(0, "PATCH", "/v1/record/default/ann", r#"{"bread": "2", "milk": "1 l"}"#);
     cluster.quorate().args(["record", "unset", "ann", "milk"]).run().expect_code(0);
-    assert_eq!(door(1, "GET", "/v1/record/default/ann", ""), serde_json::json!({"attributes": {"bread": "2"}}));
+    assert_eq!(http(1, "GET", "/v1/record/default/ann", ""), serde_json::json!({"attributes": {"bread": "2"}}));
 }

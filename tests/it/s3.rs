@@ -4,29 +4,29 @@ use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
 
-use crate::support::cluster::{Cluster, NAMES, Shape};
-use crate::support::command::{Invocation, Ran, shell_within};
-use crate::until;
+use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
+use crate::support::command::{CliCommand, CommandOutput, shell_with_timeout};
+use crate::wait_for;
 
 /// Long enough for a backup on a busy machine.
-const WITHIN: std::time::Duration = std::time::Duration::from_secs(300);
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// A cluster with S3 doors on loopback, and a key for them.
-struct Doors {
-    cluster: Cluster,
+struct S3Cluster {
+    cluster: TestCluster,
     id: String,
     secret: String,
 }
 
-impl Doors {
-    fn open(shape: Shape) -> Self {
-        Self::open_with(Cluster::prepare(shape), |_| "tls = \"off\"")
+impl S3Cluster {
+    fn start(options: ClusterOptions) -> Self {
+        Self::start_with(TestCluster::prepare(options), |_| "tls = \"off\"")
     }
 
     /// The same, each with what its configuration says of TLS.
-    fn open_with(mut cluster: Cluster, tls: impl Fn(usize) -> &'static str) -> Self {
+    fn start_with(mut cluster: TestCluster, tls: impl Fn(usize) -> &'static str) -> Self {
         for (node, name) in NAMES.iter().enumerate().take(cluster.nodes.len()) {
-            let section = format!("[s3]\nlisten = \"{}\"\n{}\n", cluster.s3(node), tls(node));
+            let section = format!("[s3]\nlisten = \"{}\"\n{}\n", cluster.s3_address(node), tls(node));
             let file = cluster.path(&format!("{name}.toml"));
             fs::write(file, cluster.config(node) + &section).expect("a configuration");
         }
@@ -40,12 +40,12 @@ impl Doors {
 
     /// Where a node's S3 door is.
     fn endpoint(&self, node: usize) -> String {
-        format!("http://{}", self.cluster.s3(node))
+        format!("http://{}", self.cluster.s3_address(node))
     }
 
     /// A line for the shell, with the key in the environment.
-    fn run(&self, line: &str) -> Ran {
-        shell_within(&format!("{}{line}", self.environment()), &self.cluster.path(""), WITHIN)
+    fn run(&self, line: &str) -> CommandOutput {
+        shell_with_timeout(&format!("{}{line}", self.environment()), &self.cluster.path(""), TIMEOUT)
     }
 
     /// What a line for the shell begins with: the key, and `aws` as `.ci/deps` installs it.
@@ -62,59 +62,59 @@ impl Doors {
     }
 
     /// Runs a script beside this file, which says that it is done.
-    fn tour(&self, script: &str) {
+    fn run_script(&self, script: &str) {
         let script = format!("{}/tests/it/{script}", env!("CARGO_MANIFEST_DIR"));
         let line = format!("python-aws {script} {} {} {}", self.endpoint(0), self.id, self.secret);
-        let toured = self.run(&line);
-        assert!(toured.stdout == b"done\n" && toured.code == Some(0), "{toured}\n{}", self.cluster.nodes[0].log());
+        let output = self.run(&line);
+        assert!(output.stdout == b"done\n" && output.code == Some(0), "{output}\n{}", self.cluster.nodes[0].log());
     }
 }
 
 #[test]
 fn boto3_finds_all_that_there_is_and_is_told_what_is_not() {
-    Doors::open(Shape::SMALL).tour("s3_boto3.py");
+    S3Cluster::start(ClusterOptions::SMALL).run_script("s3_boto3.py");
 }
 
 #[test]
 fn strangers_are_answered_and_change_nothing_and_no_secret_is_told() {
-    let mut doors = Doors::open(Shape::SMALL);
-    doors.tour("s3_bad_requests.py");
-    for node in 0..doors.cluster.nodes.len() {
-        assert!(doors.cluster.nodes[node].is_running());
-        let (log, metrics) = (doors.cluster.nodes[node].log(), doors.cluster.door(node).get("/metrics").to_string());
-        assert!(!log.contains(&doors.secret) && !metrics.contains(&doors.secret), "the secret of a key is told");
+    let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
+    s3.run_script("s3_bad_requests.py");
+    for node in 0..s3.cluster.nodes.len() {
+        assert!(s3.cluster.nodes[node].is_running());
+        let (log, metrics) = (s3.cluster.nodes[node].log(), s3.cluster.http(node).get("/metrics").to_string());
+        assert!(!log.contains(&s3.secret) && !metrics.contains(&s3.secret), "the secret of a key is told");
         assert!(!log.contains("ERROR"), "{log}");
     }
 }
 
 #[test]
 fn keys_open_what_they_were_made_for_on_every_node_until_they_are_revoked() {
-    let doors = Doors::open(Shape::SMALL);
-    let admin = |arguments: &[&str]| doors.cluster.command("admin.toml").args(["s3", "key"]).args(arguments).run();
-    doors.cluster.quorate().args(["s3", "key", "list"]).run().complains(&["may not send frames of kind AccessKeys"]);
-    admin(&["add", "tests"]).complains(&["there is a key \"tests\" already"]);
+    let s3 = S3Cluster::start(ClusterOptions::SMALL);
+    let admin = |arguments: &[&str]| s3.cluster.command("admin.toml").args(["s3", "key"]).args(arguments).run();
+    s3.cluster.quorate().args(["s3", "key", "list"]).run().expect_stderr(&["may not send frames of kind AccessKeys"]);
+    admin(&["add", "tests"]).expect_stderr(&["there is a key \"tests\" already"]);
     let key = admin(&["add", "looks", "--bucket", "photos", "--read-only", "--json"]).expect_code(0).json();
     let listed = admin(&["list"]).expect_code(0).text();
     assert!(listed.contains("looks  reads photos") && !listed.contains(key["secret_key"].as_str().expect("a text")));
 
-    let aws = |node: usize, what: &str| format!("aws --endpoint-url {} s3api {what}", doors.endpoint(node));
-    let looks = format!(
+    let aws = |node: usize, what: &str| format!("aws --endpoint-url {} s3api {what}", s3.endpoint(node));
+    let read_only_env = format!(
         "export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}; ",
         key["access_key"].as_str().expect("a text"),
         key["secret_key"].as_str().expect("a text")
     );
     for bucket in ["photos", "letters"] {
-        doors.run(&aws(0, &format!("create-bucket --bucket {bucket}"))).expect_code(0);
+        s3.run(&aws(0, &format!("create-bucket --bucket {bucket}"))).expect_code(0);
     }
-    doors.run(&aws(1, "put-object --bucket photos --key a --body client.toml")).expect_code(0);
-    doors.run(&format!("{looks}{}", aws(2, "get-object --bucket photos --key a copy"))).expect_code(0);
-    let (copy, whole) = (fs::read(doors.cluster.path("copy")), fs::read(doors.cluster.path("client.toml")));
-    assert_eq!(copy.expect("it was fetched"), whole.expect("the profile"));
-    let denied = |what: &str| doors.run(&format!("{looks}{}", aws(0, what))).complains(&["AccessDenied"]);
+    s3.run(&aws(1, "put-object --bucket photos --key a --body client.toml")).expect_code(0);
+    s3.run(&format!("{read_only_env}{}", aws(2, "get-object --bucket photos --key a copy"))).expect_code(0);
+    let (copy, original) = (fs::read(s3.cluster.path("copy")), fs::read(s3.cluster.path("client.toml")));
+    assert_eq!(copy.expect("it was fetched"), original.expect("the profile"));
+    let denied = |what: &str| s3.run(&format!("{read_only_env}{}", aws(0, what))).expect_stderr(&["AccessDenied"]);
     denied("put-object --bucket photos --key b --body client.toml");
     denied("list-objects-v2 --bucket letters");
     admin(&["revoke", "looks"]).expect_code(0);
-    let revoked = doors.run(&format!("{looks}{}", aws(2, "head-bucket --bucket photos")));
+    let revoked = s3.run(&format!("{read_only_env}{}", aws(2, "head-bucket --bucket photos")));
     assert_ne!(revoked.code, Some(0), "{revoked}");
     admin(&["revoke", "looks"]).expect_code(4);
 }
@@ -123,65 +123,66 @@ fn keys_open_what_they_were_made_for_on_every_node_until_they_are_revoked() {
 /// pair of somebody else's authority.
 #[test]
 fn file_with_its_trailer_goes_in_and_out_over_tls_and_plain_http_is_told_what_is_wrong() {
-    let cluster = Cluster::prepare(Shape::SMALL);
-    let cert = |line: &str| Invocation::new().inside(&cluster.path("")).arg("cert").args(line.split(' ')).run();
+    let cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    let cert = |line: &str| CliCommand::new().current_dir(&cluster.path("")).arg("cert").args(line.split(' ')).run();
     cert("--dir certs node n1 --host 127.0.0.1 --force").expect_code(0);
     cert("--dir public ca").expect_code(0);
     cert("--dir public node web --host 127.0.0.1").expect_code(0);
-    let doors = Doors::open_with(cluster, |node| match node {
+    let s3 = S3Cluster::start_with(cluster, |node| match node {
         0 => "tls = \"node\"",
         _ => "tls = \"files\"\ncertificate = \"public/web.crt\"\nkey = \"public/web.key\"",
     });
     let aws = |authority: &str, node: usize, what: &str| {
-        format!("aws --ca-bundle {authority}/ca.crt --endpoint-url https://{} {what}", doors.cluster.s3(node))
+        format!("aws --ca-bundle {authority}/ca.crt --endpoint-url https://{} {what}", s3.cluster.s3_address(node))
     };
-    doors.run(&aws("certs", 0, "s3 mb s3://vault")).expect_code(0);
-    doors.run("head -c 60000000 /dev/urandom > large").expect_code(0);
-    let copied = doors.run(&aws("certs", 0, "--debug s3 cp large s3://vault/large")).expect_code(0);
-    for word in ["STREAMING-UNSIGNED-PAYLOAD-TRAILER", "x-amz-trailer"] {
-        assert!(copied.stderr.contains(word), "no {word} was sent: this tests nothing");
+    s3.run(&aws("certs", 0, "s3 mb s3://vault")).expect_code(0);
+    s3.run("head -c 60000000 /dev/urandom > large").expect_code(0);
+    let copied = s3.run(&aws("certs", 0, "--debug s3 cp large s3://vault/large")).expect_code(0);
+    for needle in ["STREAMING-UNSIGNED-PAYLOAD-TRAILER", "x-amz-trailer"] {
+        assert!(copied.stderr.contains(needle), "no {needle} was sent: this tests nothing");
     }
-    doors.run(&format!("{} && cmp large back", aws("public", 1, "s3 cp s3://vault/large back"))).expect_code(0);
+    s3.run(&format!("{} && cmp large back", aws("public", 1, "s3 cp s3://vault/large back"))).expect_code(0);
 
-    let untrusted = doors.run(&aws("public", 0, "s3 ls"));
+    let untrusted = s3.run(&aws("public", 0, "s3 ls"));
     assert_ne!(untrusted.code, Some(0), "{untrusted}");
-    untrusted.complains(&["certificate verify failed"]);
-    let plain = format!("aws --endpoint-url http://{} s3 ls", doors.cluster.s3(0));
-    doors.run(&plain).complains(&["InvalidRequest", "write https:// instead of http://"]);
+    untrusted.expect_stderr(&["certificate verify failed"]);
+    let plain = format!("aws --endpoint-url http://{} s3 ls", s3.cluster.s3_address(0));
+    s3.run(&plain).expect_stderr(&["InvalidRequest", "write https:// instead of http://"]);
 }
 
 /// More connections than a door has places.
-const CROWD: usize = 1_200;
+const IDLE_CONNECTIONS: usize = 1_200;
 /// Places of a door, as `src/docs/architecture.md` says.
-const PLACES: usize = 1_024;
+const CONNECTION_LIMIT: usize = 1_024;
 
 #[test]
 fn connections_that_say_nothing_are_bounded_and_keep_nobody_out() {
-    let doors = Doors::open(Shape::SMALL);
-    let crowd: Vec<TcpStream> = (0..CROWD)
+    let s3 = S3Cluster::start(ClusterOptions::SMALL);
+    let connections: Vec<TcpStream> = (0..IDLE_CONNECTIONS)
         .map(|number| {
-            let stream = TcpStream::connect(doors.cluster.s3(0)).unwrap_or_else(|error| panic!("{number}: {error}"));
+            let stream =
+                TcpStream::connect(s3.cluster.s3_address(0)).unwrap_or_else(|error| panic!("{number}: {error}"));
             stream.set_nonblocking(true).expect("a socket");
             stream
         })
         .collect();
     let count = || {
-        let stands = |mut stream: &TcpStream| stream.read(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock);
-        crowd.iter().filter(|stream| stands(stream)).count()
+        let is_open = |mut stream: &TcpStream| stream.read(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock);
+        connections.iter().filter(|stream| is_open(stream)).count()
     };
-    until("the longest idle connections are closed", || match count() {
-        standing @ 1..=PLACES => Ok(standing),
-        standing => Err(format!("{standing} of {CROWD} stand")),
+    wait_for("the longest idle connections are closed", || match count() {
+        still_open @ 1..=CONNECTION_LIMIT => Ok(still_open),
+        still_open => Err(format!("{still_open} of {IDLE_CONNECTIONS} stand")),
     });
-    doors.run(&format!("aws --endpoint-url {} s3 mb s3://vault", doors.endpoint(0))).expect_code(0);
+    s3.run(&format!("aws --endpoint-url {} s3 mb s3://vault", s3.endpoint(0))).expect_code(0);
 }
 
 /// Riak CS kept the parts in the manifest, and parts that came at once made a thousand siblings of it.
 #[test]
 fn parts_that_come_all_at_once_leave_one_version_of_the_manifest() {
-    let doors = Doors::open(Shape::SMALL);
-    doors.tour("s3_parts.py");
-    let listed = doors.cluster.quorate().args(["range", "vault", "--table", "quorate.objects", "--json"]).run();
+    let s3 = S3Cluster::start(ClusterOptions::SMALL);
+    s3.run_script("s3_parts.py");
+    let listed = s3.cluster.quorate().args(["range", "vault", "--table", "quorate.objects", "--json"]).run();
     // 3 would say that an item has siblings.
     let items = listed.expect_code(0).text().lines().count();
     assert_eq!(items, 1, "the manifest, and nothing of the upload");
@@ -191,33 +192,33 @@ fn parts_that_come_all_at_once_leave_one_version_of_the_manifest() {
 /// backup is under way a node dies that restic does not know, while the second is, the one that it talks to; both come
 /// back.
 fn back_up(fill: &str, speed: u32) {
-    let mut doors = Doors::open(Shape::SAFE);
-    doors.run(&format!("mkdir tree && {fill}")).expect_code(0);
-    let restic = format!("restic --quiet -r s3:{}/backup", doors.endpoint(0));
-    doors.run(&format!("{restic} init")).expect_code(0);
+    let mut s3 = S3Cluster::start(ClusterOptions::DURABLE);
+    s3.run(&format!("mkdir tree && {fill}")).expect_code(0);
+    let restic = format!("restic --quiet -r s3:{}/backup", s3.endpoint(0));
+    s3.run(&format!("{restic} init")).expect_code(0);
     for node in [2, 0] {
-        doors.run(&format!("head -c 60000000 /dev/urandom > tree/large{node}")).expect_code(0);
-        let stored = |doors: &Doors| {
-            let list = doors.cluster.quorate().args(["object", "ls", "backup/data/", "--recursive"]).run();
+        s3.run(&format!("head -c 60000000 /dev/urandom > tree/large{node}")).expect_code(0);
+        let stored = |s3: &S3Cluster| {
+            let list = s3.cluster.quorate().args(["object", "ls", "backup/data/", "--recursive"]).run();
             list.text().lines().count()
         };
-        let before = stored(&doors);
-        let line = format!("{}{restic} --limit-upload {speed} backup tree", doors.environment());
-        let directory = doors.cluster.path("");
-        let backup = std::thread::spawn(move || shell_within(&line, &directory, WITHIN * 4));
-        until("the backup is under way", || match stored(&doors) {
+        let before = stored(&s3);
+        let line = format!("{}{restic} --limit-upload {speed} backup tree", s3.environment());
+        let directory = s3.cluster.path("");
+        let backup = std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT * 4));
+        wait_for("the backup is under way", || match stored(&s3) {
             now if now > before => Ok(()),
             now => Err(format!("{now} files are stored")),
         });
-        doors.cluster.nodes[node].kill();
+        s3.cluster.nodes[node].kill();
         assert!(!backup.is_finished(), "the backup was over before n{} died", node + 1);
-        doors.cluster.start_node(node);
-        doors.cluster.all_connected();
+        s3.cluster.start_node(node);
+        s3.cluster.wait_all_ready();
         backup.join().expect("the backup's thread").expect_code(0);
     }
-    doors.run(&format!("{restic} check --read-data")).expect_code(0);
-    doors.run(&format!("{restic} restore latest --target restored")).expect_code(0);
-    doors.run("diff -r --no-dereference tree restored/tree").expect_code(0);
+    s3.run(&format!("{restic} check --read-data")).expect_code(0);
+    s3.run(&format!("{restic} restore latest --target restored")).expect_code(0);
+    s3.run("diff -r --no-dereference tree restored/tree").expect_code(0);
 }
 
 #[test]
@@ -238,15 +239,15 @@ fn backup_of_a_large_tree_comes_back_byte_by_byte() {
 #[test]
 #[ignore = "needs s3s-e2e: make soak-s3"]
 fn tests_of_s3s_find_what_clients_expect_of_amazon() {
-    let doors = Doors::open(Shape::SMALL);
+    let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let suites =
         [("Basic", 12), ("Advanced/Multipart", 1), ("Advanced/ListPagination", 1), ("Advanced/PresignedUrl", 2)];
     for (suite, cases) in suites {
-        let line = format!("AWS_REGION=us-east-1 AWS_ENDPOINT_URL={} s3s-e2e --filter {suite}/", doors.endpoint(0));
-        let told = doors.run(&line).expect_code(0).text();
-        println!("{told}");
+        let line = format!("AWS_REGION=us-east-1 AWS_ENDPOINT_URL={} s3s-e2e --filter {suite}/", s3.endpoint(0));
+        let stdout = s3.run(&line).expect_code(0).text();
+        println!("{stdout}");
         // It exits with 0 also where a suite could not be set up, and ran nothing.
-        assert_eq!(told.lines().filter(|line| line.contains("PASSED") && line.contains("/test_")).count(), cases);
+        assert_eq!(stdout.lines().filter(|line| line.contains("PASSED") && line.contains("/test_")).count(), cases);
     }
 }
 
@@ -254,18 +255,18 @@ fn tests_of_s3s_find_what_clients_expect_of_amazon() {
 #[test]
 #[ignore = "fetches moto and its tests: make soak-s3"]
 fn tests_of_moto_find_what_clients_expect_of_amazon() {
-    let doors = Doors::open(Shape::SMALL);
+    let s3 = S3Cluster::start(ClusterOptions::SMALL);
     let script = format!("{}/tests/it/s3_moto.py", env!("CARGO_MANIFEST_DIR"));
-    let ran = doors.run(&format!("python-aws {script} {} {} {}", doors.endpoint(0), doors.id, doors.secret));
-    println!("{}", ran.stderr);
-    assert!(ran.stdout == b"done\n" && ran.code == Some(0), "{ran}");
+    let output = s3.run(&format!("python-aws {script} {} {} {}", s3.endpoint(0), s3.id, s3.secret));
+    println!("{}", output.stderr);
+    assert!(output.stdout == b"done\n" && output.code == Some(0), "{output}");
 }
 
 #[test]
 fn rclone_syncs_a_tree_and_finds_it_the_same() {
-    let doors = Doors::open(Shape::SMALL);
-    doors.run("mkdir tree && cp -rL /etc/ssl tree/ && head -c 9000000 /dev/urandom > tree/large").expect_code(0);
-    doors.run("rclone mkdir q:mirror && rclone sync tree q:mirror && rclone check tree q:mirror").expect_code(0);
-    doors.run("rm -r tree/ssl/certs && rclone sync tree q:mirror && rclone check tree q:mirror").expect_code(0);
-    doors.run("rclone copy q:mirror back && diff -r tree back").expect_code(0);
+    let s3 = S3Cluster::start(ClusterOptions::SMALL);
+    s3.run("mkdir tree && cp -rL /etc/ssl tree/ && head -c 9000000 /dev/urandom > tree/large").expect_code(0);
+    s3.run("rclone mkdir q:mirror && rclone sync tree q:mirror && rclone check tree q:mirror").expect_code(0);
+    s3.run("rm -r tree/ssl/certs && rclone sync tree q:mirror && rclone check tree q:mirror").expect_code(0);
+    s3.run("rclone copy q:mirror back && diff -r tree back").expect_code(0);
 }

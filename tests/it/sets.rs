@@ -7,32 +7,33 @@ use rand_core::{Rng as _, SeedableRng as _};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde_json::{Value, json};
 
-use crate::rebalance::for_all;
-use crate::support::cluster::{Cluster, Shape, TOKEN, runtime};
+use crate::rebalance::for_each_key;
+use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
 
 const COUNT: usize = 10_000;
 
 #[test]
 fn loop_through_ten_thousand_values_finds_each_once_while_nodes_restart() {
-    let mut cluster = Cluster::start(Shape::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let expected: Vec<String> = (0..COUNT).map(|number| format!("{number:05}")).collect();
     for values in expected.chunks(100) {
         let put = |value: &String| json!({"put": {"table": "t", "key": "k", "sort": format!("v{value}"), "value": ""}});
         let operations: Value = values.iter().map(put).collect();
-        let told = cluster.door(0).ask("POST", "/v1/batch", &[], operations.to_string().as_bytes()).expect(200).json();
-        assert!(told.as_array().expect("a list").iter().all(|told| told["versions"] == 1), "{told}");
+        let results =
+            cluster.http(0).request("POST", "/v1/batch", &[], operations.to_string().as_bytes()).expect(200).json();
+        assert!(results.as_array().expect("a list").iter().all(|results| results["versions"] == 1), "{results}");
     }
 
     // Over HTTP, by a script of the page that people know, one value a request.
-    let door = format!("http://{}", cluster.door(0).address);
+    let url = format!("http://{}", cluster.http(0).address);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/set_cursor.py");
     let mut loops = Command::new("python3");
-    loops.args([script, &door, "t", "k", TOKEN]).stdout(Stdio::piped());
+    loops.args([script, &url, "t", "k", TOKEN]).stdout(Stdio::piped());
     let loops = loops.spawn().unwrap_or_else(|error| panic!("python3: {error}; `.ci/deps test` installs it"));
     for node in [1, 2] {
         cluster.nodes[node].kill();
         cluster.start_node(node);
-        cluster.all_connected();
+        cluster.wait_all_ready();
     }
     let printed = loops.wait_with_output().expect("python3 ends");
     assert!(printed.status.success());
@@ -50,7 +51,7 @@ fn loop_through_ten_thousand_values_finds_each_once_while_nodes_restart() {
             let node = found.len() / 3_000 - 1;
             cluster.nodes[node].kill();
             cluster.start_node(node);
-            cluster.all_connected();
+            cluster.wait_all_ready();
         }
         cursor = runtime.block_on(values.next_match(at)).expect("a quorum");
     }
@@ -59,7 +60,7 @@ fn loop_through_ten_thousand_values_finds_each_once_while_nodes_restart() {
 
 #[test]
 fn value_is_there_once_however_often_it_is_added_and_how_long_it_is() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let values = |arguments: &[&str]| cluster.quorate().arg("values").args(arguments).run();
     values(&["list", "ann"]).expect_code(4);
     let long = "x".repeat(3_000);
@@ -67,8 +68,8 @@ fn value_is_there_once_however_often_it_is_added_and_how_long_it_is() {
         values(&["add", "ann", value]).expect_code(0);
     }
     assert_eq!(values(&["list", "ann"]).expect_code(0).stdout, format!("\nada\nbob\n{long}\n").into_bytes());
-    let ran = values(&["list", "ann", "--limit", "2"]).expect_code(0);
-    let cursor = ran.stderr.trim().rsplit(' ').next().expect("a cursor").to_owned();
+    let output = values(&["list", "ann", "--limit", "2"]).expect_code(0);
+    let cursor = output.stderr.trim().rsplit(' ').next().expect("a cursor").to_owned();
     assert_eq!(
         values(&["list", "ann", "--after", &cursor]).expect_code(0).stdout,
         format!("bob\n{long}\n").into_bytes()
@@ -81,45 +82,48 @@ fn value_is_there_once_however_often_it_is_added_and_how_long_it_is() {
 
 #[test]
 fn values_that_come_and_go_by_http_and_by_the_client_are_one_plain_set() {
-    let (cluster, runtime) = (Cluster::start(Shape::SMALL), runtime());
+    let (cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
     let client = cluster.client(&runtime);
     let values = client.values("t".into(), "k".into()).expect("a short key");
-    let (mut set, mut draw) = (BTreeSet::new(), Xoshiro256PlusPlus::seed_from_u64(1));
+    let (mut set, mut rng) = (BTreeSet::new(), Xoshiro256PlusPlus::seed_from_u64(1));
     let some = [String::new(), "a".to_owned(), "b/c".to_owned(), "z".repeat(3_000)];
     for _ in 0..100 {
-        let [which, how, way, _] = draw.next_u32().to_le_bytes().map(usize::from);
+        let [which, how, interface, _] = rng.next_u32().to_le_bytes().map(usize::from);
         let (value, removes) = (&some[which % some.len()], how % 2 == 0);
-        if way % 2 == 0 {
-            cluster.door(0).ask("POST", &format!("/v1/values/t/k?remove={removes}"), &[], value.as_bytes()).expect(200);
+        if interface % 2 == 0 {
+            cluster
+                .http(0)
+                .request("POST", &format!("/v1/values/t/k?remove={removes}"), &[], value.as_bytes())
+                .expect(200);
         } else {
             let write = if removes { values.remove(value.clone()) } else { values.add(value.clone()) };
             runtime.block_on(write.send()).expect("a quorum");
         }
         set.retain(|there| *there != value);
         set.extend((!removes).then_some(value));
-        assert_eq!(cluster.door(1).get("/v1/values/t/k").expect(200).json(), json!({"values": set, "next": null}));
+        assert_eq!(cluster.http(1).get("/v1/values/t/k").expect(200).json(), json!({"values": set, "next": null}));
     }
 }
 
 /// More values were removed than one page looks at. Clients of other stores stopped there.
 #[test]
 fn empty_page_is_not_the_end() {
-    let (mut cluster, runtime) = (Cluster::start(Shape::SMALL), runtime());
+    let (mut cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
     // Nothing is reaped without it.
     cluster.nodes[2].kill();
     let client = cluster.client(&runtime);
     let values = client.values("default".into(), "k".into()).expect("a short key");
     let (removed, writing): (Vec<String>, _) = ((0..5_000).map(|at| at.to_string()).collect(), values.clone());
-    for_all(&runtime, &removed, async move |value: &str| {
+    for_each_key(&runtime, &removed, async move |value: &str| {
         writing.add(value.to_owned()).send().await.expect("a quorum");
         writing.remove(value.to_owned()).send().await.expect("a quorum");
     });
     runtime.block_on(values.add("last").send()).expect("a quorum");
 
-    let page = cluster.door(0).get("/v1/values/default/k").expect(200).json();
+    let page = cluster.http(0).get("/v1/values/default/k").expect(200).json();
     assert_eq!(page["values"], json!([]));
     let next = format!("/v1/values/default/k?after={}", page["next"].as_str().expect("it is not the end"));
-    assert_eq!(cluster.door(1).get(&next).expect(200).json(), json!({"values": ["last"], "next": null}));
+    assert_eq!(cluster.http(1).get(&next).expect(200).json(), json!({"values": ["last"], "next": null}));
     assert_eq!(runtime.block_on(values.first_match()).expect("a quorum").expect("a value").value(), "last");
     for command in [&["values", "list", "k"][..], &["range", "k"]] {
         assert!(cluster.quorate().args(command).run().expect_code(0).text().contains("last"), "{command:?}");

@@ -7,8 +7,8 @@ use std::fmt::Write as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::cluster::{Cluster, Shape};
-use crate::support::http::{Door, item};
+use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
 
 /// Rounds of each kind.
@@ -16,18 +16,18 @@ const ROUNDS: usize = 4;
 /// Puts, and as many gets, of each of two clients in a round.
 const OPERATIONS: usize = 250;
 /// How much slower the slowest hundredth may be, in all: the machine has two cores and other things to do.
-const FACTOR: u32 = 4;
+const SLOWDOWN_MAX: u32 = 4;
 /// What the machine's own hiccups may add.
 const GRACE: Duration = Duration::from_millis(25);
 
 /// Times of one kind of operation.
 #[derive(Debug, Default)]
-struct Times {
+struct Latencies {
     puts: Vec<Duration>,
     gets: Vec<Duration>,
 }
 
-impl Times {
+impl Latencies {
     fn add(&mut self, other: Self) {
         self.puts.extend(other.puts);
         self.gets.extend(other.gets);
@@ -42,26 +42,26 @@ fn percentile(times: &[Duration], percent: usize) -> Duration {
 }
 
 /// One client at one node: puts and gets in turn.
-fn operate(door: &Door, round: usize) -> Times {
-    let mut times = Times::default();
+fn run_client(http: &HttpClient, round: usize) -> Latencies {
+    let mut times = Latencies::default();
     for operation in 0..OPERATIONS {
-        let target = item("slow", &format!("{} {round} {operation}", door.address));
-        let began = Instant::now();
-        door.put(&target, None, &[7; 200]).expect(200);
+        let target = item_path("slow", &format!("{} {round} {operation}", http.address));
+        let started = Instant::now();
+        http.put(&target, None, &[7; 200]).expect(200);
         let put = Instant::now();
-        assert_eq!(door.get(&target).expect(200).body, [7; 200]);
-        times.puts.push(put - began);
+        assert_eq!(http.get(&target).expect(200).body, [7; 200]);
+        times.puts.push(put - started);
         times.gets.push(put.elapsed());
     }
     times
 }
 
 /// Both clients at once.
-fn operate_both(cluster: &Cluster, round: usize) -> Times {
-    let mut times = Times::default();
+fn run_both_clients(cluster: &TestCluster, round: usize) -> Latencies {
+    let mut times = Latencies::default();
     thread::scope(|scope| {
-        let clients = [0, 1].map(|node| (cluster.door(node), scope));
-        let clients = clients.map(|(door, scope)| scope.spawn(move || operate(&door, round)));
+        let clients = [0, 1].map(|node| (cluster.http(node), scope));
+        let clients = clients.map(|(http, scope)| scope.spawn(move || run_client(&http, round)));
         for client in clients {
             times.add(client.join().expect("a client fails when an answer is wrong"));
         }
@@ -69,7 +69,7 @@ fn operate_both(cluster: &Cluster, round: usize) -> Times {
     times
 }
 
-fn numbers(what: &str, times: &[Duration]) -> String {
+fn format_percentiles(what: &str, times: &[Duration]) -> String {
     let mut line = format!("{what:<22}");
     for percent in [50, 90, 99, 100] {
         write!(line, "  p{percent} {:?}", percentile(times, percent)).expect("text is written to memory");
@@ -79,15 +79,15 @@ fn numbers(what: &str, times: &[Duration]) -> String {
 
 #[test]
 fn stopped_node_leaves_the_latency_of_the_others_unchanged() {
-    let mut cluster = Cluster::start(Shape::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     // Once for nothing: caches, connections, the first files.
-    operate_both(&cluster, 0);
-    let (mut running, mut stopped) = (Times::default(), Times::default());
+    run_both_clients(&cluster, 0);
+    let (mut running, mut stopped) = (Latencies::default(), Latencies::default());
     for round in 0..ROUNDS {
-        cluster.all_connected();
-        running.add(operate_both(&cluster, 1 + 2 * round));
+        cluster.wait_all_ready();
+        running.add(run_both_clients(&cluster, 1 + 2 * round));
         cluster.nodes[2].signal(Signal::STOP);
-        stopped.add(operate_both(&cluster, 2 + 2 * round));
+        stopped.add(run_both_clients(&cluster, 2 + 2 * round));
         cluster.nodes[2].signal(Signal::CONT);
     }
     let mut report = String::new();
@@ -97,17 +97,17 @@ fn stopped_node_leaves_the_latency_of_the_others_unchanged() {
         ("gets, all running", &running.gets),
         ("gets, one stopped", &stopped.gets),
     ] {
-        writeln!(report, "{}", numbers(what, times)).expect("text is written to memory");
+        writeln!(report, "{}", format_percentiles(what, times)).expect("text is written to memory");
     }
     println!("{report}");
     for (what, running, stopped) in [("puts", &running.puts, &stopped.puts), ("gets", &running.gets, &stopped.gets)] {
         let (with, without) = (percentile(running, 99), percentile(stopped, 99));
         assert!(
-            without <= with * FACTOR + GRACE,
+            without <= with * SLOWDOWN_MAX + GRACE,
             "p99 of {what}: {with:?} with all, {without:?} with one stopped\n{report}"
         );
     }
     // It goes on as if nothing had been.
-    cluster.all_connected();
-    cluster.door(2).put(&format!("{}?quorum=strict&w=3", item("slow", "after")), None, b"all").expect(200);
+    cluster.wait_all_ready();
+    cluster.http(2).put(&format!("{}?quorum=strict&w=3", item_path("slow", "after")), None, b"all").expect(200);
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::support::cluster::text_of;
+use crate::support::cluster::path_string;
 use crate::support::process::PROGRAM;
 
 /// Highest exposure that systemd may find, in tenths: what is left is a service on the network.
@@ -32,41 +32,41 @@ fn units() -> TempDir {
 fn tool(name: &str, arguments: &[&str]) -> (bool, String) {
     let output = Command::new(name).args(arguments).output();
     let output = output.unwrap_or_else(|error| panic!("{name}: {error}; `.ci/deps test` installs systemd"));
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+    let result = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8_lossy(&result).into_owned())
 }
 
 #[test]
 fn units_are_verified_by_systemd() {
     let dir = units();
     for name in UNITS {
-        let path = text_of(&dir.path().join(name));
-        let (fine, said) = tool("systemd-analyze", &["verify", "--man=no", &path]);
-        assert!(fine && said.trim().is_empty(), "{name}: {said}");
+        let path = path_string(&dir.path().join(name));
+        let (fine, output) = tool("systemd-analyze", &["verify", "--man=no", &path]);
+        assert!(fine && output.trim().is_empty(), "{name}: {output}");
     }
     let wrong = unit("quorate.service").replace("WatchdogSec=30", "WatchdogSec=often");
     let path = dir.path().join("wrong.service");
     fs::write(&path, wrong).expect("our own directory");
-    let (_, said) = tool("systemd-analyze", &["verify", "--man=no", &text_of(&path)]);
-    assert!(said.contains("often"), "a wrong unit is not found wrong: {said}");
+    let (_, output) = tool("systemd-analyze", &["verify", "--man=no", &path_string(&path)]);
+    assert!(output.contains("often"), "a wrong unit is not found wrong: {output}");
 }
 
 #[test]
 fn units_are_confined_as_far_as_a_service_on_the_network_can_be() {
     let dir = units();
     for name in UNITS {
-        let path = text_of(&dir.path().join(name));
-        let judge = ["security", "--offline=true", "--no-pager", "--threshold", EXPOSURE_MAX, &path];
-        let (fine, said) = tool("systemd-analyze", &judge);
-        assert!(fine && said.contains("Overall exposure level"), "{name}: {said}");
+        let path = path_string(&dir.path().join(name));
+        let analyze_args = ["security", "--offline=true", "--no-pager", "--threshold", EXPOSURE_MAX, &path];
+        let (fine, output) = tool("systemd-analyze", &analyze_args);
+        assert!(fine && output.contains("Overall exposure level"), "{name}: {output}");
     }
     let open = unit("quorate.service").replace("ProtectSystem=strict", "").replace("PrivateUsers=yes", "");
     let open: Vec<&str> = open.lines().filter(|line| !line.starts_with("SystemCall")).collect();
     let open = open.join("\n") + "\n";
     let path = dir.path().join("open.service");
     fs::write(&path, open).expect("our own directory");
-    let judge = ["security", "--offline=true", "--no-pager", "--threshold", EXPOSURE_MAX, &text_of(&path)];
-    assert!(!tool("systemd-analyze", &judge).0, "a threshold that an open unit passes is none");
+    let analyze_args = ["security", "--offline=true", "--no-pager", "--threshold", EXPOSURE_MAX, &path_string(&path)];
+    assert!(!tool("systemd-analyze", &analyze_args).0, "a threshold that an open unit passes is none");
 }
 
 /// What the unit of one node and that of one of several differ in is the node's name.
@@ -89,14 +89,14 @@ fn users_and_directories_are_made_as_systemd_makes_them() {
     let root = tempfile::tempdir().expect("a temporary directory");
     fs::create_dir(root.path().join("etc")).expect("our own directory");
     let entries = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd");
-    let at_root = format!("--root={}", text_of(root.path()));
+    let at_root = format!("--root={}", path_string(root.path()));
     let run = |name: &str, more: &[&str], file: &str| {
-        let file = text_of(&entries.join(file));
+        let file = path_string(&entries.join(file));
         let mut arguments = vec![at_root.as_str()];
         arguments.extend(more);
         arguments.push(&file);
-        let (succeeded, said) = tool(name, &arguments);
-        assert!(succeeded, "{name}: {said}");
+        let (succeeded, output) = tool(name, &arguments);
+        assert!(succeeded, "{name}: {output}");
     };
     run("systemd-sysusers", &[], "quorate.sysusers");
     let users = fs::read_to_string(root.path().join("etc/passwd")).expect("sysusers writes it");
@@ -110,6 +110,6 @@ fn users_and_directories_are_made_as_systemd_makes_them() {
 }
 
 fn is_root() -> bool {
-    let (_, said) = tool("id", &["-u"]);
-    said.trim() == "0"
+    let (_, output) = tool("id", &["-u"]);
+    output.trim() == "0"
 }

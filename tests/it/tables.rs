@@ -4,102 +4,104 @@
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use quorate_client::Control;
+use quorate_client::AdminClient;
 use quorate_protocol::ring::{TableSettings, Tables};
 use quorate_protocol::types::ConflictPolicy;
 use serde_json::{Value as Json, json};
 
-use crate::support::cluster::{Cluster, Shape, runtime, text_of};
-use crate::support::command::{Invocation, Ran};
+use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::support::command::{CliCommand, CommandOutput};
 use crate::support::workload::address;
-use crate::{DEADLINE, until};
+use crate::{DEADLINE, wait_for};
 
 const TABLE: &str = "carts";
 
 /// `quorate table`, as the administrator, by way of a node.
-fn table(cluster: &Cluster, node: usize, arguments: &[&str]) -> Ran {
+fn table(cluster: &TestCluster, node: usize, arguments: &[&str]) -> CommandOutput {
     let member = cluster.address(node).to_string();
     let admin = ["--member", &member, "--admin-dir", "certs", "--admin", "ops", "--timeout", "10s"];
-    Invocation::new().inside(&cluster.path("")).arg("table").args(arguments).args(admin).run()
+    CliCommand::new().current_dir(&cluster.path("")).arg("table").args(arguments).args(admin).run()
 }
 
 /// What a node itself knows of tables.
-fn known(cluster: &Cluster, node: usize) -> Result<Tables, String> {
+fn tables_on(cluster: &TestCluster, node: usize) -> Result<Tables, String> {
     let (credentials, address) = (cluster.credentials("app"), cluster.address(node));
     runtime().block_on(async {
-        let control = Control::dial(&credentials, address, DEADLINE).await.map_err(|error| error.to_string())?;
+        let control = AdminClient::connect(&credentials, address, DEADLINE).await.map_err(|error| error.to_string())?;
         control.tables().await.map_err(|error| error.to_string())
     })
 }
 
 /// Waits until all nodes know the same of tables.
-fn all_know(cluster: &Cluster) -> Tables {
-    until("all nodes know the same of tables", || {
-        let known: Vec<Tables> = (0..3).map(|node| known(cluster, node)).collect::<Result<_, _>>()?;
-        if known.windows(2).all(|pair| pair[0] == pair[1]) { Ok(known[0].clone()) } else { Err(format!("{known:?}")) }
+fn wait_for_agreement(cluster: &TestCluster) -> Tables {
+    wait_for("all nodes know the same of tables", || {
+        let views: Vec<Tables> = (0..3).map(|node| tables_on(cluster, node)).collect::<Result<_, _>>()?;
+        if views.windows(2).all(|pair| pair[0] == pair[1]) { Ok(views[0].clone()) } else { Err(format!("{views:?}")) }
     })
 }
 
 /// What all three copies together show.
-fn read(cluster: &Cluster, key: &str) -> Ran {
+fn read(cluster: &TestCluster, key: &str) -> CommandOutput {
     cluster.quorate().args(["get", key, "--table", TABLE, "--strict", "-r", "3", "--timeout", "30s"]).run()
 }
 
-fn put(cluster: &Cluster, key: &str, value: &str, more: &[&str]) {
+fn put(cluster: &TestCluster, key: &str, value: &str, more: &[&str]) {
     cluster.quorate().args(["put", key, value, "--table", TABLE]).args(more).run().expect_code(0);
 }
 
 #[test]
 fn node_that_was_away_brings_back_neither_settings_nor_items() {
-    let mut cluster = Cluster::start(Shape::SAFE);
+    let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
 
     // Made while n3 is away.
     cluster.nodes[2].kill();
     let made = table(&cluster, 0, &["create", TABLE, "--ttl", "30d", "--versions", "3"]).expect_code(0).text();
     assert!(made.contains("it keeps siblings, values live for 30days, 3 versions of a cell"), "{made}");
     assert!(made.contains("n3 does not answer, and hears of it when it does"), "{made}");
-    table(&cluster, 1, &["create", TABLE, "--conflicts", "lww"]).expect_code(1).complains(&["is there", "table set"]);
+    table(&cluster, 1, &["create", TABLE, "--conflicts", "lww"])
+        .expect_code(1)
+        .expect_stderr(&["is there", "table set"]);
     cluster.start_node(2);
-    cluster.all_connected();
+    cluster.wait_all_ready();
     let settings = TableSettings { ttl_ms: Some(30 * 86_400_000), versions: Some(3), ..TableSettings::default() };
-    assert_eq!(all_know(&cluster).settings(TABLE), settings);
+    assert_eq!(wait_for_agreement(&cluster).settings(TABLE), settings);
 
     // Changed while n2, which has both siblings, is away.
-    cluster.all_reach_all();
+    cluster.wait_all_writable();
     put(&cluster, "ann", "bread", &["-w", "3", "--strict"]);
     put(&cluster, "ann", "milk", &["-w", "3", "--strict", "--beside"]);
     put(&cluster, "bob", "salt", &["-w", "3", "--strict"]);
     read(&cluster, "ann").expect_code(3);
     cluster.nodes[1].kill();
     let change = ["set", TABLE, "--conflicts", "lww"];
-    let refused = table(&cluster, 0, &change).expect_code(1);
-    refused.complains(&["2 items with 3 values", "1 values are dropped", "nothing was changed", "--yes"]);
+    let rejected = table(&cluster, 0, &change).expect_code(1);
+    rejected.expect_stderr(&["2 items with 3 values", "1 values are dropped", "nothing was changed", "--yes"]);
     read_by_two(&cluster, "ann").expect_code(3);
     table(&cluster, 0, &[&change[..], &["--yes"]].concat())
         .expect_code(0)
-        .complains(&["siblings of 1 items are dropped"]);
+        .expect_stderr(&["siblings of 1 items are dropped"]);
     assert_eq!(read_by_two(&cluster, "ann").expect_code(0).text(), "milk");
     cluster.start_node(1);
-    cluster.all_connected();
+    cluster.wait_all_ready();
     let settings = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ..settings };
-    assert_eq!(all_know(&cluster).settings(TABLE), settings);
-    cluster.all_reach_all();
+    assert_eq!(wait_for_agreement(&cluster).settings(TABLE), settings);
+    cluster.wait_all_writable();
     assert_eq!(read(&cluster, "ann").expect_code(0).text(), "milk");
-    let shown = table(&cluster, 1, &["list", "--json"]).expect_code(0).json();
+    let listed = table(&cluster, 1, &["list", "--json"]).expect_code(0).json();
     assert_eq!(
-        (&shown["tables"][TABLE]["conflicts"], &shown["tables"][TABLE]["changed_by"]),
+        (&listed["tables"][TABLE]["conflicts"], &listed["tables"][TABLE]["changed_by"]),
         (&"lww".into(), &"ops".into())
     );
 
     // Dropped while n1 is away, which has all of it.
     cluster.nodes[0].kill();
-    table(&cluster, 1, &["drop", TABLE]).expect_code(1).complains(&["has 2 items", "--yes"]);
+    table(&cluster, 1, &["drop", TABLE]).expect_code(1).expect_stderr(&["has 2 items", "--yes"]);
     let dropped = table(&cluster, 1, &["drop", TABLE, "--yes"]).expect_code(0).text();
     assert!(dropped.starts_with("2 items are deleted; the name carts can be used again"), "{dropped}");
     cluster.start_node(0);
-    cluster.all_connected();
-    assert_eq!(all_know(&cluster).iter().count(), 0);
-    cluster.all_reach_all();
+    cluster.wait_all_ready();
+    assert_eq!(wait_for_agreement(&cluster).iter().count(), 0);
+    cluster.wait_all_writable();
     for key in ["ann", "bob"] {
         read(&cluster, key).expect_code(4);
     }
@@ -113,56 +115,59 @@ fn node_that_was_away_brings_back_neither_settings_nor_items() {
         cluster.nodes[node].kill();
     }
     (0..3).for_each(|node| cluster.start_node(node));
-    cluster.all_connected();
+    cluster.wait_all_ready();
     let settings = TableSettings { versions: Some(9), ..TableSettings::default() };
-    assert_eq!(all_know(&cluster).settings(TABLE), settings);
-    cluster.all_reach_all();
+    assert_eq!(wait_for_agreement(&cluster).settings(TABLE), settings);
+    cluster.wait_all_writable();
     assert_eq!(read(&cluster, "ann").expect_code(0).text(), "tea");
     read(&cluster, "bob").expect_code(4);
 }
 
 /// What two copies show while the third is away.
-fn read_by_two(cluster: &Cluster, key: &str) -> Ran {
+fn read_by_two(cluster: &TestCluster, key: &str) -> CommandOutput {
     cluster.quorate().args(["get", key, "--table", TABLE, "--strict", "--timeout", "30s"]).run()
 }
 
 #[test]
 fn of_two_changes_at_once_one_holds_everywhere() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     table(&cluster, 0, &["create", TABLE]).expect_code(0);
     for round in 2..6 {
         let (few, many) = (round.to_string(), (round * 100).to_string());
-        let wishes = [(0, ["set", TABLE, "--versions", &few]), (1, ["set", TABLE, "--versions", &many])];
-        let ran = thread::scope(|scope| {
-            let changes = wishes.each_ref().map(|(node, wish)| scope.spawn(|| table(&cluster, *node, wish)));
+        let commands = [(0, ["set", TABLE, "--versions", &few]), (1, ["set", TABLE, "--versions", &many])];
+        let output = thread::scope(|scope| {
+            let changes = commands.each_ref().map(|(node, command)| scope.spawn(|| table(&cluster, *node, command)));
             changes.map(|change| change.join().expect("a command that ends"))
         });
         // Who comes second to a member that has heard of the first is told so.
-        for (ran, (_, wish)) in ran.iter().zip(&wishes) {
-            assert!(ran.code == Some(0) || ran.stderr.contains("were changed meanwhile, by ops"), "{wish:?}: {ran}");
+        for (output, (_, command)) in output.iter().zip(&commands) {
+            assert!(
+                output.code == Some(0) || output.stderr.contains("were changed meanwhile, by ops"),
+                "{command:?}: {output}"
+            );
         }
-        assert!(ran.iter().any(|ran| ran.code == Some(0)), "{ran:?}");
-        let holds = all_know(&cluster).settings(TABLE).versions;
-        assert!(holds == Some(round) || holds == Some(round * 100), "{holds:?}");
+        assert!(output.iter().any(|output| output.code == Some(0)), "{output:?}");
+        let winner = wait_for_agreement(&cluster).settings(TABLE).versions;
+        assert!(winner == Some(round) || winner == Some(round * 100), "{winner:?}");
     }
     // Nobody but an administrator changes one, and everybody may look.
-    let settings = known(&cluster, 2).expect("a client may ask").settings(TABLE);
+    let settings = tables_on(&cluster, 2).expect("a client may ask").settings(TABLE);
     assert!(settings.versions.is_some());
     let denied = cluster.quorate().args(["table", "drop", TABLE, "--yes", "--admin-dir", "nowhere"]).run();
-    denied.expect_code(1).complains(&["an administrator's certificate is needed"]);
+    denied.expect_code(1).expect_stderr(&["an administrator's certificate is needed"]);
 }
 
 /// A time that is not the table's, and the same in milliseconds.
-const OWN: [&str; 2] = ["10d", "864000000"];
+const EXPLICIT_TTL: [&str; 2] = ["10d", "864000000"];
 
 /// Writes an item by each door, first with a time of its own and then over that without one. Returns how many there
 /// are.
-fn write_by_every_door(cluster: &Cluster, table: &str) -> usize {
+fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
     let run = |arguments: &[&str]| {
-        let patient = ["--table", table, "--timeout", "20s"];
-        cluster.quorate().args(arguments).args(patient).run().expect_code(0)
+        let common_args = ["--table", table, "--timeout", "20s"];
+        cluster.quorate().args(arguments).args(common_args).run().expect_code(0)
     };
-    let [own, millis] = OWN;
+    let [own, millis] = EXPLICIT_TTL;
     for ttl in [&["--ttl", own][..], &[]] {
         run(&[&["put", "by hand", "x"], ttl].concat());
         run(&[&["record", "set", "record", "x=1"], ttl].concat());
@@ -170,17 +175,18 @@ fn write_by_every_door(cluster: &Cluster, table: &str) -> usize {
         run(&[&["cells", "put", "row", "heat:celsius=20", "--versions", "1"], ttl].concat());
     }
     for (node, ttl) in [format!("?ttl_ms={millis}&"), "?".to_owned()].iter().enumerate() {
-        let ask = |method: &str, target: &str, body: &[u8]| {
-            cluster.door(node).ask(method, target, &[], body).expect(200);
+        let request = |method: &str, target: &str, body: &[u8]| {
+            cluster.http(node).request(method, target, &[], body).expect(200);
         };
-        ask("PUT", &format!("/v1/kv/{table}/http{ttl}"), b"x");
-        ask("PATCH", &format!("/v1/record/{table}/http%20record{ttl}"), br#"{"x": "1"}"#);
-        ask("PUT", &format!("/v1/record/{table}/http%20whole{ttl}"), br#"{"x": "1"}"#);
-        ask("PUT", &format!("/v1/cell/{table}/http%20row/heat/celsius{ttl}versions=1"), b"20");
+        request("PUT", &format!("/v1/kv/{table}/http{ttl}"), b"x");
+        request("PATCH", &format!("/v1/record/{table}/http%20record{ttl}"), br#"{"x": "1"}"#);
+        request("PUT", &format!("/v1/record/{table}/http%20whole{ttl}"), br#"{"x": "1"}"#);
+        request("PUT", &format!("/v1/cell/{table}/http%20row/heat/celsius{ttl}versions=1"), b"20");
     }
     let put = |ttl: Json| json!([{"put": {"table": table, "key": "batch", "value": "eA==", "ttl_ms": ttl}}]);
     for ttl in [json!(864_000_000), Json::Null] {
-        let done = cluster.door(2).ask("POST", "/v1/batch", &[], put(ttl).to_string().as_bytes()).expect(200).json();
+        let done =
+            cluster.http(2).request("POST", "/v1/batch", &[], put(ttl).to_string().as_bytes()).expect(200).json();
         assert!(done[0]["stored"].is_object(), "{done}");
     }
     let runtime = runtime();
@@ -193,12 +199,12 @@ fn write_by_every_door(cluster: &Cluster, table: &str) -> usize {
     run(&["values", "add", "set", "x"]);
     let file = cluster.path("lines.jsonl");
     std::fs::write(&file, r#"{"key": "imported", "value": "x"}"#).expect("our own file");
-    cluster.quorate().args(["import", &text_of(&file), "--table", table]).run().expect_code(0);
+    cluster.quorate().args(["import", &path_string(&file), "--table", table]).run().expect_code(0);
     12
 }
 
 /// Until when the items of a table live, in seconds from now, by key.
-fn ends(cluster: &Cluster, table: &str) -> Vec<(String, Option<u64>)> {
+fn remaining_ttls(cluster: &TestCluster, table: &str) -> Vec<(String, Option<u64>)> {
     let lines = cluster.quorate().args(["export", "--table", table]).run().expect_code(0).text();
     let of = |line: &str| {
         let line: Json = serde_json::from_str(line).expect("JSON");
@@ -211,7 +217,7 @@ fn ends(cluster: &Cluster, table: &str) -> Vec<(String, Option<u64>)> {
 
 #[test]
 fn what_names_no_time_has_its_tables_by_every_door() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (hour, none) = ("sessions", "notes");
     let put = |more: &[&str]| {
         cluster.quorate().args(["put", "--table", hour, "--timeout", "20s"]).args(more).run().expect_code(0);
@@ -220,21 +226,21 @@ fn what_names_no_time_has_its_tables_by_every_door() {
     put(&["old", "a"]);
     put(&["old", "b", "--beside"]);
     put(&["old with an end", "a"]);
-    put(&["old with an end", "b", "--beside", "--ttl", OWN[0]]);
+    put(&["old with an end", "b", "--beside", "--ttl", EXPLICIT_TTL[0]]);
     table(&cluster, 0, &["create", hour, "--ttl", "1h", "--versions", "3"]).expect_code(0);
-    all_know(&cluster);
+    wait_for_agreement(&cluster);
     // Its siblings go, and what stays lives on as before.
     table(&cluster, 0, &["set", hour, "--conflicts", "lww", "--yes"]).expect_code(0);
-    let kept = ends(&cluster, hour);
+    let kept = remaining_ttls(&cluster, hour);
     let end_of = |key: &str| kept.iter().find(|(found, _)| found == key).expect("an item").1;
     assert!(kept.len() == 2 && end_of("old").is_none(), "{kept:?}");
     assert!(end_of("old with an end").is_some_and(|left| left > 863_000), "{kept:?}");
     table(&cluster, 0, &["drop", hour, "--yes"]).expect_code(0);
     table(&cluster, 0, &["create", hour, "--ttl", "1h", "--versions", "3"]).expect_code(0);
-    all_know(&cluster);
+    wait_for_agreement(&cluster);
 
-    let written = [hour, none].map(|table| write_by_every_door(&cluster, table));
-    let [of_hour, of_none] = [hour, none].map(|table| ends(&cluster, table));
+    let written = [hour, none].map(|table| write_via_every_api(&cluster, table));
+    let [of_hour, of_none] = [hour, none].map(|table| remaining_ttls(&cluster, table));
     assert_eq!([of_hour.len(), of_none.len()], written, "{of_hour:?} {of_none:?}");
     assert!(of_hour.iter().all(|(_, left)| left.is_some_and(|left| (3_000..=3_600).contains(&left))), "{of_hour:?}");
     assert!(of_none.iter().all(|(_, left)| left.is_none()), "{of_none:?}");
@@ -242,37 +248,37 @@ fn what_names_no_time_has_its_tables_by_every_door() {
     // What had no end where it was exported has none here.
     let file = cluster.path("exported.jsonl");
     std::fs::write(&file, r#"{"key": "for ever", "value": "x", "expires_at": null}"#).expect("our own file");
-    cluster.quorate().args(["import", &text_of(&file), "--table", hour]).run().expect_code(0);
-    let imported = ends(&cluster, hour);
+    cluster.quorate().args(["import", &path_string(&file), "--table", hour]).run().expect_code(0);
+    let imported = remaining_ttls(&cluster, hour);
     assert!(imported.contains(&("for ever".to_owned(), None)), "{imported:?}");
 
     // As many versions of a cell as the table says.
     for celsius in 0..5 {
-        cluster.door(celsius % 3).put("/v1/cell/sessions/roof/heat/celsius", None, b"20").expect(200);
+        cluster.http(celsius % 3).put("/v1/cell/sessions/roof/heat/celsius", None, b"20").expect(200);
     }
-    let cells = cluster.door(0).get("/v1/cell/sessions/roof/heat/celsius?versions=9").expect(200).json();
+    let cells = cluster.http(0).get("/v1/cell/sessions/roof/heat/celsius?versions=9").expect(200).json();
     assert_eq!(cells["cells"].as_array().map(Vec::len), Some(3), "{cells}");
 }
 
 /// An object whose chunks are over, or one written over by hand, is lost.
 #[test]
 fn tables_of_objects_take_neither_settings_nor_plain_writes() {
-    let cluster = Cluster::start(Shape::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
     let (objects, why) = ("quorate.object-chunks", "belongs to the buckets of objects");
-    table(&cluster, 0, &["create", objects, "--ttl", "1h"]).expect_code(1).complains(&[why, "nothing was changed"]);
+    table(&cluster, 0, &["create", objects, "--ttl", "1h"]).expect_code(1).expect_stderr(&[why, "nothing was changed"]);
     for command in [&["put", "k", "v"][..], &["record", "set", "k", "a=1"], &["cells", "put", "k", "a:b=1"]] {
-        cluster.quorate().args(command).args(["--table", objects]).run().expect_code(1).complains(&[why]);
+        cluster.quorate().args(command).args(["--table", objects]).run().expect_code(1).expect_stderr(&[why]);
     }
-    let door = cluster.door(1);
+    let http = cluster.http(1);
     for (method, target, body) in [
         ("PUT", "/v1/kv/quorate.object-chunks/k", "v"),
         ("DELETE", "/v1/kv/quorate.object-chunks/k", ""),
         ("PATCH", "/v1/record/quorate.object-chunks/k", r#"{"a": "1"}"#),
         ("PUT", "/v1/cell/quorate.object-chunks/k/a/b", "1"),
     ] {
-        door.ask(method, target, &[], body.as_bytes()).refuses(400, "bad_input", &[why]);
+        http.request(method, target, &[], body.as_bytes()).expect_error(400, "bad_input", &[why]);
     }
     let put = json!([{"put": {"table": objects, "key": "k", "value": ""}}]).to_string();
-    let done = door.ask("POST", "/v1/batch", &[], put.as_bytes()).expect(200).json();
-    assert!(done[0]["error"]["message"].as_str().is_some_and(|told| told.contains(why)), "{done}");
+    let done = http.request("POST", "/v1/batch", &[], put.as_bytes()).expect(200).json();
+    assert!(done[0]["error"]["message"].as_str().is_some_and(|reported| reported.contains(why)), "{done}");
 }

@@ -6,47 +6,47 @@ use quorate_protocol::types::WallTime;
 use serde_json::{Value as Json, json};
 
 use crate::clock_skew::set_clock;
-use crate::support::cluster::{Cluster, Shape, runtime, text_of};
-use crate::support::http::item;
+use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::support::http::item_path;
 use crate::support::workload::address;
-use crate::until_within;
+use crate::wait_for_within;
 
 /// Seconds by which the nodes' clocks are set forward, all of them.
-const LATER: i64 = 2 * 3_600;
+const CLOCK_ADVANCE_SECS: i64 = 2 * 3_600;
 /// Values that are over by then.
-const ENDING: usize = 5;
+const EXPIRING_VALUES: usize = 5;
 
-fn all_start_later(cluster: &mut Cluster) {
+fn restart_with_advanced_clocks(cluster: &mut TestCluster) {
     for node in 0..3 {
         cluster.nodes[node].kill();
     }
     for node in 0..3 {
-        set_clock(cluster, node, LATER);
+        set_clock(cluster, node, CLOCK_ADVANCE_SECS);
         cluster.start_node(node);
     }
-    cluster.all_connected();
+    cluster.wait_all_ready();
 }
 
 /// A user's session outlives its hour nowhere: not in a read, a range or a list, not in an export, and in the end not
 /// on a disk. What has no end stays.
 #[test]
 fn value_is_shown_until_its_end_and_leaves_every_disk_after_it() {
-    let mut cluster = Cluster::start(Shape::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |arguments: &[&str]| cluster.quorate().args(arguments).run();
     run(&["put", "by hand", "a", "--ttl", "1h", "-w", "3"]).expect_code(0);
     run(&["put", "stays", "b", "-w", "3"]).expect_code(0);
-    let shown = run(&["get", "by hand"]).expect_code(0);
-    assert!(shown.text() == "a" && shown.stderr.contains("expires: 20"), "{shown}");
+    let output = run(&["get", "by hand"]).expect_code(0);
+    assert!(output.text() == "a" && output.stderr.contains("expires: 20"), "{output}");
     let json: Json = serde_json::from_str(&run(&["get", "by hand", "--json"]).expect_code(0).text()).expect("JSON");
     let end = json["versions"][0]["expires_at"].as_str().expect("a time").to_owned();
     assert!(run(&["key", "inspect", "by hand"]).expect_code(0).text().contains("value for 59m"));
 
     // By HTTP, alone and in a batch, and in Rust.
-    let door = cluster.door(1);
-    door.put(&format!("{}?ttl_ms=3600000&w=3", item("default", "by http")), None, b"c").expect(200);
-    assert!(door.get(&item("default", "by http")).expect(200).header("quorate-expires").is_some());
+    let http = cluster.http(1);
+    http.put(&format!("{}?ttl_ms=3600000&w=3", item_path("default", "by http")), None, b"c").expect(200);
+    assert!(http.get(&item_path("default", "by http")).expect(200).header("quorate-expires").is_some());
     let put = json!([{"put": {"table": "default", "key": "by batch", "value": "eA==", "ttl_ms": 3_600_000, "w": 3}}]);
-    door.ask("POST", "/v1/batch", &[], put.to_string().as_bytes()).expect(200);
+    http.request("POST", "/v1/batch", &[], put.to_string().as_bytes()).expect(200);
     let runtime = runtime();
     let client = cluster.client(&runtime);
     let put = client.put(address("default", "in rust"), "e").ttl(Duration::from_secs(3_600)).w(3).send();
@@ -60,29 +60,33 @@ fn value_is_shown_until_its_end_and_leaves_every_disk_after_it() {
     assert!(of("by hand").contains(&end) && of("stays").contains(r#""expires_at":null"#), "{lines}");
     let (file, old) = (cluster.path("ends.jsonl"), r#"{"key":"old","value":"x","expires_at":"2020-01-01T00:00:00Z"}"#);
     std::fs::write(&file, format!("{}\n{old}\n", of("by hand").replace("by hand", "imported"))).expect("our own file");
-    let imported = run(&["import", &text_of(&file)]).expect_code(0);
+    let imported = run(&["import", &path_string(&file)]).expect_code(0);
     assert!(imported.stderr.contains("1 stored") && imported.to_string().contains("1 over"));
     let json: Json = serde_json::from_str(&run(&["get", "imported", "--json"]).expect_code(0).text()).expect("JSON");
     assert_eq!(json["versions"][0]["expires_at"], end.as_str());
 
-    all_start_later(&mut cluster);
+    restart_with_advanced_clocks(&mut cluster);
     let run = |arguments: &[&str]| cluster.quorate().args(arguments).run();
     for key in ["by hand", "by http", "by batch", "in rust", "imported"] {
         run(&["get", key]).expect_code(4);
-        cluster.door(0).get(&item("default", key)).refuses(404, "not_found", &[]);
+        cluster.http(0).get(&item_path("default", key)).expect_error(404, "not_found", &[]);
         run(&["range", key]).expect_code(4);
     }
     assert_eq!(run(&["keys"]).expect_code(0).text().trim(), "stays");
     assert_eq!(run(&["export"]).expect_code(0).text().lines().count(), 1);
     // This program's clock is an hour behind the end that it would give.
-    let refused = run(&["put", "late", "x", "--ttl", "1h"]).expect_code(1);
-    assert!(refused.to_string().contains("correct the writer's clock"), "{refused}");
+    let rejected = run(&["put", "late", "x", "--ttl", "1h"]).expect_code(1);
+    assert!(rejected.to_string().contains("correct the writer's clock"), "{rejected}");
 
-    until_within(Duration::from_secs(120), "all that is over is a tombstone, and reaped by its three owners", || {
-        let sum = |name: &str| cluster.doors().iter().map(|door| door.metric(name)).sum::<f64>();
-        let (swept, reaped) = (sum("quorate_swept_total"), sum("quorate_reaped_total"));
-        let done = swept >= ENDING as f64 && reaped >= 3.0 * ENDING as f64;
-        if done { Ok(()) } else { Err(format!("{swept} swept, {reaped} reaped")) }
-    });
+    wait_for_within(
+        Duration::from_secs(120),
+        "all that is over is a tombstone, and reaped by its three owners",
+        || {
+            let sum = |name: &str| cluster.http_clients().iter().map(|http| http.metric(name)).sum::<f64>();
+            let (expired, reaped) = (sum("quorate_swept_total"), sum("quorate_reaped_total"));
+            let done = expired >= EXPIRING_VALUES as f64 && reaped >= 3.0 * EXPIRING_VALUES as f64;
+            if done { Ok(()) } else { Err(format!("{expired} swept, {reaped} reaped")) }
+        },
+    );
     assert_eq!(run(&["get", "stays"]).expect_code(0).text(), "b");
 }

@@ -8,14 +8,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_pki::authority::{AUTHORITY_LIFETIME, LEAF_LIFETIME, random_node};
-use quorate_pki::{Authority, Moment, Role};
+use quorate_pki::{Authority, CertTime, Role};
 use quorate_protocol::types::{ClusterId, NodeId};
 
 use crate::rebalance::{TABLE, Writers, change, cluster_command, progress, value};
-use crate::support::cluster::{Cluster, Shape, runtime, text_of};
-use crate::support::http::item;
+use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::support::http::item_path;
 use crate::support::workload::address;
-use crate::{until, until_within};
+use crate::{wait_for, wait_for_within};
 
 /// Who the store belongs to.
 const CLUSTER: ClusterId = ClusterId::new(0x24e5_afb6_a954_4eea_35c2_bc1d_787f_23b2);
@@ -23,15 +23,15 @@ const NODE: NodeId = NodeId::new(0x38c6_ce8e_1d3e_a6b6_38bd_3cb8_2274_64c3);
 /// The program of version 0.1: `make soak-upgrade` builds it.
 const OLD: &str = "OLD_QUORATE";
 
-fn is_done(cluster: &Cluster) {
-    until_within(Duration::from_secs(240), "every copy is where it should be", || {
+fn is_done(cluster: &TestCluster) {
+    wait_for_within(Duration::from_secs(240), "every copy is where it should be", || {
         let now = progress(cluster);
         if now["done"] == true { Ok(()) } else { Err(now.to_string().chars().take(900).collect()) }
     });
 }
 
 /// All that the store has is read, as it was written.
-fn read(cluster: &Cluster, what: &str) {
+fn read(cluster: &TestCluster, what: &str) {
     let text = |arguments: &[&str]| cluster.quorate().arg("get").args(arguments).run();
     for at in 1..=40 {
         assert_eq!(text(&[&format!("key {at}")]).expect_code(0).text(), format!("value {at}"), "{what}");
@@ -45,13 +45,13 @@ fn read(cluster: &Cluster, what: &str) {
 
 #[test]
 fn store_of_version_0_1_opens_and_grows() {
-    let mut cluster = Cluster::prepare(Shape::SMALL);
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let certs = cluster.path("certs");
     fs::remove_dir_all(&certs).expect("certificates that were just made");
     fs::create_dir(&certs).expect("a directory of our own");
-    let authority = Authority::create(&certs, CLUSTER, AUTHORITY_LIFETIME, Moment::now()).expect("an authority");
+    let authority = Authority::create(&certs, CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).expect("an authority");
     let issue = |name: &str, role: Role| {
-        let leaf = authority.issue(name, role, LEAF_LIFETIME, Moment::now()).expect("a certificate");
+        let leaf = authority.issue(name, role, LEAF_LIFETIME, CertTime::now()).expect("a certificate");
         leaf.write(&certs, name).expect("files of our own");
     };
     issue("n1", Role::Node(NODE));
@@ -60,7 +60,7 @@ fn store_of_version_0_1_opens_and_grows() {
     issue("app", Role::client("app").expect("a name"));
     issue("ops", Role::Admin("ops".to_owned()));
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/store-0.1.tar.gz");
-    let unpacked = Command::new("tar").args(["-xzf", archive, "-C", &text_of(&cluster.path(""))]).status();
+    let unpacked = Command::new("tar").args(["-xzf", archive, "-C", &path_string(&cluster.path(""))]).status();
     assert!(unpacked.expect("tar").success());
     fs::rename(cluster.path("store"), cluster.path("n1")).expect("a directory of our own");
 
@@ -77,7 +77,7 @@ fn store_of_version_0_1_opens_and_grows() {
     }
     read(&cluster, "spread over three nodes");
     change(&cluster, &["--remove", "n1"]);
-    assert_eq!(cluster.nodes[0].ended().code(), Some(0));
+    assert_eq!(cluster.nodes[0].wait().code(), Some(0));
     let left = cluster.address(1).to_string();
     let shown = cluster.quorate().args(["get", "key 7"]).run().expect_code(0).text();
     assert_eq!(shown, "value 7", "asked at {left}");
@@ -88,23 +88,23 @@ fn store_of_version_0_1_opens_and_grows() {
 #[ignore = "needs the program of version 0.1: make soak-upgrade"]
 fn nodes_of_version_0_1_are_replaced_one_by_one_under_load() {
     let old = std::env::var(OLD).unwrap_or_else(|_| panic!("{OLD} names the program of version 0.1"));
-    let mut cluster = Cluster::prepare(Shape { durability: "os", ..Shape::FIVE });
+    let mut cluster = TestCluster::prepare(ClusterOptions { durability: "os", ..ClusterOptions::FIVE_NODES });
     for node in 0..3 {
-        cluster.nodes[node].run_program(&old);
+        cluster.nodes[node].set_program(&old);
         cluster.start_node(node);
     }
-    cluster.create_of(3, &[]).expect_code(0);
-    cluster.connected(&[0, 1, 2]);
+    cluster.create_with_nodes(3, &[]).expect_code(0);
+    cluster.wait_ready(&[0, 1, 2]);
     let runtime = runtime();
     let client = cluster.client(&runtime);
     // Clients are upgraded last.
-    let writers = Writers::start_as_before(&client, &runtime);
+    let writers = Writers::start_legacy(&client, &runtime);
     cluster.start_node(3);
     for node in 0..3 {
         // Whoever is asked first: an old member cannot plan, and a new one changes nothing while there is an old one.
         let add = format!("n4={}", cluster.address(3));
         let plan = cluster_command(&cluster, &["change", "--add", &add]);
-        let refused = match plan.code {
+        let rejected = match plan.code {
             Some(0) => {
                 let text = plan.text();
                 let name = text.split("--commit ").nth(1).expect("a plan has a name").trim();
@@ -112,25 +112,25 @@ fn nodes_of_version_0_1_are_replaced_one_by_one_under_load() {
             }
             _ => plan,
         };
-        refused.complains(&["upgrade every member first"]);
+        rejected.expect_stderr(&["upgrade every member first"]);
         cluster.nodes[node].signal(crate::support::process::Signal::TERM);
-        assert_eq!(cluster.nodes[node].ended().code(), Some(0));
-        cluster.nodes[node].run_program(crate::support::process::PROGRAM);
+        assert_eq!(cluster.nodes[node].wait().code(), Some(0));
+        cluster.nodes[node].set_program(crate::support::process::PROGRAM);
         cluster.start_node(node);
-        cluster.connected(&[0, 1, 2]);
+        cluster.wait_ready(&[0, 1, 2]);
         // An owner that runs version 0.1 does not know writes that replace what is there.
         for key in 0..30 {
-            let target = format!("{}?quorum=strict", item("default", &format!("{node} {key}")));
-            cluster.door(node).put(&target, None, b"through a new node").expect(200);
+            let target = format!("{}?quorum=strict", item_path("default", &format!("{node} {key}")));
+            cluster.http(node).put(&target, None, b"through a new node").expect(200);
         }
     }
-    until("a node can be added now", || {
+    wait_for("a node can be added now", || {
         let plan = cluster_command(&cluster, &["change", "--add", &format!("n4={}", cluster.address(3))]);
         if plan.code == Some(0) { Ok(()) } else { Err(plan.to_string()) }
     });
     change(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
     is_done(&cluster);
-    let keys = writers.end(&runtime);
+    let keys = writers.stop(&runtime);
     eprintln!("  {} writes, none failed", keys.len());
     runtime.block_on(async {
         for key in &keys {

@@ -13,17 +13,17 @@ use bytes::Bytes;
 use quorate_protocol::replica::{Batch, Change, ChangeLog, ChangeSet, ItemKey, Lookup, Mutation, ReadId, Storage as _};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{ActorId, Durability, PartitionId, WallTime, WriteId};
-use quorate_protocol::version::{Dot, Mark};
+use quorate_protocol::version::{Dot, RequestFingerprint};
 use quorate_storage::{ShardCallbacks, ShardStorage, Store, StoreOptions};
 
-use super::error::{FloorError, go_on};
-use super::frames::{Messages, address};
-use super::plan::{FloorPlan, Operation};
-use crate::resource_usage::cpu;
+use super::error::{BaselineError, check_not_stopped};
+use super::frames::{SampleMessages, address};
+use super::plan::{BaselineOp, BaselinePlan};
+use crate::resource_usage::process_cpu_time;
 
 /// What accesses cost.
 #[derive(Debug)]
-pub(super) struct Stored {
+pub(super) struct StorageCost {
     /// A read, microseconds.
     get_us: f64,
     /// A read-modify-write, microseconds, by the size of the batch.
@@ -33,37 +33,37 @@ pub(super) struct Stored {
 /// A node's memory for blocks and for writes, as its configuration has them by default.
 const MEMORY_BYTES: usize = 256 << 20;
 /// Accesses between two looks at the clock.
-const ROUND: usize = 256;
+const ACCESSES_PER_ROUND: usize = 256;
 
-impl Stored {
+impl StorageCost {
     /// One access of an operation, microseconds.
-    pub(super) fn cost_us(&self, operation: Operation, batch: usize) -> f64 {
+    pub(super) fn cost_us(&self, operation: BaselineOp, batch: usize) -> f64 {
         match operation {
-            Operation::Get => self.get_us,
-            Operation::Put => self.put_us.iter().find(|(size, _)| *size == batch).map_or(0.0, |(_, cost)| *cost),
+            BaselineOp::Get => self.get_us,
+            BaselineOp::Put => self.put_us.iter().find(|(size, _)| *size == batch).map_or(0.0, |(_, cost)| *cost),
         }
     }
 }
 
 /// An item's place.
-struct Place {
+struct ItemLocation {
     partition: PartitionId,
     key: ItemKey,
 }
 
 /// A turn: its items, and what it writes.
-struct Turn {
-    places: Vec<usize>,
+struct PreparedBatch {
+    items: Vec<usize>,
     batch: Batch,
 }
 
 /// Fills a store and measures reads, and read-modify-writes in batches of each size that the plan leads to.
 pub(super) fn measure(
-    plan: &FloorPlan,
-    messages: &Messages,
+    plan: &BaselinePlan,
+    messages: &SampleMessages,
     path: &Path,
     stop: &AtomicBool,
-) -> Result<Stored, FloorError> {
+) -> Result<StorageCost, BaselineError> {
     let partitions: Vec<PartitionId> = (0..plan.partitions).map(PartitionId::new).collect();
     let options = StoreOptions {
         path: path.to_owned(),
@@ -78,100 +78,100 @@ pub(super) fn measure(
         table_files_max: None,
     };
     let store = Store::open(options)?.create_partitions(&partitions)?;
-    let nobody = ShardCallbacks { completed: Arc::new(drop), durable: Arc::new(drop), failed: Arc::new(|_| ()) };
-    let seat = store.shard_seat(nobody);
-    let mut storage = seat.storage();
-    let places = places(plan)?;
+    let callbacks = ShardCallbacks { completed: Arc::new(drop), durable: Arc::new(drop), failed: Arc::new(|_| ()) };
+    let handle = store.shard_handle(callbacks);
+    let mut storage = handle.storage();
+    let locations = item_locations(plan)?;
     // Every item is there before anything is measured.
-    for turn in turns(&places, &messages.record, ROUND) {
-        storage.commit(&turn.batch)?;
+    for prepared in prepare_batches(&locations, &messages.record, ACCESSES_PER_ROUND) {
+        storage.commit(&prepared.batch)?;
     }
     let mut sizes: Vec<usize> = plan.in_flight.iter().map(|count| count.div_ceil(plan.nodes)).collect();
     sizes.sort_unstable();
     sizes.dedup();
     let mut put_us = Vec::new();
     for size in sizes {
-        go_on(stop)?;
-        let turns = turns(&places, &messages.record, size);
+        check_not_stopped(stop)?;
+        let batches = prepare_batches(&locations, &messages.record, size);
         let cost = cost_us(plan.time, |at| {
-            let Some(turn) = turns.get(at % turns.len().max(1)) else { return Ok(0) };
-            for place in turn.places.iter().filter_map(|place| places.get(*place)) {
-                look_up(&mut storage, place)?;
+            let Some(prepared) = batches.get(at % batches.len().max(1)) else { return Ok(0) };
+            for location in prepared.items.iter().filter_map(|location| locations.get(*location)) {
+                read_item(&mut storage, location)?;
             }
-            storage.commit(&turn.batch)?;
-            Ok(turn.places.len())
+            storage.commit(&prepared.batch)?;
+            Ok(prepared.items.len())
         })?;
         put_us.push((size, cost));
     }
     let get_us = cost_us(plan.time, |at| {
-        let from = at * ROUND;
-        for index in from..from + ROUND {
-            if let Some(place) = places.get(index % places.len()) {
-                look_up(&mut storage, place)?;
+        let from = at * ACCESSES_PER_ROUND;
+        for index in from..from + ACCESSES_PER_ROUND {
+            if let Some(location) = locations.get(index % locations.len()) {
+                read_item(&mut storage, location)?;
             }
         }
-        Ok(ROUND)
+        Ok(ACCESSES_PER_ROUND)
     })?;
-    Ok(Stored { get_us, put_us })
+    Ok(StorageCost { get_us, put_us })
 }
 
 /// Repeats a piece of work for half the time, and then for all of it: CPU of one access, microseconds.
-fn cost_us(time: Duration, mut work: impl FnMut(usize) -> Result<usize, FloorError>) -> Result<f64, FloorError> {
+fn cost_us(time: Duration, mut work: impl FnMut(usize) -> Result<usize, BaselineError>) -> Result<f64, BaselineError> {
     let mut at = 0;
-    let mut for_time = |time: Duration| -> Result<f64, FloorError> {
-        let (began, used) = (Instant::now(), cpu());
+    let mut run_for = |time: Duration| -> Result<f64, BaselineError> {
+        let (started_at, used) = (Instant::now(), process_cpu_time());
         let mut accesses = 0;
-        while began.elapsed() < time {
+        while started_at.elapsed() < time {
             accesses += work(at)?;
             at += 1;
         }
-        let used = cpu().saturating_sub(used);
+        let used = process_cpu_time().saturating_sub(used);
         Ok(used.as_secs_f64() * 1e6 / (accesses as f64).max(1.0))
     };
-    for_time(time / 2)?;
-    for_time(time)
+    run_for(time / 2)?;
+    run_for(time)
 }
 
 /// Reads one item; it must be there.
-fn look_up(storage: &mut ShardStorage<'_>, place: &Place) -> Result<(), FloorError> {
-    match storage.read(ReadId::new(0), place.partition, &place.key) {
+fn read_item(storage: &mut ShardStorage<'_>, location: &ItemLocation) -> Result<(), BaselineError> {
+    match storage.read(ReadId::new(0), location.partition, &location.key) {
         Lookup::Ready(Ok(Some(record))) => {
             std::hint::black_box(record);
             Ok(())
         }
         // A miss of the cache is read by another thread, whose CPU counts as well.
         Lookup::Pending => Ok(()),
-        Lookup::Ready(Ok(None)) => Err(FloorError::Read("an item is gone".to_owned())),
-        Lookup::Ready(Err(error)) => Err(FloorError::Read(error.to_string())),
+        Lookup::Ready(Ok(None)) => Err(BaselineError::Read("an item is gone".to_owned())),
+        Lookup::Ready(Err(error)) => Err(BaselineError::Read(error.to_string())),
     }
 }
 
 /// All items, each in its partition: spread evenly, as hashes spread them.
-fn places(plan: &FloorPlan) -> Result<Vec<Place>, FloorError> {
-    let place = |number: usize| {
+fn item_locations(plan: &BaselinePlan) -> Result<Vec<ItemLocation>, BaselineError> {
+    let location = |number: usize| {
         let address = address(number)?;
         let hash = KeyHash::of(&address, 1);
         let partition = u16::try_from(hash.to_bits() % u64::from(plan.partitions)).unwrap_or(0);
-        Ok(Place { partition: PartitionId::new(partition), key: ItemKey::new(&address, hash) })
+        Ok(ItemLocation { partition: PartitionId::new(partition), key: ItemKey::new(&address, hash) })
     };
-    (0..plan.keys).map(place).collect()
+    (0..plan.keys).map(location).collect()
 }
 
 /// The turns that write every item once, so many at a time.
-fn turns(places: &[Place], record: &Bytes, size: usize) -> Vec<Turn> {
+fn prepare_batches(locations: &[ItemLocation], record: &Bytes, size: usize) -> Vec<PreparedBatch> {
     let mut logs: Vec<ChangeLog> = Vec::new();
-    let numbered: Vec<usize> = (0..places.len()).collect();
-    let turn = |indexes: &[usize]| {
+    let numbered: Vec<usize> = (0..locations.len()).collect();
+    let prepared = |indexes: &[usize]| {
         let mut batch = Batch::default();
         let mut changed: Vec<(PartitionId, ChangeSet)> = Vec::new();
-        for (index, place) in indexes.iter().filter_map(|index| Some((*index, places.get(*index)?))) {
-            let (partition, key) = (place.partition, place.key.clone());
+        for (index, location) in indexes.iter().filter_map(|index| Some((*index, locations.get(*index)?))) {
+            let (partition, key) = (location.partition, location.key.clone());
             let value = Some(record.clone());
             batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value });
             let change = Change {
                 dot: Dot::new(ActorId::new(u64::MAX / 2), index as u64 + 1),
                 write_id: WriteId::new(index as u128),
-                mark: Mark::new(u64::MAX / 3, 0),
+                fingerprint: RequestFingerprint::new(u64::MAX / 3, 0),
                 key,
             };
             match changed.iter_mut().find(|(known, _)| *known == partition) {
@@ -188,9 +188,9 @@ fn turns(places: &[Place], record: &Bytes, size: usize) -> Vec<Turn> {
                 batch.mutations.push(Mutation { partition, key, value: Some(value) });
             }
         }
-        Turn { places: indexes.to_vec(), batch }
+        PreparedBatch { items: indexes.to_vec(), batch }
     };
-    numbered.chunks(size.max(1)).map(turn).collect()
+    numbered.chunks(size.max(1)).map(prepared).collect()
 }
 
 #[cfg(test)]
@@ -199,13 +199,13 @@ mod tests {
 
     #[test]
     fn turns_write_every_item_once_and_log_each_partition_once() {
-        let plan = FloorPlan { partitions: 4, keys: 100, ..FloorPlan::default() };
-        let places = places(&plan).unwrap();
-        let turns = turns(&places, &Bytes::from_static(b"record"), 30);
-        assert_eq!(turns.iter().map(|turn| turn.places.len()).collect::<Vec<_>>(), [30, 30, 30, 10]);
-        for turn in &turns {
-            let mut partitions: Vec<_> = turn.batch.mutations.iter().map(|mutation| mutation.partition).collect();
-            let items = turn.places.len();
+        let plan = BaselinePlan { partitions: 4, keys: 100, ..BaselinePlan::default() };
+        let locations = item_locations(&plan).unwrap();
+        let batches = prepare_batches(&locations, &Bytes::from_static(b"record"), 30);
+        assert_eq!(batches.iter().map(|prepared| prepared.items.len()).collect::<Vec<_>>(), [30, 30, 30, 10]);
+        for prepared in &batches {
+            let mut partitions: Vec<_> = prepared.batch.mutations.iter().map(|mutation| mutation.partition).collect();
+            let items = prepared.items.len();
             partitions.drain(..items);
             let logged = partitions.len();
             partitions.sort_unstable();

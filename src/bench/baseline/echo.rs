@@ -14,24 +14,24 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_pki::authority::{AUTHORITY_LIFETIME, LEAF_LIFETIME, random_cluster, random_node};
 use quorate_pki::tls::{quic_client_config, quic_server_config};
-use quorate_pki::{Authority, Credentials, Expected, Identity, Moment, Role};
+use quorate_pki::{Authority, CertTime, Credentials, ExpectedNode, Identity, Role};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::wire::{Frame, Header, Hello, Kind, PROTOCOL_VERSION};
 use quorate_transport::{
-    Class, LaneSender, Link, LinkOwner, LinkTerms, Offload, Outfit, Peer, Purpose, Tally, Terms, accept, bind,
-    client_config, server_config,
+    ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer, SegmentationOffload,
+    SessionOptions, StreamClass, TransportStats, accept, bind, client_config, server_config,
 };
 use tokio::sync::oneshot;
 
-use super::error::FloorError;
-use super::frames::Leg;
-use crate::resource_usage::cpu;
+use super::error::BaselineError;
+use super::frames::RoundTrip;
+use crate::resource_usage::process_cpu_time;
 
 /// What an echo cost.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Echo {
+pub(super) struct EchoCost {
     /// CPU of one round trip, both ends, microseconds.
     pub(super) cpu_us: f64,
     /// Round trips per second.
@@ -39,7 +39,7 @@ pub(super) struct Echo {
 }
 
 /// One end of the echo.
-struct End {
+struct EchoPeer {
     node: NodeId,
     credentials: Credentials,
 }
@@ -47,51 +47,52 @@ struct End {
 /// Polls of tasks between two looks at the sockets: as on a shard's thread.
 const EVENT_INTERVAL: u32 = 31;
 /// How long the two ends may take to meet.
-const MET_WITHIN: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// What a request says that it may take.
 const BUDGET_MS: u32 = 2000;
 
 /// Measures round trips of these legs, in turn, with so many frames on the way.
-pub(super) fn measure(legs: &[Leg], frames: usize, time: Duration) -> Result<Echo, FloorError> {
-    let authority = Authority::generate(random_cluster()?, AUTHORITY_LIFETIME, Moment::now())?;
-    let (accepting, connecting) = (end(&authority, "accepting")?, end(&authority, "connecting")?);
+pub(super) fn measure(round_trips: &[RoundTrip], frames: usize, time: Duration) -> Result<EchoCost, BaselineError> {
+    let authority = Authority::generate(random_cluster()?, AUTHORITY_LIFETIME, CertTime::now())?;
+    let (accepting, connecting) = (new_peer(&authority, "accepting")?, new_peer(&authority, "connecting")?);
     let (node, cluster) = (accepting.node, authority.cluster());
-    let answers: Vec<_> = legs.iter().map(|leg| (leg.asked.0, leg.answered.clone())).collect();
-    let (tell_port, port) = std::sync::mpsc::sync_channel(1);
+    let responses: Vec<_> =
+        round_trips.iter().map(|round_trip| (round_trip.request.0, round_trip.response.clone())).collect();
+    let (address_tx, address_rx) = std::sync::mpsc::sync_channel(1);
     let (finish, finished) = oneshot::channel();
-    let accepting_end = thread::Builder::new()
+    let server_thread = thread::Builder::new()
         .name("echo".to_owned())
-        .spawn(move || runtime()?.block_on(serve(&accepting, cluster, answers, &tell_port, finished)))?;
-    let measured = match port.recv_timeout(MET_WITHIN) {
+        .spawn(move || runtime()?.block_on(serve(&accepting, cluster, responses, &address_tx, finished)))?;
+    let measured = match address_rx.recv_timeout(CONNECT_TIMEOUT) {
         Ok(address) => {
-            let run = run(&connecting, cluster, (node, address), legs, frames, time);
-            runtime().map_err(FloorError::from).and_then(|runtime| runtime.block_on(run))
+            let run = run(&connecting, cluster, (node, address), round_trips, frames, time);
+            runtime().map_err(BaselineError::from).and_then(|runtime| runtime.block_on(run))
         }
-        Err(_) => Err(FloorError::Echo("the accepting end has no port".to_owned())),
+        Err(_) => Err(BaselineError::Echo("the accepting end has no port".to_owned())),
     };
     // Gone already when it failed by itself.
     drop(finish);
-    let served = accepting_end.join().map_err(|_| FloorError::Echo("the accepting end panicked".to_owned()))?;
+    let served = server_thread.join().map_err(|_| BaselineError::Echo("the accepting end panicked".to_owned()))?;
     // The first failure is the accepting end's, when there are two.
     served.and(measured)
 }
 
-fn end(authority: &Authority, label: &str) -> Result<End, FloorError> {
+fn new_peer(authority: &Authority, label: &str) -> Result<EchoPeer, BaselineError> {
     let node = random_node()?;
-    let leaf = authority.issue(label, Role::Node(node), LEAF_LIFETIME, Moment::now())?;
-    Ok(End { node, credentials: Credentials::from_leaf(authority, &leaf, Moment::now())? })
+    let leaf = authority.issue(label, Role::Node(node), LEAF_LIFETIME, CertTime::now())?;
+    Ok(EchoPeer { node, credentials: Credentials::from_leaf(authority, &leaf, CertTime::now())? })
 }
 
 fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().event_interval(EVENT_INTERVAL).build()
 }
 
-fn hello(end: &End, cluster: ClusterId) -> Hello {
+fn hello(peer: &EchoPeer, cluster: ClusterId) -> Hello {
     Hello {
         version_min: PROTOCOL_VERSION,
         version_max: PROTOCOL_VERSION,
         cluster: Some(cluster),
-        node: Some(end.node),
+        node: Some(peer.node),
         generation: BootGeneration::new(1),
         disk: DiskId::new(1),
         process: 1,
@@ -103,29 +104,32 @@ fn hello(end: &End, cluster: ClusterId) -> Hello {
 
 /// The accepting end, until the other one is done.
 async fn serve(
-    end: &End,
+    peer: &EchoPeer,
     cluster: ClusterId,
-    answers: Vec<(Kind, (Kind, Bytes))>,
-    tell_port: &std::sync::mpsc::SyncSender<SocketAddr>,
+    responses: Vec<(Kind, (Kind, Bytes))>,
+    address_tx: &std::sync::mpsc::SyncSender<SocketAddr>,
     finished: oneshot::Receiver<()>,
-) -> Result<(), FloorError> {
-    let config = server_config(quic_server_config(&end.credentials)?, Purpose::Data, Offload::On);
+) -> Result<(), BaselineError> {
+    let config =
+        server_config(quic_server_config(&peer.credentials)?, ConnectionPurpose::Data, SegmentationOffload::On);
     let endpoint = bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), Some(config), None)?;
     let address = endpoint.local_addr()?;
-    tell_port.send(address).map_err(|_| FloorError::Echo("nobody connects".to_owned()))?;
-    let incoming = tokio::time::timeout(MET_WITHIN, endpoint.accept()).await;
-    let incoming = incoming.ok().flatten().ok_or_else(|| FloorError::Echo("nobody connected".to_owned()))?;
-    let tally = Arc::new(Tally::default());
-    let anyone = |_: &Identity| Ok(());
-    let session = accept(incoming, &hello(end, cluster), &anyone, Terms::new(Purpose::Data), &tally).await?;
-    let answer = move |_: &Peer, lane: &LaneSender, frame: Frame| {
-        let found = answers.iter().find(|(asked, _)| frame.kind() == Some(*asked));
+    address_tx.send(address).map_err(|_| BaselineError::Echo("nobody connects".to_owned()))?;
+    let incoming = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.accept()).await;
+    let incoming = incoming.ok().flatten().ok_or_else(|| BaselineError::Echo("nobody connected".to_owned()))?;
+    let stats = Arc::new(TransportStats::default());
+    let allow_all = |_: &Identity| Ok(());
+    let session =
+        accept(incoming, &hello(peer, cluster), &allow_all, SessionOptions::new(ConnectionPurpose::Data), &stats)
+            .await?;
+    let respond = move |_: &Peer, sender: &FrameSender, frame: Frame| {
+        let found = responses.iter().find(|(request_kind, _)| frame.kind() == Some(*request_kind));
         let Some((_, (kind, body))) = found else { return };
         let header = Header::new(*kind, frame.header.correlation, 0, LayoutId::default());
         // A lane that is full or closed loses the frame, and the other end finds that it stands still.
-        lane.try_send(Frame::new(header, body.clone()).to_bytes()).unwrap_or_default();
+        sender.try_send(Frame::new(header, body.clone()).to_bytes()).unwrap_or_default();
     };
-    let serving = session.serve(None, tally, answer);
+    let serving = session.serve(None, stats, respond);
     tokio::select! {
         // How the session ended is the connecting end's to say.
         _ = serving => {}
@@ -137,101 +141,107 @@ async fn serve(
 
 /// The connecting end: warms up, measures, leaves.
 async fn run(
-    end: &End,
+    peer: &EchoPeer,
     cluster: ClusterId,
     (node, address): (NodeId, SocketAddr),
-    legs: &[Leg],
+    round_trips: &[RoundTrip],
     frames: usize,
     time: Duration,
-) -> Result<Echo, FloorError> {
-    let crypto = quic_client_config(&end.credentials, Expected::Node(node))?;
-    let outfit = Outfit {
+) -> Result<EchoCost, BaselineError> {
+    let crypto = quic_client_config(&peer.credentials, ExpectedNode::Node(node))?;
+    let connect_options = ConnectOptions {
         endpoint: bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), None, None)?,
-        config: client_config(crypto, Purpose::Data, Offload::On),
-        hello: hello(end, cluster),
+        config: client_config(crypto, ConnectionPurpose::Data, SegmentationOffload::On),
+        hello: hello(peer, cluster),
     };
-    let asker = Arc::new(Asker { legs: legs.to_vec(), ..Asker::default() });
-    let terms = LinkTerms {
+    let client = Arc::new(EchoClient { round_trips: round_trips.to_vec(), ..EchoClient::default() });
+    let link_options = LinkOptions {
         address,
         node,
-        terms: Terms::new(Purpose::Data),
+        session: SessionOptions::new(ConnectionPurpose::Data),
         seed: 1,
         gate: None,
-        tally: Arc::new(Tally::default()),
+        stats: Arc::new(TransportStats::default()),
     };
-    let (link, keeper) = Link::new(terms, EchoLink { outfit: outfit.clone(), asker: Arc::clone(&asker), frames });
-    if asker.link.set(link.clone()).is_err() {
-        return Err(FloorError::Echo("a link is set once".to_owned()));
+    let (link, link_task) = Link::new(
+        link_options,
+        EchoLink { connect_options: connect_options.clone(), client: Arc::clone(&client), frames },
+    );
+    if client.link.set(link.clone()).is_err() {
+        return Err(BaselineError::Echo("a link is set once".to_owned()));
     }
-    let keeper = tokio::spawn(keeper);
-    let measured = measure_up(&asker, &link, time).await;
+    let link_task = tokio::spawn(link_task);
+    let measured = measure_when_connected(&client, &link, time).await;
     link.stop();
-    outfit.endpoint.close(0_u32.into(), b"done");
-    keeper.await.map_err(|error| FloorError::Echo(error.to_string()))?;
+    connect_options.endpoint.close(0_u32.into(), b"done");
+    link_task.await.map_err(|error| BaselineError::Echo(error.to_string()))?;
     measured
 }
 
-async fn measure_up(asker: &Asker, link: &Link, time: Duration) -> Result<Echo, FloorError> {
-    let began = Instant::now();
+async fn measure_when_connected(client: &EchoClient, link: &Link, time: Duration) -> Result<EchoCost, BaselineError> {
+    let started_at = Instant::now();
     while !link.is_up() {
-        if began.elapsed() > MET_WITHIN {
+        if started_at.elapsed() > CONNECT_TIMEOUT {
             let reason = link.status().last_error.unwrap_or_else(|| "no attempt has ended".to_owned());
-            return Err(FloorError::Echo(format!("the two ends did not meet: {reason}")));
+            return Err(BaselineError::Echo(format!("the two ends did not meet: {reason}")));
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     tokio::time::sleep(time / 2).await;
-    let (first, began, used) = (asker.done(), Instant::now(), cpu());
+    let (first, started_at, used) = (client.completed(), Instant::now(), process_cpu_time());
     tokio::time::sleep(time).await;
-    let (count, elapsed, used) = (asker.done() - first, began.elapsed(), cpu().saturating_sub(used));
-    if let Some(reason) = asker.failure.lock().unwrap_or_else(PoisonError::into_inner).take() {
-        return Err(FloorError::Echo(reason));
+    let (count, elapsed, used) =
+        (client.completed() - first, started_at.elapsed(), process_cpu_time().saturating_sub(used));
+    if let Some(reason) = client.failure.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        return Err(BaselineError::Echo(reason));
     }
     if count == 0 {
-        return Err(FloorError::Echo("nothing came back".to_owned()));
+        return Err(BaselineError::Echo("nothing came back".to_owned()));
     }
     let count = count as f64;
-    Ok(Echo { cpu_us: used.as_secs_f64() * 1e6 / count, rate: count / elapsed.as_secs_f64() })
+    Ok(EchoCost { cpu_us: used.as_secs_f64() * 1e6 / count, rate: count / elapsed.as_secs_f64() })
 }
 
 /// What the connecting end knows.
 #[derive(Debug, Default)]
-struct Asker {
-    legs: Vec<Leg>,
+struct EchoClient {
+    round_trips: Vec<RoundTrip>,
     link: OnceLock<Link>,
-    asked: AtomicU64,
-    done: AtomicU64,
+    sent: AtomicU64,
+    completed: AtomicU64,
     failure: Mutex<Option<String>>,
 }
 
-impl Asker {
-    fn done(&self) -> u64 {
-        self.done.load(Ordering::Relaxed)
+impl EchoClient {
+    fn completed(&self) -> u64 {
+        self.completed.load(Ordering::Relaxed)
     }
 
     /// Asks the next leg, whose number is its correlation.
-    fn ask(&self) {
-        let number = self.asked.fetch_add(1, Ordering::Relaxed);
-        let (Some(link), Some(leg)) = (self.link.get(), self.leg(number)) else { return };
-        let (kind, body) = &leg.asked;
-        let class = if body.len() > BULK_FRAME_BYTES { Class::Bulk } else { Class::Normal };
+    fn send_next(&self) {
+        let number = self.sent.fetch_add(1, Ordering::Relaxed);
+        let (Some(link), Some(round_trip)) = (self.link.get(), self.round_trip(number)) else { return };
+        let (kind, body) = &round_trip.request;
+        let class = if body.len() > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal };
         let header = Header::new(*kind, number, BUDGET_MS, LayoutId::default());
         if let Err(error) = link.send(class, Frame::new(header, body.clone()).to_bytes()) {
             self.fail(error.to_string());
         }
     }
 
-    fn leg(&self, number: u64) -> Option<&Leg> {
-        let at = number.checked_rem(self.legs.len() as u64)?;
-        self.legs.get(usize::try_from(at).ok()?)
+    fn round_trip(&self, number: u64) -> Option<&RoundTrip> {
+        let at = number.checked_rem(self.round_trips.len() as u64)?;
+        self.round_trips.get(usize::try_from(at).ok()?)
     }
 
-    fn take(&self, frame: &Frame) {
-        let wanted = self.leg(frame.header.correlation).map(|leg| (leg.answered.0, leg.answered.1.len()));
-        if frame.kind().map(|kind| (kind, frame.body.len())) != wanted {
+    fn handle_response(&self, frame: &Frame) {
+        let expected = self
+            .round_trip(frame.header.correlation)
+            .map(|round_trip| (round_trip.response.0, round_trip.response.1.len()));
+        if frame.kind().map(|kind| (kind, frame.body.len())) != expected {
             self.fail(format!("a frame of kind {} and {} bytes came back", frame.header.kind, frame.body.len()));
         }
-        self.done.fetch_add(1, Ordering::Relaxed);
+        self.completed.fetch_add(1, Ordering::Relaxed);
     }
 
     fn fail(&self, reason: String) {
@@ -241,26 +251,26 @@ impl Asker {
 
 /// The owner of the connecting end's link.
 struct EchoLink {
-    outfit: Outfit,
-    asker: Arc<Asker>,
+    connect_options: ConnectOptions,
+    client: Arc<EchoClient>,
     frames: usize,
 }
 
 impl LinkOwner for EchoLink {
-    fn outfit(&self) -> Outfit {
-        self.outfit.clone()
+    fn connect_options(&self) -> ConnectOptions {
+        self.connect_options.clone()
     }
 
     fn on_up(&self, _: &Hello) {
-        (0..self.frames).for_each(|_| self.asker.ask());
+        (0..self.frames).for_each(|_| self.client.send_next());
     }
 
     fn on_frame(&self, frame: Frame) {
-        self.asker.take(&frame);
-        self.asker.ask();
+        self.client.handle_response(&frame);
+        self.client.send_next();
     }
 
     fn on_down(&self, reason: &str) {
-        self.asker.fail(format!("the connection was lost: {reason}"));
+        self.client.fail(format!("the connection was lost: {reason}"));
     }
 }

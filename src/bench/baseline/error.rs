@@ -7,11 +7,11 @@ use quorate_protocol::types::AddressError;
 use quorate_storage::{CommitError, OpenError};
 use quorate_transport::{BindError, SessionError};
 
-use crate::cluster::LocalError;
+use crate::cluster::LocalClusterError;
 
 /// Why no floor was measured. Nothing is left behind.
 #[derive(Debug, thiserror::Error)]
-pub enum FloorError {
+pub enum BaselineError {
     /// Somebody did not want to wait for the end.
     #[error("stopped before the end")]
     Stopped,
@@ -20,7 +20,7 @@ pub enum FloorError {
     Plan(String),
     /// The store's directory.
     #[error(transparent)]
-    Directory(Box<LocalError>),
+    Directory(Box<LocalClusterError>),
     /// Certificates cannot be made.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
@@ -56,12 +56,12 @@ pub enum FloorError {
     Thread(#[from] std::io::Error),
 }
 
-impl From<LocalError> for FloorError {
-    fn from(error: LocalError) -> Self {
+impl From<LocalClusterError> for BaselineError {
+    fn from(error: LocalClusterError) -> Self {
         Self::Directory(Box::new(error))
     }
 }
 
-pub(super) fn go_on(stop: &AtomicBool) -> Result<(), FloorError> {
-    if stop.load(Ordering::Relaxed) { Err(FloorError::Stopped) } else { Ok(()) }
+pub(super) fn check_not_stopped(stop: &AtomicBool) -> Result<(), BaselineError> {
+    if stop.load(Ordering::Relaxed) { Err(BaselineError::Stopped) } else { Ok(()) }
 }

@@ -5,7 +5,7 @@ use crate::fixtures;
 use crate::statistics::tests::Noise;
 
 /// A report of runs of so many seconds whose noise hangs together, at a speed.
-fn noisy(noise: &mut Noise, repetitions: usize, seconds: usize, speed: f64, spread: f64) -> Report {
+fn noisy_report(noise: &mut Noise, repetitions: usize, seconds: usize, speed: f64, spread: f64) -> Report {
     let runs = (0..repetitions).map(|_| {
         // Whole runs differ from each other too, when there are several.
         let own = if repetitions > 1 { 1.0 + spread * noise.normal() } else { 1.0 };
@@ -17,15 +17,15 @@ fn noisy(noise: &mut Noise, repetitions: usize, seconds: usize, speed: f64, spre
 }
 
 /// How often something is called different, and how often the rate is called better, of so many tries.
-fn tries(count: u32, repetitions: usize, seconds: usize, speed: f64, spread: f64) -> (u32, u32) {
+fn run_trials(count: u32, repetitions: usize, seconds: usize, speed: f64, spread: f64) -> (u32, u32) {
     let mut noise = Noise(2026 + u64::from(count) + seconds as u64);
     let (mut different, mut better) = (0, 0);
     for _ in 0..count {
-        let a = noisy(&mut noise, repetitions, seconds, 1.0, spread);
-        let b = noisy(&mut noise, repetitions, seconds, speed, spread);
-        let compared = Comparison::of(&a, &b);
-        different += u32::from(compared.count(Verdict::Better) + compared.count(Verdict::Worse) > 0);
-        let rate = compared.cases[0].lines.iter().find(|line| line.metric == Metric::Rate).unwrap();
+        let a = noisy_report(&mut noise, repetitions, seconds, 1.0, spread);
+        let b = noisy_report(&mut noise, repetitions, seconds, speed, spread);
+        let comparison = Comparison::from_reports(&a, &b);
+        different += u32::from(comparison.count(Verdict::Better) + comparison.count(Verdict::Worse) > 0);
+        let rate = comparison.cases[0].metrics.iter().find(|line| line.metric == Metric::Rate).unwrap();
         better += u32::from(rate.verdict == Verdict::Better);
     }
     (different, better)
@@ -35,34 +35,37 @@ fn tries(count: u32, repetitions: usize, seconds: usize, speed: f64, spread: f64
 fn equal_runs_are_not_called_different() {
     // One run a side, short and long, quiet and noisy; then repetitions.
     for (repetitions, seconds, spread) in [(1, 5, 0.05), (1, 10, 0.1), (1, 30, 0.2), (3, 10, 0.03), (5, 10, 0.1)] {
-        let (alarms, _) = tries(2000, repetitions, seconds, 1.0, spread);
-        println!("{repetitions} runs of {seconds} s, spread {spread}: {alarms} of 2000 called different");
-        assert!(alarms <= 2, "{repetitions} runs of {seconds} s, spread {spread}: {alarms} of 2000, the bound is 2");
+        let (false_positives, _) = run_trials(2000, repetitions, seconds, 1.0, spread);
+        println!("{repetitions} runs of {seconds} s, spread {spread}: {false_positives} of 2000 called different");
+        assert!(
+            false_positives <= 2,
+            "{repetitions} runs of {seconds} s, spread {spread}: {false_positives} of 2000, the bound is 2"
+        );
     }
 }
 
 #[test]
 fn fifteen_per_cent_are_found() {
-    for (repetitions, seconds, spread, least) in [(1, 30, 0.05, 100), (1, 60, 0.1, 85), (5, 10, 0.02, 170)] {
-        let (_, found) = tries(200, repetitions, seconds, 1.15, spread);
+    for (repetitions, seconds, spread, min) in [(1, 30, 0.05, 100), (1, 60, 0.1, 85), (5, 10, 0.02, 170)] {
+        let (_, found) = run_trials(200, repetitions, seconds, 1.15, spread);
         println!("{repetitions} runs of {seconds} s, spread {spread}: 15 % found in {found} of 200");
-        assert!(found >= least, "{repetitions} runs of {seconds} s, spread {spread}: {found} of 200, wanted {least}");
+        assert!(found >= min, "{repetitions} runs of {seconds} s, spread {spread}: {found} of 200, wanted {min}");
     }
 }
 
 #[test]
 fn slower_is_worse_and_a_higher_latency_too() {
-    let of = |speed: f64| noisy(&mut Noise(3), 1, 30, speed, 0.01);
-    let compared = Comparison::of(&of(1.0), &of(0.7));
-    for line in &compared.cases[0].lines {
+    let of = |speed: f64| noisy_report(&mut Noise(3), 1, 30, speed, 0.01);
+    let comparison = Comparison::from_reports(&of(1.0), &of(0.7));
+    for line in &comparison.cases[0].metrics {
         let wanted = match line.metric {
             Metric::Rate | Metric::Median | Metric::P99 => Verdict::Worse,
             Metric::Errors => Verdict::Same,
-            Metric::P999 | Metric::ServerCpu | Metric::ClientCpu => Verdict::Unclear("repeat the runs"),
+            Metric::P999 | Metric::ServerCpu | Metric::ClientCpu => Verdict::Inconclusive("repeat the runs"),
         };
         assert_eq!(line.verdict, wanted, "{line:?}");
     }
-    let better = Comparison::of(&of(0.7), &of(1.0));
+    let better = Comparison::from_reports(&of(0.7), &of(1.0));
     assert_eq!(better.count(Verdict::Better), 3);
     assert_eq!(better.count(Verdict::Worse), 0);
 }
@@ -70,12 +73,12 @@ fn slower_is_worse_and_a_higher_latency_too() {
 #[test]
 fn difference_too_small_to_matter_is_none_however_certain() {
     let constant = |rate: f64| fixtures::report(vec![fixtures::run("a", &[rate; 10], &[3000.0; 10]); 40]);
-    let compared = Comparison::of(&constant(10_000.0), &constant(10_250.0));
-    let rate = compared.cases[0].lines[0];
+    let comparison = Comparison::from_reports(&constant(10_000.0), &constant(10_250.0));
+    let rate = comparison.cases[0].metrics[0];
     assert_eq!((rate.metric, rate.verdict), (Metric::Rate, Verdict::Same), "2.5 % of repetitions: {rate:?}");
-    assert!(rate.chance.is_some_and(|chance| chance < FALSE_ALARM), "and yet certain: {rate:?}");
-    let compared = Comparison::of(&constant(10_000.0), &constant(10_400.0));
-    assert_eq!(compared.cases[0].lines[0].verdict, Verdict::Better, "4 %");
+    assert!(rate.p_value.is_some_and(|p_value| p_value < SIGNIFICANCE_LEVEL), "and yet certain: {rate:?}");
+    let comparison = Comparison::from_reports(&constant(10_000.0), &constant(10_400.0));
+    assert_eq!(comparison.cases[0].metrics[0].verdict, Verdict::Better, "4 %");
 }
 
 #[test]
@@ -85,8 +88,8 @@ fn runs_that_agree_by_chance_prove_nothing() {
         let runs = rates.map(|rate| fixtures::run("a", &[rate; 1], &[3000.0; 1]));
         fixtures::report(runs.to_vec())
     };
-    let compared = Comparison::of(&of([10_166.0, 10_179.0, 10_192.0]), &of([9_063.0, 9_127.0, 9_191.0]));
-    let rate = compared.cases[0].lines[0];
+    let comparison = Comparison::from_reports(&of([10_166.0, 10_179.0, 10_192.0]), &of([9_063.0, 9_127.0, 9_191.0]));
+    let rate = comparison.cases[0].metrics[0];
     assert_eq!((rate.metric, rate.verdict), (Metric::Rate, Verdict::Same), "{rate:?}");
 }
 
@@ -94,31 +97,31 @@ fn runs_that_agree_by_chance_prove_nothing() {
 fn runs_in_turn_are_held_against_the_one_beside_them() {
     // The machine is twice as slow in every second minute; the second build is always slower by a quarter.
     let pair = |rate: f64| [rate, rate * 0.75].map(|rate| fixtures::run("a", &[rate; 2], &[3000.0; 2]));
-    let mut pairs: Vec<[Run; 2]> =
+    let mut pairs: Vec<[RunReport; 2]> =
         (0..10).map(|minute| pair(if minute % 2 == 0 { 8000.0 } else { 16_000.0 })).collect();
     let [before, after] = [0, 1].map(|side| fixtures::report(pairs.iter().map(|pair| pair[side].clone()).collect()));
-    let rate = |compared: &Comparison| compared.cases[0].lines[0];
-    assert_eq!(rate(&Comparison::of(&before, &after)).verdict, Verdict::Same, "lost in what the machine did");
-    let found = rate(&Comparison::of_pairs(&pairs));
+    let rate = |comparison: &Comparison| comparison.cases[0].metrics[0];
+    assert_eq!(rate(&Comparison::from_reports(&before, &after)).verdict, Verdict::Same, "lost in what the machine did");
+    let found = rate(&Comparison::from_pairs(&pairs));
     assert_eq!((found.metric, found.verdict), (Metric::Rate, Verdict::Worse), "{found:?}");
     assert!((found.change + 0.25).abs() < 1e-9, "{found:?}");
-    let equal: Vec<[Run; 2]> = pairs.iter().map(|[before, _]| [before.clone(), before.clone()]).collect();
-    assert_eq!(Comparison::of_pairs(&equal).count(Verdict::Worse), 0);
+    let equal: Vec<[RunReport; 2]> = pairs.iter().map(|[before, _]| [before.clone(), before.clone()]).collect();
+    assert_eq!(Comparison::from_pairs(&equal).count(Verdict::Worse), 0);
     pairs[3][1].invalid.push("the generator was busy".to_owned());
-    let compared = Comparison::of_pairs(&pairs);
-    assert_eq!(compared.cases[0].repetitions, (9, 9));
-    assert!(compared.remarks[0].contains("left out"), "{:?}", compared.remarks);
+    let comparison = Comparison::from_pairs(&pairs);
+    assert_eq!(comparison.cases[0].repetitions, (9, 9));
+    assert!(comparison.warnings[0].contains("left out"), "{:?}", comparison.warnings);
 }
 
 #[test]
 fn busy_machine_says_nothing() {
     let mut slow = fixtures::report(vec![fixtures::run("a", &[5000.0; 10], &[9000.0; 10])]);
     let fast = fixtures::report(vec![fixtures::run("a", &[9000.0; 10], &[3000.0; 10])]);
-    slow.runs[0].others = Some(0.4);
-    let compared = Comparison::of(&slow, &fast);
-    assert_eq!(compared.count(Verdict::Better) + compared.count(Verdict::Worse), 0);
-    let remark = &compared.cases[0].remarks[0];
-    assert!(remark.starts_with("other processes used up to 40 % of the machine"), "{remark}");
+    slow.runs[0].background_load = Some(0.4);
+    let comparison = Comparison::from_reports(&slow, &fast);
+    assert_eq!(comparison.count(Verdict::Better) + comparison.count(Verdict::Worse), 0);
+    let warning = &comparison.cases[0].warnings[0];
+    assert!(warning.starts_with("other processes used up to 40 % of the machine"), "{warning}");
 }
 
 #[test]
@@ -133,22 +136,22 @@ fn what_cannot_be_compared_is_said() {
     b.runs[0].settings.seed = 99;
     b.machine.cores = 8;
     b.cluster.durability = vec!["sync".to_owned()];
-    let compared = Comparison::of(&a, &b);
-    let remarks = compared.remarks.join("\n");
+    let comparison = Comparison::from_reports(&a, &b);
+    let warnings = comparison.warnings.join("\n");
     for words in ["the machines differ", "the clusters differ", "only the first report has \"mine\"", "was busy"] {
-        assert!(remarks.contains(words), "no {words:?} in {remarks}");
+        assert!(warnings.contains(words), "no {words:?} in {warnings}");
     }
-    assert_eq!(compared.cases.len(), 1);
-    assert!(compared.cases[0].remarks.is_empty(), "another seed is no other setting: {:?}", compared.cases[0]);
+    assert_eq!(comparison.cases.len(), 1);
+    assert!(comparison.cases[0].warnings.is_empty(), "another seed is no other setting: {:?}", comparison.cases[0]);
     b.runs[0].settings.in_flight = 1;
-    assert_eq!(Comparison::of(&a, &b).cases[0].remarks, ["the settings differ"]);
+    assert_eq!(Comparison::from_reports(&a, &b).cases[0].warnings, ["the settings differ"]);
 }
 
 #[test]
 fn empty_reports_and_empty_runs_have_nothing_to_say() {
     let empty = fixtures::report(Vec::new());
-    assert_eq!(Comparison::of(&empty, &empty), Comparison { cases: Vec::new(), remarks: Vec::new() });
+    assert_eq!(Comparison::from_reports(&empty, &empty), Comparison { cases: Vec::new(), warnings: Vec::new() });
     let idle = fixtures::report(vec![fixtures::run("idle", &[], &[])]);
-    let compared = Comparison::of(&idle, &idle);
-    assert_eq!(compared.cases[0].lines, Vec::new());
+    let comparison = Comparison::from_reports(&idle, &idle);
+    assert_eq!(comparison.cases[0].metrics, Vec::new());
 }

@@ -1,24 +1,24 @@
 //! CPU per operation: a bar for each run, made of its processes, beside the floor.
 
-use super::markup::{Page, at, key_entry, short, text};
-use super::plot::{Panel, Scale, WIDTH, fitting, write_at};
-use crate::report::{Report, Run};
+use super::markup::{HtmlPage, coord, escape, format_compact, legend_entry};
+use super::plot::{Panel, Scale, WIDTH, truncate_label, write_text};
+use crate::report::{Report, RunReport};
 
 /// Height of a bar with the name above it.
-const ROW: f64 = 42.0;
-const BAR: f64 = 18.0;
+const ROW_HEIGHT: f64 = 42.0;
+const BAR_HEIGHT: f64 = 18.0;
 /// Colours; a process beyond them shares the last.
-const COLOURS: usize = 6;
+const COLORS: usize = 6;
 
 /// A run's bar: microseconds by process.
-struct Bar<'a> {
+struct CpuBar<'a> {
     name: &'a str,
     parts: Vec<(usize, f64)>,
-    floor: Option<f64>,
+    baseline: Option<f64>,
 }
 
 /// The CPU of all runs, where any was measured.
-pub(super) fn section(page: &mut Page, report: &Report) {
+pub(super) fn section(page: &mut HtmlPage, report: &Report) {
     let mut names: Vec<&str> = Vec::new();
     // Servers first: they are what is being judged.
     for servers in [true, false] {
@@ -29,7 +29,7 @@ pub(super) fn section(page: &mut Page, report: &Report) {
             }
         }
     }
-    let bars: Vec<Bar<'_>> = report.runs.iter().filter_map(|run| bar(report, run, &names)).collect();
+    let bars: Vec<CpuBar<'_>> = report.runs.iter().filter_map(|run| bar(report, run, &names)).collect();
     if bars.is_empty() {
         return;
     }
@@ -39,7 +39,7 @@ pub(super) fn section(page: &mut Page, report: &Report) {
     page.line("</section>");
 }
 
-fn bar<'a>(report: &Report, run: &'a Run, names: &[&str]) -> Option<Bar<'a>> {
+fn bar<'a>(report: &Report, run: &'a RunReport, names: &[&str]) -> Option<CpuBar<'a>> {
     let count = run.all().ok()?.count;
     if count == 0 {
         return None;
@@ -47,73 +47,79 @@ fn bar<'a>(report: &Report, run: &'a Run, names: &[&str]) -> Option<Bar<'a>> {
     let of = |name: &str| -> u64 { run.processes.iter().filter(|p| p.name == name).map(|p| p.cpu_us).sum() };
     let parts = names.iter().enumerate().map(|(index, name)| (index, of(name) as f64 / count as f64));
     let parts: Vec<(usize, f64)> = parts.filter(|(_, us)| *us > 0.0).collect();
-    let floor = report.floor.as_ref().and_then(|floor| floor.needed_by(run)).filter(|us| us.is_finite());
-    (!parts.is_empty()).then_some(Bar { name: &run.name, parts, floor })
+    let baseline = report.baseline.as_ref().and_then(|baseline| baseline.cpu_us_for(run)).filter(|us| us.is_finite());
+    (!parts.is_empty()).then_some(CpuBar { name: &run.name, parts, baseline })
 }
 
-impl Bar<'_> {
+impl CpuBar<'_> {
     fn sum(&self) -> f64 {
         self.parts.iter().map(|(_, us)| us).sum()
     }
 }
 
-fn figure(page: &mut Page, bars: &[Bar<'_>], names: &[&str]) {
-    let panel = Panel { left: 8.0, top: 8.0, right: WIDTH - 58.0, bottom: 8.0 + bars.len() as f64 * ROW };
-    let scale = Scale::linear(bars.iter().flat_map(|bar| [bar.sum(), bar.floor.unwrap_or(0.0)]));
-    let has_floor = bars.iter().any(|bar| bar.floor.is_some());
-    let mut key: String = names.iter().enumerate().map(|(index, name)| key_entry(&colour(index), name)).collect();
-    if has_floor {
-        key.push_str(&key_entry("floor", "floor of this machine"));
+fn figure(page: &mut HtmlPage, bars: &[CpuBar<'_>], names: &[&str]) {
+    let panel = Panel { left: 8.0, top: 8.0, right: WIDTH - 58.0, bottom: 8.0 + bars.len() as f64 * ROW_HEIGHT };
+    let scale = Scale::linear(bars.iter().flat_map(|bar| [bar.sum(), bar.baseline.unwrap_or(0.0)]));
+    let has_baseline = bars.iter().any(|bar| bar.baseline.is_some());
+    let mut legend: String = names.iter().enumerate().map(|(index, name)| legend_entry(&color(index), name)).collect();
+    if has_baseline {
+        legend.push_str(&legend_entry("floor", "floor of this machine"));
     }
-    let note = "user and system time of every process, over the operations answered";
-    page.open_plot("wide", "Microseconds by process", note, &key, (WIDTH, panel.bottom + 40.0));
-    let ticks = scale.ticks().into_iter().map(|tick| (scale.share(tick), short(tick))).collect::<Vec<_>>();
-    for (share, _) in &ticks {
+    let subtitle = "user and system time of every process, over the operations answered";
+    page.open_plot("wide", "Microseconds by process", subtitle, &legend, (WIDTH, panel.bottom + 40.0));
+    let ticks = scale.ticks().into_iter().map(|tick| (scale.normalize(tick), format_compact(tick))).collect::<Vec<_>>();
+    for (fraction, _) in &ticks {
         page.line(&format!(
             "<line class=\"grid\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"/>",
-            at(panel.top),
-            at(panel.bottom),
-            x = at(panel.x(*share))
+            coord(panel.top),
+            coord(panel.bottom),
+            x = coord(panel.x(*fraction))
         ));
     }
     for (index, bar) in bars.iter().enumerate() {
-        let top = panel.top + index as f64 * ROW;
+        let top = panel.top + index as f64 * ROW_HEIGHT;
         row(page, panel, scale, bar, names, top);
     }
-    panel.columns(page, &ticks, "microseconds of CPU per operation");
+    panel.x_axis(page, &ticks, "microseconds of CPU per operation");
     page.close_plot();
 }
 
-fn row(page: &mut Page, panel: Panel, scale: Scale, bar: &Bar<'_>, names: &[&str], top: f64) {
-    write_at(page, "value", panel.left, top + 13.0, &fitting(bar.name, panel.right - panel.left));
+fn row(page: &mut HtmlPage, panel: Panel, scale: Scale, bar: &CpuBar<'_>, names: &[&str], top: f64) {
+    write_text(page, "value", panel.left, top + 13.0, &truncate_label(bar.name, panel.right - panel.left));
     let (upper, mut so_far) = (top + 18.0, 0.0);
     for (index, us) in &bar.parts {
-        let (from, to) = (panel.x(scale.share(so_far)), panel.x(scale.share(so_far + us)));
+        let (from, to) = (panel.x(scale.normalize(so_far)), panel.x(scale.normalize(so_far + us)));
         so_far += us;
         page.line(&format!(
             "<rect class=\"{}\" x=\"{}\" y=\"{}\" width=\"{}\" height=\"{}\"><title>{}: {} us</title></rect>",
-            colour(*index),
-            at(from),
-            at(upper),
+            color(*index),
+            coord(from),
+            coord(upper),
             // A hair's breadth between the parts.
-            at((to - from - 0.6).max(0.4)),
-            at(BAR),
-            text(names.get(*index).copied().unwrap_or_default()),
-            short(*us)
+            coord((to - from - 0.6).max(0.4)),
+            coord(BAR_HEIGHT),
+            escape(names.get(*index).copied().unwrap_or_default()),
+            format_compact(*us)
         ));
     }
-    write_at(page, "value", panel.x(scale.share(so_far)) + 5.0, upper + 13.5, &format!("{} us", short(so_far)));
-    if let Some(floor) = bar.floor {
+    write_text(
+        page,
+        "value",
+        panel.x(scale.normalize(so_far)) + 5.0,
+        upper + 13.5,
+        &format!("{} us", format_compact(so_far)),
+    );
+    if let Some(baseline) = bar.baseline {
         page.line(&format!(
             "<line class=\"floor\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"><title>floor: {} us</title></line>",
-            at(upper - 3.0),
-            at(upper + BAR + 3.0),
-            short(floor),
-            x = at(panel.x(scale.share(floor)))
+            coord(upper - 3.0),
+            coord(upper + BAR_HEIGHT + 3.0),
+            format_compact(baseline),
+            x = coord(panel.x(scale.normalize(baseline)))
         ));
     }
 }
 
-fn colour(index: usize) -> String {
-    format!("f{}", index.min(COLOURS - 1) + 1)
+fn color(index: usize) -> String {
+    format!("f{}", index.min(COLORS - 1) + 1)
 }

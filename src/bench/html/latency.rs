@@ -1,8 +1,8 @@
 //! Latency by percentile. The axis gives each further nine the same room, for the rare is what users remember.
 
-use super::markup::{Page, key_entry, milliseconds};
+use super::markup::{HtmlPage, format_millis, legend_entry};
 use super::plot::{Panel, Scale, WIDTH};
-use crate::report::{Distribution, Run};
+use crate::report::{LatencyDistribution, RunReport};
 
 const HEIGHT: f64 = 300.0;
 const PANEL: Panel = Panel { left: 52.0, top: 26.0, right: WIDTH - 14.0, bottom: HEIGHT - 40.0 };
@@ -12,7 +12,7 @@ const NINES_MAX: f64 = 6.0;
 const POINTS_PER_NINE: u32 = 24;
 
 /// The percentiles of a run, or that there are none.
-pub(super) fn figure(page: &mut Page, run: &Run) {
+pub(super) fn figure(page: &mut HtmlPage, run: &RunReport) {
     let Ok(all) = run.all() else { return };
     if all.latency.count() == 0 {
         page.line("<p>Nothing was answered, so there are no latencies.</p>");
@@ -23,28 +23,28 @@ pub(super) fn figure(page: &mut Page, run: &Run) {
     if run.schedule.is_some() && all.service.count() > 0 {
         curves.push(("s2 dashed", "from the real send time", &all.service));
     }
-    let key: String = match curves.len() {
-        1 => key_entry("s1", "from sending to the answer"),
-        _ => curves.iter().map(|(class, name, _)| key_entry(class, name)).collect(),
+    let legend: String = match curves.len() {
+        1 => legend_entry("s1", "from sending to the answer"),
+        _ => curves.iter().map(|(class, name, _)| legend_entry(class, name)).collect(),
     };
     let nines = nines_of(all.latency.count());
-    let points = |distribution: &Distribution| -> Vec<(f64, f64)> {
+    let points = |distribution: &LatencyDistribution| -> Vec<(f64, f64)> {
         steps(nines).map(|nine| (nine / nines, distribution.quantile(1.0 - 10_f64.powf(-nine)) as f64)).collect()
     };
-    let drawn: Vec<(&str, Vec<(f64, f64)>)> =
+    let series: Vec<(&str, Vec<(f64, f64)>)> =
         curves.iter().map(|(class, _, distribution)| (*class, points(distribution))).collect();
-    let scale = Scale::logarithmic(drawn.iter().flat_map(|(_, points)| points.iter().map(|(_, us)| *us)));
-    let note = format!(
+    let scale = Scale::logarithmic(series.iter().flat_map(|(_, points)| points.iter().map(|(_, us)| *us)));
+    let subtitle = format!(
         "p50 {} ms, p99 {} ms, longest {} ms",
-        milliseconds(all.latency.quantile(0.5) as f64),
-        milliseconds(all.latency.quantile(0.99) as f64),
-        milliseconds(all.latency.max() as f64)
+        format_millis(all.latency.quantile(0.5) as f64),
+        format_millis(all.latency.quantile(0.99) as f64),
+        format_millis(all.latency.max() as f64)
     );
-    page.open_plot("", "Latency by percentile", &note, &key, (WIDTH, HEIGHT));
-    PANEL.rows(page, scale, "ms", milliseconds);
-    PANEL.columns(page, &ticks(nines), "percentile");
-    for (class, points) in drawn {
-        PANEL.line(page, class, points.into_iter().map(|(x, us)| (x, scale.share(us))));
+    page.open_plot("", "Latency by percentile", &subtitle, &legend, (WIDTH, HEIGHT));
+    PANEL.y_axis(page, scale, "ms", format_millis);
+    PANEL.x_axis(page, &ticks(nines), "percentile");
+    for (class, points) in series {
+        PANEL.line(page, class, points.into_iter().map(|(x, us)| (x, scale.normalize(us))));
     }
     page.close_plot();
 }
@@ -74,8 +74,8 @@ fn ticks(nines: f64) -> Vec<(f64, String)> {
         (5.0, "99.999"),
         (6.0, "99.9999"),
     ];
-    let shown = named.into_iter().filter(|(nine, _)| *nine <= nines + 1e-9);
-    shown.map(|(nine, name)| (nine / nines, name.to_owned())).collect()
+    let visible = named.into_iter().filter(|(nine, _)| *nine <= nines + 1e-9);
+    visible.map(|(nine, name)| (nine / nines, name.to_owned())).collect()
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
         assert!((nines_of(u64::MAX) - NINES_MAX).abs() < 1e-9);
         let names: Vec<String> = ticks(3.2).into_iter().map(|(_, name)| name).collect();
         assert_eq!(names, ["0", "50", "90", "99", "99.9"]);
-        assert!(ticks(6.0).iter().all(|(share, _)| (0.0..=1.0).contains(share)));
+        assert!(ticks(6.0).iter().all(|(fraction, _)| (0.0..=1.0).contains(fraction)));
         assert_eq!(steps(2.0).count(), 49);
     }
 }

@@ -4,12 +4,12 @@ use std::fmt::Write as _;
 
 /// A page that is being written.
 #[derive(Debug, Default)]
-pub(super) struct Page {
+pub(super) struct HtmlPage {
     out: String,
     figures: u32,
 }
 
-impl Page {
+impl HtmlPage {
     /// Adds a line of markup.
     pub(super) fn line(&mut self, markup: &str) {
         self.out.push_str(markup);
@@ -17,21 +17,28 @@ impl Page {
     }
 
     /// Opens a plot in a figure: caption, what it is for those who do not see it, and its size in its own units.
-    pub(super) fn open_plot(&mut self, class: &str, caption: &str, note: &str, key: &str, (width, height): (f64, f64)) {
+    pub(super) fn open_plot(
+        &mut self,
+        class: &str,
+        caption: &str,
+        subtitle: &str,
+        legend: &str,
+        (width, height): (f64, f64),
+    ) {
         self.figures += 1;
         let number = self.figures;
         let class = if class.is_empty() { String::new() } else { format!(" class=\"{class}\"") };
         self.line(&format!("<figure{class}>"));
-        self.line(&format!("<figcaption>{} <small>{}</small></figcaption>", text(caption), text(note)));
-        if !key.is_empty() {
-            self.line(&format!("<ul class=\"key\">{key}</ul>"));
+        self.line(&format!("<figcaption>{} <small>{}</small></figcaption>", escape(caption), escape(subtitle)));
+        if !legend.is_empty() {
+            self.line(&format!("<ul class=\"key\">{legend}</ul>"));
         }
         self.line(&format!(
             "<svg viewBox=\"0 0 {} {}\" role=\"img\" aria-labelledby=\"plot-{number}\">",
-            at(width),
-            at(height)
+            coord(width),
+            coord(height)
         ));
-        self.line(&format!("<title id=\"plot-{number}\">{}: {}</title>", text(caption), text(note)));
+        self.line(&format!("<title id=\"plot-{number}\">{}: {}</title>", escape(caption), escape(subtitle)));
     }
 
     pub(super) fn close_plot(&mut self) {
@@ -46,16 +53,16 @@ impl Page {
 }
 
 /// An entry of a key: a stroke or a patch in its colour, and its name.
-pub(super) fn key_entry(class: &str, name: &str) -> String {
-    let mark = match class.starts_with('f') && class != "floor" {
+pub(super) fn legend_entry(class: &str, name: &str) -> String {
+    let swatch = match class.starts_with('f') && class != "floor" {
         true => format!("<rect class=\"{class}\" width=\"18\" height=\"10\"/>"),
         false => format!("<line class=\"line {class}\" x1=\"0\" y1=\"5\" x2=\"18\" y2=\"5\"/>"),
     };
-    format!("<li><svg viewBox=\"0 0 18 10\" aria-hidden=\"true\">{mark}</svg>{}</li>", text(name))
+    format!("<li><svg viewBox=\"0 0 18 10\" aria-hidden=\"true\">{swatch}</svg>{}</li>", escape(name))
 }
 
 /// Any text as text: nothing in it is markup, and nothing in it is refused by a parser.
-pub(super) fn text(raw: &str) -> String {
+pub(super) fn escape(raw: &str) -> String {
     let mut out = String::with_capacity(raw.len());
     for c in raw.chars() {
         match c {
@@ -65,7 +72,7 @@ pub(super) fn text(raw: &str) -> String {
             '"' => out.push_str("&quot;"),
             '\'' => out.push_str("&#39;"),
             // Control characters are not allowed in XML, and directions that are turned round would hide what is there.
-            c if c.is_control() || is_turning(c) => out.push('\u{fffd}'),
+            c if c.is_control() || is_bidi_control(c) => out.push('\u{fffd}'),
             // Two code points that XML forbids.
             '\u{fffe}' | '\u{ffff}' => out.push('\u{fffd}'),
             // Everything beyond ASCII as it is: the page says that it is UTF-8.
@@ -76,24 +83,24 @@ pub(super) fn text(raw: &str) -> String {
 }
 
 /// Marks that change the direction of what follows.
-fn is_turning(c: char) -> bool {
+fn is_bidi_control(c: char) -> bool {
     matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// A coordinate: one decimal, and zero for what is no number.
-pub(super) fn at(value: f64) -> String {
+pub(super) fn coord(value: f64) -> String {
     let value = if value.is_finite() { value } else { 0.0 };
     let mut out = String::new();
     write!(out, "{value:.1}").unwrap_or_default();
     match out.strip_suffix(".0") {
         Some("-0") => "0".to_owned(),
-        Some(whole) => whole.to_owned(),
+        Some(integer) => integer.to_owned(),
         None => out,
     }
 }
 
 /// A quantity for people: three digits and a letter.
-pub(super) fn short(value: f64) -> String {
+pub(super) fn format_compact(value: f64) -> String {
     if !value.is_finite() {
         return "0".to_owned();
     }
@@ -108,14 +115,15 @@ pub(super) fn short(value: f64) -> String {
         size if size >= 0.1 => 2,
         _ => 3,
     };
-    let shown = format!("{value:.decimals$}");
-    let trimmed = if shown.contains('.') { shown.trim_end_matches('0').trim_end_matches('.') } else { &shown };
+    let formatted = format!("{value:.decimals$}");
+    let trimmed =
+        if formatted.contains('.') { formatted.trim_end_matches('0').trim_end_matches('.') } else { &formatted };
     format!("{trimmed}{unit}")
 }
 
 /// Microseconds as milliseconds for people.
-pub(super) fn milliseconds(us: f64) -> String {
-    short(us / 1000.0)
+pub(super) fn format_millis(us: f64) -> String {
+    format_compact(us / 1000.0)
 }
 
 #[cfg(test)]
@@ -124,14 +132,14 @@ mod tests {
 
     #[test]
     fn nothing_in_a_text_is_markup() {
-        assert_eq!(text("<b a=\"1\">'x' & y</b>"), "&lt;b a=&quot;1&quot;&gt;&#39;x&#39; &amp; y&lt;/b&gt;");
-        assert_eq!(text("a\0b\x1b[31m\u{202e}c"), "a\u{fffd}b\u{fffd}[31m\u{fffd}c");
-        assert_eq!(text("Gr\u{fc}n"), "Gr\u{fc}n");
+        assert_eq!(escape("<b a=\"1\">'x' & y</b>"), "&lt;b a=&quot;1&quot;&gt;&#39;x&#39; &amp; y&lt;/b&gt;");
+        assert_eq!(escape("a\0b\x1b[31m\u{202e}c"), "a\u{fffd}b\u{fffd}[31m\u{fffd}c");
+        assert_eq!(escape("Gr\u{fc}n"), "Gr\u{fc}n");
     }
 
     #[test]
     fn numbers_are_short_and_always_numbers() {
-        for (value, shown) in [
+        for (value, formatted) in [
             (0.0, "0"),
             (0.05, "0.05"),
             (0.25, "0.25"),
@@ -145,8 +153,11 @@ mod tests {
             (f64::NAN, "0"),
             (f64::INFINITY, "0"),
         ] {
-            assert_eq!(short(value), shown);
+            assert_eq!(format_compact(value), formatted);
         }
-        assert_eq!((at(1.04), at(f64::NAN), at(-0.01), at(12.0)), ("1".into(), "0".into(), "0".into(), "12".into()));
+        assert_eq!(
+            (coord(1.04), coord(f64::NAN), coord(-0.01), coord(12.0)),
+            ("1".into(), "0".into(), "0".into(), "12".into())
+        );
     }
 }

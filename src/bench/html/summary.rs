@@ -2,11 +2,11 @@
 
 use std::fmt::Write as _;
 
-use super::markup::{Page, milliseconds, short, text};
-use crate::report::{Report, Run};
+use super::markup::{HtmlPage, escape, format_compact, format_millis};
+use crate::report::{Report, RunReport};
 
 /// A row a run.
-pub(super) fn runs(page: &mut Page, report: &Report) {
+pub(super) fn runs(page: &mut HtmlPage, report: &Report) {
     if report.runs.is_empty() {
         page.line("<p>The report has no runs.</p>");
         return;
@@ -31,31 +31,32 @@ pub(super) fn runs(page: &mut Page, report: &Report) {
     table(page, caption, &columns, rows);
 }
 
-fn row(report: &Report, run: &Run) -> Vec<String> {
-    let floor = report.floor.as_ref().and_then(|floor| floor.needed_by(run));
+fn row(report: &Report, run: &RunReport) -> Vec<String> {
+    let baseline = report.baseline.as_ref().and_then(|baseline| baseline.cpu_us_for(run));
     let (servers, clients) = (run.cpu_us(true), run.cpu_us(false));
-    let or_dash = |is_known: bool, shown: String| if is_known { shown } else { "-".to_owned() };
-    let mut cells = vec![run.name.clone(), short(run.rate())];
+    let or_dash = |is_known: bool, formatted: String| if is_known { formatted } else { "-".to_owned() };
+    let mut cells = vec![run.name.clone(), format_compact(run.rate())];
     if let Ok(all) = run.all().map(|all| &all.latency) {
-        let at = |share: f64| or_dash(all.count() > 0, milliseconds(all.quantile(share) as f64));
+        let at = |fraction: f64| or_dash(all.count() > 0, format_millis(all.quantile(fraction) as f64));
         cells.extend([at(0.5), at(0.9), at(0.99), at(0.999), at(1.0)]);
     } else {
         cells.extend(std::iter::repeat_n("-".to_owned(), 5));
     }
     let errors: u64 = run.all().map_or(0, |all| all.errors.values().sum());
     cells.push(errors.to_string());
-    cells.push(or_dash(servers > 0.0, short(servers)));
-    cells.push(or_dash(clients > 0.0, short(clients)));
-    cells.push(floor.map_or_else(|| "-".to_owned(), short));
+    cells.push(or_dash(servers > 0.0, format_compact(servers)));
+    cells.push(or_dash(clients > 0.0, format_compact(clients)));
+    cells.push(baseline.map_or_else(|| "-".to_owned(), format_compact));
     // Without the servers' share the quotient would flatter.
-    let times = floor.filter(|floor| *floor > 0.0 && servers > 0.0).map(|floor| (servers + clients) / floor);
-    cells.push(times.map_or_else(|| "-".to_owned(), |times| format!("{times:.1}")));
+    let ratio =
+        baseline.filter(|baseline| *baseline > 0.0 && servers > 0.0).map(|baseline| (servers + clients) / baseline);
+    cells.push(ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.1}")));
     cells
 }
 
 /// The floor's parts.
-pub(super) fn floor(page: &mut Page, report: &Report) {
-    let Some(floor) = report.floor.as_ref().filter(|floor| !floor.steps.is_empty()) else { return };
+pub(super) fn baseline(page: &mut HtmlPage, report: &Report) {
+    let Some(baseline) = report.baseline.as_ref().filter(|baseline| !baseline.steps.is_empty()) else { return };
     page.line("<section>");
     page.line("<h2>The floor of this machine</h2>");
     let (replicas, reads) = (report.cluster.replicas, report.cluster.read_quorum);
@@ -74,17 +75,17 @@ pub(super) fn floor(page: &mut Page, report: &Report) {
         "access us",
         "operation us",
     ];
-    let rows = floor.steps.iter().map(|step| {
+    let rows = baseline.steps.iter().map(|step| {
         let cells = vec![
             step.operation.clone(),
             step.value_bytes.to_string(),
             step.in_flight.to_string(),
-            step.lane_frames.to_string(),
-            short(step.echo_us),
-            short(step.echo_rate),
+            step.stream_frames.to_string(),
+            format_compact(step.echo_us),
+            format_compact(step.echo_rate),
             step.batch.to_string(),
-            short(step.storage_us),
-            short(step.operation_us),
+            format_compact(step.storage_us),
+            format_compact(step.operation_us),
         ];
         (false, cells)
     });
@@ -93,34 +94,34 @@ pub(super) fn floor(page: &mut Page, report: &Report) {
 }
 
 /// What failed in a run, by name.
-pub(super) fn errors(page: &mut Page, run: &Run) {
+pub(super) fn errors(page: &mut HtmlPage, run: &RunReport) {
     let Ok(all) = run.all() else { return };
     if all.errors.is_empty() {
         return;
     }
-    let list = all.errors.iter().map(|(name, count)| format!("{} x {}", short(*count as f64), text(name)));
+    let list = all.errors.iter().map(|(name, count)| format!("{} x {}", format_compact(*count as f64), escape(name)));
     page.line(&format!("<p>Errors: {}</p>", list.collect::<Vec<_>>().join(", ")));
 }
 
 /// A table; rows with whether they say nothing.
-fn table(page: &mut Page, caption: &str, columns: &[&str], rows: impl Iterator<Item = (bool, Vec<String>)>) {
+fn table(page: &mut HtmlPage, caption: &str, columns: &[&str], rows: impl Iterator<Item = (bool, Vec<String>)>) {
     page.line("<div class=\"scroll\" tabindex=\"0\">");
     page.line("<table>");
-    page.line(&format!("<caption>{}</caption>", text(caption)));
-    let mut head = String::new();
+    page.line(&format!("<caption>{}</caption>", escape(caption)));
+    let mut header = String::new();
     for name in columns {
-        write!(head, "<th scope=\"col\">{}</th>", text(name)).unwrap_or_default();
+        write!(header, "<th scope=\"col\">{}</th>", escape(name)).unwrap_or_default();
     }
-    page.line(&format!("<thead><tr>{head}</tr></thead>"));
+    page.line(&format!("<thead><tr>{header}</tr></thead>"));
     page.line("<tbody>");
-    for (says_nothing, cells) in rows {
-        let mut cells = cells.iter().map(|cell| text(cell));
+    for (is_invalid, cells) in rows {
+        let mut cells = cells.iter().map(|cell| escape(cell));
         let first = cells.next().unwrap_or_default();
         let mut rest = String::new();
         for cell in cells {
             write!(rest, "<td>{cell}</td>").unwrap_or_default();
         }
-        let class = if says_nothing { " class=\"invalid\"" } else { "" };
+        let class = if is_invalid { " class=\"invalid\"" } else { "" };
         page.line(&format!("<tr{class}><th scope=\"row\">{first}</th>{rest}</tr>"));
     }
     page.line("</tbody>");

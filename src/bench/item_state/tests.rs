@@ -7,18 +7,18 @@ use quorate_protocol::types::{ActorId, Hlc, WallTime, WriteId};
 use quorate_protocol::version::Dot;
 
 use super::*;
-use crate::operations::Mix;
-use crate::settings::{Keys, Pace, Settings, ValueSize};
-use crate::values::Mark;
+use crate::operations::OpMix;
+use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
+use crate::values::ValueTag;
 
-fn settings(keys: u64) -> Settings {
-    Settings {
-        mix: Mix { put: 1, ..Mix::default() },
-        keys: Keys::Zipfian(0.99),
+fn settings(keys: u64) -> RunSettings {
+    RunSettings {
+        mix: OpMix { put: 1, ..OpMix::default() },
+        keys: KeyDistribution::Zipfian(0.99),
         key_count: keys,
         items_per_key: 1,
         value: ValueSize::Fixed(100),
-        pace: Pace::Closed,
+        pace: Pacing::Closed,
         in_flight: 1,
         duration: Duration::from_secs(1),
         warmup: Duration::ZERO,
@@ -34,15 +34,15 @@ fn settings(keys: u64) -> Settings {
 
 #[test]
 fn a_key_is_taken_once_until_it_is_released() {
-    let mut state = State::new(&settings(50), Share::WHOLE).unwrap();
-    let (choice, mut chance) = (KeyChoice::new(Keys::Zipfian(0.99), 50), Chance::new(1, 1));
-    let mut taken: Vec<Drawn> = (0..50).map(|_| state.draw_free(&choice, &mut chance, false)).collect();
-    assert!(taken.iter().any(|drawn| drawn.is_moved));
+    let mut state = ItemState::new(&settings(50), WorkerShare::ALL).unwrap();
+    let (sampler, mut rng) = (KeySampler::new(KeyDistribution::Zipfian(0.99), 50), WorkloadRng::new(1, 1));
+    let mut taken: Vec<SampledKey> = (0..50).map(|_| state.sample_free(&sampler, &mut rng, false)).collect();
+    assert!(taken.iter().any(|sampled| sampled.is_redrawn));
     let last = taken[49].key;
-    taken.sort_by_key(|drawn| drawn.key);
-    assert_eq!(taken.iter().map(|drawn| drawn.key).collect::<Vec<_>>(), (0..50).collect::<Vec<_>>());
+    taken.sort_by_key(|sampled| sampled.key);
+    assert_eq!(taken.iter().map(|sampled| sampled.key).collect::<Vec<_>>(), (0..50).collect::<Vec<_>>());
     state.release(last);
-    assert_eq!(state.draw_free(&choice, &mut chance, false).key, last);
+    assert_eq!(state.sample_free(&sampler, &mut rng, false).key, last);
 }
 
 #[test]
@@ -50,16 +50,17 @@ fn processes_write_keys_of_their_own_and_leave_none_out() {
     for (loaded, count) in [(10, 1), (10, 3), (11, 4), (64, 7)] {
         let mut all = BTreeSet::new();
         for index in 0..count {
-            let share = Share { index, count };
-            let mut state = State::new(&settings(loaded), share).unwrap();
+            let share = WorkerShare { index, count };
+            let mut state = ItemState::new(&settings(loaded), share).unwrap();
             let (number, inserted) = state.begin_insert();
             state.release(inserted);
             assert_eq!(state.end_insert(number), 1);
-            let owned: Vec<u64> = state.owned().collect();
-            let (choice, mut chance) = (KeyChoice::new(Keys::Uniform, state.known()), Chance::new(1, 1));
+            let owned: Vec<u64> = state.owned_keys().collect();
+            let (sampler, mut rng) =
+                (KeySampler::new(KeyDistribution::Uniform, state.readable_count()), WorkloadRng::new(1, 1));
             for _ in 0..owned.len() {
-                let drawn = state.draw_free(&choice, &mut chance, false);
-                assert!(owned.contains(&drawn.key), "{drawn:?} of {owned:?}, {share:?}");
+                let sampled = state.sample_free(&sampler, &mut rng, false);
+                assert!(owned.contains(&sampled.key), "{sampled:?} of {owned:?}, {share:?}");
             }
             for key in owned {
                 assert!(all.insert(key), "{key} has two owners");
@@ -74,34 +75,34 @@ fn processes_write_keys_of_their_own_and_leave_none_out() {
 fn writes_of_several_processes_obey_the_law_together() {
     let (loaded, count) = (1000, 2);
     let mut found = vec![0_u32; 1000];
-    let choice = KeyChoice::new(Keys::Zipfian(0.99), loaded);
+    let sampler = KeySampler::new(KeyDistribution::Zipfian(0.99), loaded);
     for index in 0..count {
-        let mut state = State::new(&settings(loaded), Share { index, count }).unwrap();
-        let mut chance = Chance::new(1, index.into());
+        let mut state = ItemState::new(&settings(loaded), WorkerShare { index, count }).unwrap();
+        let mut rng = WorkloadRng::new(1, index.into());
         for _ in 0..100_000 {
-            let drawn = state.draw_free(&choice, &mut chance, false);
-            found[usize::try_from(drawn.key).unwrap()] += 1;
-            state.release(drawn.key);
+            let sampled = state.sample_free(&sampler, &mut rng, false);
+            found[usize::try_from(sampled.key).unwrap()] += 1;
+            state.release(sampled.key);
         }
     }
     found.sort_unstable_by(|a, b| b.cmp(a));
     let sum: f64 = (1..=1000_u32).map(|rank| f64::from(rank).powf(-0.99)).sum();
     for (rank, count) in found.iter().enumerate().take(10) {
-        let wanted = 200_000.0 * ((rank + 1) as f64).powf(-0.99) / sum;
-        let off = (f64::from(*count) - wanted).abs() / wanted;
-        assert!(off < 0.2, "rank {rank}: {count} instead of {wanted:.0}");
+        let expected = 200_000.0 * ((rank + 1) as f64).powf(-0.99) / sum;
+        let off = (f64::from(*count) - expected).abs() / expected;
+        assert!(off < 0.2, "rank {rank}: {count} instead of {expected:.0}");
     }
 }
 
 #[test]
 fn inserted_keys_are_read_once_all_before_them_are_there() {
-    let mut state = State::new(&settings(5), Share { index: 1, count: 2 }).unwrap();
+    let mut state = ItemState::new(&settings(5), WorkerShare { index: 1, count: 2 }).unwrap();
     let (first, second, third) = (state.begin_insert(), state.begin_insert(), state.begin_insert());
     assert_eq!([first.1, second.1, third.1], [7, 9, 11], "the loaded keys of this process are 1 and 3");
-    assert_eq!((state.end_insert(second.0), state.known()), (0, 5));
-    assert_eq!((state.end_insert(first.0), state.known()), (2, 7));
-    assert_eq!((state.end_insert(third.0), state.known()), (1, 8));
-    assert_eq!(state.at(7), 11);
+    assert_eq!((state.end_insert(second.0), state.readable_count()), (0, 5));
+    assert_eq!((state.end_insert(first.0), state.readable_count()), (2, 7));
+    assert_eq!((state.end_insert(third.0), state.readable_count()), (1, 8));
+    assert_eq!(state.key_at(7), 11);
     assert_eq!(state.address(3).key(), &Bytes::from_static(b"key-000000000003"));
     assert_eq!(state.address(11).key(), &Bytes::from_static(b"new-000000000011"));
 }
@@ -109,14 +110,15 @@ fn inserted_keys_are_read_once_all_before_them_are_there() {
 /// An item that a range goes over and does not show was lost, unless the page has ended before it.
 #[test]
 fn range_is_checked_item_by_item_those_too_that_it_leaves_out() {
-    let mut state = State::new(&Settings { verify: true, items_per_key: 4, ..settings(6) }, Share::WHOLE).unwrap();
+    let mut state =
+        ItemState::new(&RunSettings { verify: true, items_per_key: 4, ..settings(6) }, WorkerShare::ALL).unwrap();
     assert_eq!(state.address(5).key(), &Bytes::from_static(b"key-000000000001"));
     assert_eq!(state.address(5).sort(), &Bytes::from_static(b"000000000001"));
-    let values = Values::new(ValueSize::Fixed(100));
+    let values = ValueGenerator::new(ValueSize::Fixed(100));
     let mut written = |key: u64| {
-        let number = state.begin_write(key, Change::Value);
+        let number = state.begin_write(key, WriteKind::Put);
         state.end_write(key, number, true);
-        let bytes = values.marked(Mark { key, sequence: number.unwrap() }, 100, state.arena());
+        let bytes = values.tagged(ValueTag { key, sequence: number.unwrap() }, 100, state.arena());
         let value = Value {
             bytes,
             dot: Dot::new(ActorId::new(1), 1),
@@ -131,55 +133,55 @@ fn range_is_checked_item_by_item_those_too_that_it_leaves_out() {
         }
     };
     let items: Vec<RangeItem> = (1..4).map(&mut written).collect();
-    let cursor = |sort: &Bytes| Some(Cursor::behind(sort.clone()));
-    for (shown, next, stale) in [
+    let cursor = |sort: &Bytes| Some(Cursor::after(sort.clone()));
+    for (returned, next, stale) in [
         (vec![0, 1, 2], None, 0),
         (vec![0, 1], cursor(&items[1].sort), 0),
         (vec![0, 1], None, 1),
         (vec![1], cursor(&items[1].sort), 1),
         (vec![], None, 3),
     ] {
-        let floors = state.begin_range(1);
-        assert_eq!(floors.len(), 3);
-        let page = Page { items: shown.iter().map(|at| items[*at].clone()).collect(), next };
-        state.end_range(floors, &page, &values);
-        let (found, _) = state.ledger_mut().unwrap().take_found();
-        assert_eq!((found.stale, found.wrong), (stale, 0), "{shown:?}");
+        let min_acked_by_key = state.begin_range(1);
+        assert_eq!(min_acked_by_key.len(), 3);
+        let page = Page { items: returned.iter().map(|at| items[*at].clone()).collect(), next };
+        state.end_range(min_acked_by_key, &page, &values);
+        let (found, _) = state.verifier_mut().unwrap().take_results();
+        assert_eq!((found.stale, found.wrong), (stale, 0), "{returned:?}");
     }
     assert_eq!(state.begin_range(4).len(), 2, "keys of before the run end where it began");
 }
 
 #[test]
 fn shares_of_requests_in_flight_add_up() {
-    for (whole, count) in [(1, 1), (64, 3), (7, 7), (100, 8)] {
-        let sum: usize = (0..count).map(|index| Share { index, count }.of(whole)).sum();
-        assert_eq!(sum, whole);
+    for (total, count) in [(1, 1), (64, 3), (7, 7), (100, 8)] {
+        let sum: usize = (0..count).map(|index| WorkerShare { index, count }.portion_of(total)).sum();
+        assert_eq!(sum, total);
     }
 }
 
 #[test]
 fn other_settings_need_other_items() {
-    let state = State::new(&settings(5), Share::WHOLE).unwrap();
+    let state = ItemState::new(&settings(5), WorkerShare::ALL).unwrap();
     state.check(&settings(5)).unwrap();
     for (changed, field) in [
         (settings(6), "keys"),
-        (Settings { table: "other".to_owned(), ..settings(5) }, "table"),
-        (Settings { verify: true, ..settings(5) }, "verify"),
+        (RunSettings { table: "other".to_owned(), ..settings(5) }, "table"),
+        (RunSettings { verify: true, ..settings(5) }, "verify"),
     ] {
         let error = state.check(&changed).unwrap_err().to_string();
         assert!(error.starts_with(field), "{error}");
     }
-    assert!(State::new(&Settings { table: "Up".to_owned(), ..settings(5) }, Share::WHOLE).is_err());
+    assert!(ItemState::new(&RunSettings { table: "Up".to_owned(), ..settings(5) }, WorkerShare::ALL).is_err());
 }
 
 #[test]
 fn context_is_remembered_until_siblings_or_doubt() {
-    let mut state = State::new(&settings(5), Share::WHOLE).unwrap();
+    let mut state = ItemState::new(&settings(5), WorkerShare::ALL).unwrap();
     let token = |text: &'static [u8]| Context::from_token(Bytes::from_static(text));
     assert_eq!(state.context(3), None);
-    state.keep_context(3, &token(b"one"), 1);
+    state.store_context(3, &token(b"one"), 1);
     assert_eq!(state.context(3), Some(token(b"one")));
-    state.keep_context(3, &token(b"two"), 2);
+    state.store_context(3, &token(b"two"), 2);
     assert_eq!(state.context(3), None, "the write does not know the sibling beside it");
     let read = Versions { context: token(b"read"), values: Vec::new() };
     state.busy.set(3);

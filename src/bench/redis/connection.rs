@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 
 /// A connection with its buffers.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct RedisConnection {
     stream: BufReader<TlsStream<TcpStream>>,
     request: Vec<u8>,
     line: Vec<u8>,
@@ -29,7 +29,7 @@ const WAIT_MS: &[u8] = b"5000";
 /// Longest line of an answer that is no value.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
-impl Connection {
+impl RedisConnection {
     /// Connects, and shows a client's certificate.
     pub(super) async fn open(address: SocketAddr, tls: Arc<rustls::ClientConfig>) -> io::Result<Self> {
         let stream = TcpStream::connect(address).await?;
@@ -41,23 +41,23 @@ impl Connection {
     /// Writes a value, and waits until so many replicas have it: how many have.
     pub(crate) async fn set(&mut self, key: &[u8], value: &Bytes, replicas: u8) -> io::Result<u64> {
         self.request.clear();
-        command(&mut self.request, &[b"SET", key, value]);
-        command(&mut self.request, &[b"WAIT", replicas.to_string().as_bytes(), WAIT_MS]);
+        encode_command(&mut self.request, &[b"SET", key, value]);
+        encode_command(&mut self.request, &[b"WAIT", replicas.to_string().as_bytes(), WAIT_MS]);
         self.stream.get_mut().write_all(&self.request).await?;
-        self.answer(b'+').await?;
-        self.answer(b':').await
+        self.read_reply(b'+').await?;
+        self.read_reply(b':').await
     }
 
     /// Reads a value: how many bytes it has. None when the key has none.
     pub(crate) async fn get(&mut self, key: &[u8]) -> io::Result<Option<usize>> {
         self.request.clear();
-        command(&mut self.request, &[b"GET", key]);
+        encode_command(&mut self.request, &[b"GET", key]);
         self.stream.get_mut().write_all(&self.request).await?;
-        self.line().await?;
+        self.read_line().await?;
         if self.line == b"$-1" {
             return Ok(None);
         }
-        let bytes = usize::try_from(self.number(b'$')?).map_err(io::Error::other)?;
+        let bytes = usize::try_from(self.parse_number(b'$')?).map_err(io::Error::other)?;
         // With the end of its line.
         self.value.resize(bytes + 2, 0);
         self.stream.read_exact(&mut self.value).await?;
@@ -65,12 +65,12 @@ impl Connection {
     }
 
     /// An answer of one line: its number, or 0 where it is a word.
-    async fn answer(&mut self, kind: u8) -> io::Result<u64> {
-        self.line().await?;
-        self.number(kind)
+    async fn read_reply(&mut self, kind: u8) -> io::Result<u64> {
+        self.read_line().await?;
+        self.parse_number(kind)
     }
 
-    async fn line(&mut self) -> io::Result<()> {
+    async fn read_line(&mut self) -> io::Result<()> {
         self.line.clear();
         (&mut self.stream).take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line).await?;
         match self.line.strip_suffix(b"\r\n").map(<[u8]>::len) {
@@ -80,7 +80,7 @@ impl Connection {
         Ok(())
     }
 
-    fn number(&self, kind: u8) -> io::Result<u64> {
+    fn parse_number(&self, kind: u8) -> io::Result<u64> {
         let text = String::from_utf8_lossy(self.line.get(1..).unwrap_or_default());
         match self.line.first() {
             Some(first) if *first == kind && kind == b'+' => Ok(0),
@@ -91,11 +91,11 @@ impl Connection {
 }
 
 /// Lays a command as an array of strings.
-fn command(out: &mut Vec<u8>, words: &[&[u8]]) {
-    out.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
-    for word in words {
-        out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        out.extend_from_slice(word);
+fn encode_command(out: &mut Vec<u8>, args: &[&[u8]]) {
+    out.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
+    for arg in args {
+        out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+        out.extend_from_slice(arg);
         out.extend_from_slice(b"\r\n");
     }
 }
@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn command_is_laid_as_redis_reads_it() {
         let mut out = Vec::new();
-        command(&mut out, &[b"SET", b"k", b"a\r\nb"]);
+        encode_command(&mut out, &[b"SET", b"k", b"a\r\nb"]);
         assert_eq!(out, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\na\r\nb\r\n");
     }
 }

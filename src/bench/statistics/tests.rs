@@ -15,23 +15,23 @@ impl Noise {
     }
 
     /// Between 0 and 1, neither included.
-    pub(crate) fn share(&mut self) -> f64 {
+    pub(crate) fn uniform(&mut self) -> f64 {
         ((self.next() >> 11) as f64 + 0.5) / (1_u64 << 53) as f64
     }
 
     /// Normal, of mean 0 and variance 1 (Box and Muller).
     pub(crate) fn normal(&mut self) -> f64 {
-        let (radius, angle) = ((-2.0 * self.share().ln()).sqrt(), std::f64::consts::TAU * self.share());
+        let (radius, angle) = ((-2.0 * self.uniform().ln()).sqrt(), std::f64::consts::TAU * self.uniform());
         radius * angle.cos()
     }
 
-    /// A series around `mean` whose values have the relative deviation `spread`, each keeping the share `kept` of the
+    /// A series around `mean` whose values have the relative deviation `spread`, each keeping the share `rho` of the
     /// one before.
-    pub(crate) fn series(&mut self, count: usize, mean: f64, spread: f64, kept: f64) -> Vec<f64> {
+    pub(crate) fn series(&mut self, count: usize, mean: f64, spread: f64, rho: f64) -> Vec<f64> {
         let mut state = self.normal();
         let mut next = || {
             let value = mean * (1.0 + spread * state);
-            state = kept * state + (1.0 - kept * kept).sqrt() * self.normal();
+            state = rho * state + (1.0 - rho * rho).sqrt() * self.normal();
             value
         };
         (0..count).map(|_| next()).collect()
@@ -41,7 +41,7 @@ impl Noise {
 #[test]
 fn chances_are_those_of_the_tables() {
     // Student's t, two-sided: the usual table's 95, 99 and 99.9 %.
-    for (t, degrees, chance) in [
+    for (t, degrees, p_value) in [
         (12.706, 1.0, 0.05),
         (4.303, 2.0, 0.05),
         (2.776, 4.0, 0.05),
@@ -54,38 +54,38 @@ fn chances_are_those_of_the_tables() {
         (1.984, 100.0, 0.05),
         (1.960, 100_000.0, 0.05),
     ] {
-        let found = two_sided(t, degrees);
-        assert!((found - chance).abs() < chance * 0.003, "t {t} of {degrees}: {found}, the table has {chance}");
+        let found = two_sided_p_value(t, degrees);
+        assert!((found - p_value).abs() < p_value * 0.003, "t {t} of {degrees}: {found}, the table has {p_value}");
     }
-    assert!((two_sided(0.0, 5.0) - 1.0).abs() < 1e-12);
-    assert!(two_sided(1e6, 5.0) < 1e-12);
+    assert!((two_sided_p_value(0.0, 5.0) - 1.0).abs() < 1e-12);
+    assert!(two_sided_p_value(1e6, 5.0) < 1e-12);
 }
 
 #[test]
 fn welch_of_an_example_that_can_be_done_by_hand() {
     // Means 3 and 6, variances 2.5 and 10: t = 3 / sqrt(0.5 + 2) = 1.897 with 6.25 / 1.0625 = 5.88 degrees.
-    let of = |values: [f64; 5]| Estimate::of_repetitions(&values).expect("five");
-    let chance = of([1.0, 2.0, 3.0, 4.0, 5.0]).chance_of_equal(&of([2.0, 4.0, 6.0, 8.0, 10.0]));
-    assert!((chance - two_sided(1.897_366_6, 5.882_353)).abs() < 1e-6, "{chance}");
-    assert!((0.105..0.110).contains(&chance), "between the table's 0.1 (1.94) and 0.2 (1.44): {chance}");
+    let of = |values: [f64; 5]| Estimate::from_repetitions(&values).expect("five");
+    let p_value = of([1.0, 2.0, 3.0, 4.0, 5.0]).p_value(&of([2.0, 4.0, 6.0, 8.0, 10.0]));
+    assert!((p_value - two_sided_p_value(1.897_366_6, 5.882_353)).abs() < 1e-6, "{p_value}");
+    assert!((0.105..0.110).contains(&p_value), "between the table's 0.1 (1.94) and 0.2 (1.44): {p_value}");
 }
 
 #[test]
 fn equal_constants_are_equal_and_unequal_ones_are_not() {
-    let constant = |value: f64| Estimate::of_repetitions(&[value; 3]).expect("three");
-    assert!((constant(5.0).chance_of_equal(&constant(5.0)) - 1.0).abs() < 1e-12);
-    assert!(constant(5.0).chance_of_equal(&constant(10.0)) < 1e-3);
-    assert!(constant(0.0).chance_of_equal(&constant(1e-9)) < 1e-3, "nothing fails, and then something does, always");
-    assert_eq!(Estimate::of_repetitions(&[1.0]), None);
-    assert_eq!(Estimate::of_series(&[1.0; 4]), None);
+    let constant = |value: f64| Estimate::from_repetitions(&[value; 3]).expect("three");
+    assert!((constant(5.0).p_value(&constant(5.0)) - 1.0).abs() < 1e-12);
+    assert!(constant(5.0).p_value(&constant(10.0)) < 1e-3);
+    assert!(constant(0.0).p_value(&constant(1e-9)) < 1e-3, "nothing fails, and then something does, always");
+    assert_eq!(Estimate::from_repetitions(&[1.0]), None);
+    assert_eq!(Estimate::from_series(&[1.0; 4]), None);
     assert!((effective_size(&[3.0; 9]) - 9.0).abs() < 1e-12, "what does not vary is known");
 }
 
 #[test]
 fn series_that_hang_together_count_less() {
     let mut noise = Noise(7);
-    let mut mean_of = |kept: f64| {
-        let sizes: Vec<f64> = (0..200).map(|_| effective_size(&noise.series(60, 100.0, 0.1, kept))).collect();
+    let mut mean_of = |rho: f64| {
+        let sizes: Vec<f64> = (0..200).map(|_| effective_size(&noise.series(60, 100.0, 0.1, rho))).collect();
         mean(&sizes)
     };
     let (free, loose, tight) = (mean_of(0.0), mean_of(0.5), mean_of(0.9));
@@ -97,26 +97,26 @@ fn series_that_hang_together_count_less() {
 #[test]
 fn many_questions_ask_for_more() {
     assert_eq!(holm(&[]), Vec::<f64>::new());
-    let raised = holm(&[0.01, 0.04, 0.03]);
-    for (found, wanted) in raised.iter().zip([0.03, 0.06, 0.06]) {
-        assert!((found - wanted).abs() < 1e-12, "{raised:?}");
+    let adjusted = holm(&[0.01, 0.04, 0.03]);
+    for (found, expected) in adjusted.iter().zip([0.03, 0.06, 0.06]) {
+        assert!((found - expected).abs() < 1e-12, "{adjusted:?}");
     }
-    assert!(holm(&[0.9, 0.8]).iter().all(|chance| *chance <= 1.0));
+    assert!(holm(&[0.9, 0.8]).iter().all(|p_value| *p_value <= 1.0));
 }
 
 #[test]
 fn equal_series_are_seldom_found_different() {
     let mut noise = Noise(11);
-    for (count, kept) in [(5, 0.0), (5, 0.5), (10, 0.3), (30, 0.0), (30, 0.6), (60, 0.8)] {
+    for (count, rho) in [(5, 0.0), (5, 0.5), (10, 0.3), (30, 0.0), (30, 0.6), (60, 0.8)] {
         let tries = 4000;
-        let alarms = (0..tries)
+        let false_positives = (0..tries)
             .filter(|_| {
-                let estimate = |noise: &mut Noise| Estimate::of_series(&noise.series(count, 100.0, 0.1, kept));
+                let estimate = |noise: &mut Noise| Estimate::from_series(&noise.series(count, 100.0, 0.1, rho));
                 let (a, b) = (estimate(&mut noise).expect("enough"), estimate(&mut noise).expect("enough"));
-                a.chance_of_equal(&b) < 0.01
+                a.p_value(&b) < 0.01
             })
             .count();
-        println!("{count} seconds, {kept} kept: {alarms} of {tries} below 0.01");
-        assert!(alarms < tries / 25, "{count} seconds, {kept} kept: {alarms} of {tries}");
+        println!("{count} seconds, {rho} kept: {false_positives} of {tries} below 0.01");
+        assert!(false_positives < tries / 25, "{count} seconds, {rho} kept: {false_positives} of {tries}");
     }
 }

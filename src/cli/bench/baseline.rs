@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
-use quorate_bench::baseline::{FloorError, FloorPlan, measure};
-use quorate_bench::report::{Floor, FloorStep, Report};
+use quorate_bench::baseline::{BaselineError, BaselinePlan, measure};
+use quorate_bench::report::{Baseline, BaselineStep, Report};
 
 use super::super::connection::block_on;
-use super::super::exit_code::{Outcome, UsageError};
+use super::super::exit_code::{CommandOutcome, UsageError};
 use super::super::output;
-use super::load::time;
+use super::load::parse_duration;
 use super::table::grid;
 use super::target::until_interrupted;
 
 /// Time for each part of a floor, where it is not said.
-pub(super) const TIME: Duration = Duration::from_secs(1);
+pub(super) const DEFAULT_STEP_TIME: Duration = Duration::from_secs(1);
 
 /// Measure what QUIC and RocksDB alone need on this machine.
 ///
@@ -32,7 +32,7 @@ pub(super) const TIME: Duration = Duration::from_secs(1);
 ///
 /// All in microseconds of CPU, both ends and all threads. Nothing else should run on the machine.
 #[derive(Debug, Args)]
-pub(super) struct FloorArgs {
+pub(super) struct BaselineArgs {
     /// Sizes of values, bytes.
     #[arg(long, value_name = "BYTES", value_delimiter = ',', default_value = "128,1024")]
     value_size: Vec<usize>,
@@ -40,7 +40,7 @@ pub(super) struct FloorArgs {
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "256,64,1")]
     in_flight: Vec<usize>,
     /// Time for each part of each step; half as long before that is not counted.
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = time)]
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     time: Duration,
     /// Where the store is made, and removed afterwards: the disk that is measured [default: the system's temporary
     /// directory].
@@ -55,64 +55,68 @@ pub(super) struct FloorArgs {
 ///
 /// # Errors
 /// A plan that measures nothing, or a machine on which no port, thread or directory can be had.
-pub(super) fn run(args: &FloorArgs) -> anyhow::Result<Outcome> {
-    let plan = FloorPlan {
+pub(super) fn run(args: &BaselineArgs) -> anyhow::Result<CommandOutcome> {
+    let plan = BaselinePlan {
         value_bytes: args.value_size.clone(),
         in_flight: args.in_flight.clone(),
         time: args.time,
         dir: args.dir.clone(),
-        ..FloorPlan::default()
+        ..BaselinePlan::default()
     };
     let quorums = (plan.replicas, plan.read_quorum);
-    let floor = measured(plan)?;
+    let baseline = measure_on_thread(plan)?;
     match args.json {
-        true => output::print_json(&serde_json::to_value(&floor)?)?,
-        false => output::print(render(&floor, quorums).as_bytes())?,
+        true => output::print_json(&serde_json::to_value(&baseline)?)?,
+        false => output::print(render(&baseline, quorums).as_bytes())?,
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
 /// The floor of what a report has measured; none when it has nothing that a floor knows.
-pub(super) fn beside(report: &Report, dir: Option<&Path>, time: Duration) -> anyhow::Result<Option<Floor>> {
-    let Some(plan) = FloorPlan::beside(report) else { return Ok(None) };
-    output::note("measuring what QUIC and RocksDB alone need");
-    measured(FloorPlan { dir: dir.map(Path::to_owned), time, ..plan }).map(Some)
+pub(super) fn measure_for_report(
+    report: &Report,
+    dir: Option<&Path>,
+    time: Duration,
+) -> anyhow::Result<Option<Baseline>> {
+    let Some(plan) = BaselinePlan::for_report(report) else { return Ok(None) };
+    output::print_stderr("measuring what QUIC and RocksDB alone need");
+    measure_on_thread(BaselinePlan { dir: dir.map(Path::to_owned), time, ..plan }).map(Some)
 }
 
 /// Measures on a thread of its own, for this one has to hear Ctrl-C.
-fn measured(plan: FloorPlan) -> anyhow::Result<Floor> {
+fn measure_on_thread(plan: BaselinePlan) -> anyhow::Result<Baseline> {
     let stop = Arc::new(AtomicBool::new(false));
-    let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
-    let stopped = Arc::clone(&stop);
+    let (tx, mut rx) = tokio::sync::mpsc::unbounded_channel();
+    let stop_flag = Arc::clone(&stop);
     let thread = std::thread::Builder::new().name("floor".to_owned()).spawn(move || {
-        measure(&plan, &stopped, |done| {
+        measure(&plan, &stop_flag, |step| {
             // Nobody hears it when the command was interrupted.
-            tell.send(done.clone()).unwrap_or_default();
+            tx.send(step.clone()).unwrap_or_default();
         })
     })?;
-    let heard = block_on(until_interrupted(async {
-        while let Some(done) = told.recv().await {
-            output::note(&format!("  {}", told_step(&done)));
+    let result = block_on(until_interrupted(async {
+        while let Some(step) = rx.recv().await {
+            output::print_stderr(&format!("  {}", format_step(&step)));
         }
         Ok(())
     }));
-    stop.store(heard.is_err(), Ordering::Relaxed);
-    let floor = thread.join().map_err(|_| anyhow!("the thread that measures the floor has panicked"))?;
-    heard?;
-    floor.map_err(|error| match error {
-        FloorError::Plan(reason) => UsageError(reason).into(),
+    stop.store(result.is_err(), Ordering::Relaxed);
+    let baseline = thread.join().map_err(|_| anyhow!("the thread that measures the floor has panicked"))?;
+    result?;
+    baseline.map_err(|error| match error {
+        BaselineError::Plan(reason) => UsageError(reason).into(),
         error => error.into(),
     })
 }
 
-fn told_step(done: &FloorStep) -> String {
-    let FloorStep { operation, value_bytes, in_flight, operation_us, .. } = done;
+fn format_step(step: &BaselineStep) -> String {
+    let BaselineStep { operation, value_bytes, in_flight, operation_us, .. } = step;
     format!("{operation} {value_bytes} B, {in_flight} in flight: {operation_us:.1} us")
 }
 
 /// The parts of each step, and what they add up to.
-fn render(floor: &Floor, (replicas, reads): (u8, u8)) -> String {
-    let head = [
+fn render(baseline: &Baseline, (replicas, reads): (u8, u8)) -> String {
+    let header = [
         "operation",
         "",
         "value",
@@ -125,13 +129,13 @@ fn render(floor: &Floor, (replicas, reads): (u8, u8)) -> String {
         "operation",
         "a core at most",
     ];
-    let rows = floor.steps.iter().map(|step| {
+    let rows = baseline.steps.iter().map(|step| {
         vec![
             step.operation.clone(),
             String::new(),
             format!("{} B", step.value_bytes),
             step.in_flight.to_string(),
-            step.lane_frames.to_string(),
+            step.stream_frames.to_string(),
             format!("{:.2} us", step.echo_us),
             format!("{:.0}", step.echo_rate),
             step.batch.to_string(),
@@ -140,7 +144,7 @@ fn render(floor: &Floor, (replicas, reads): (u8, u8)) -> String {
             format!("{:.0}/s", 1e6 / step.operation_us.max(0.001)),
         ]
     });
-    let rows: Vec<Vec<String>> = std::iter::once(head.map(str::to_owned).to_vec()).chain(rows).collect();
+    let rows: Vec<Vec<String>> = std::iter::once(header.map(str::to_owned).to_vec()).chain(rows).collect();
     let mut out = String::new();
     let mut line = |text: &str| writeln!(out, "{}", text.trim_end()).expect("a String takes all that is written to it");
     for row in grid(&rows) {
@@ -160,20 +164,21 @@ mod tests {
 
     #[test]
     fn parts_stand_beside_what_they_add_up_to() {
-        let step = FloorStep {
+        let step = BaselineStep {
             operation: "put".to_owned(),
             value_bytes: 128,
             in_flight: 256,
-            lane_frames: 86,
+            stream_frames: 86,
             echo_us: 3.0,
             echo_rate: 250_000.0,
             storage_us: 2.0,
             batch: 86,
             operation_us: 15.0,
         };
-        let text = render(&Floor { steps: vec![step] }, (3, 2));
-        for words in ["3.00 us", "2.00 us", "15.0 us", "66667/s", "put = 3 round trips + 3 read-modify-writes"] {
-            assert!(text.contains(words), "no {words:?} in\n{text}");
+        let text = render(&Baseline { steps: vec![step] }, (3, 2));
+        for expected_text in ["3.00 us", "2.00 us", "15.0 us", "66667/s", "put = 3 round trips + 3 read-modify-writes"]
+        {
+            assert!(text.contains(expected_text), "no {expected_text:?} in\n{text}");
         }
     }
 }

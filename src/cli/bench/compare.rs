@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_bench::cluster::LocalOptions;
-use quorate_bench::compare::{Case, Comparison, Line, Metric, Side, Verdict};
-use quorate_bench::compare_builds::take_turns;
-use quorate_bench::report::{Report, Run};
-use quorate_bench::versus::Contest;
+use quorate_bench::cluster::LocalClusterOptions;
+use quorate_bench::compare::{Comparison, Measurement, Metric, MetricComparison, RunComparison, Verdict};
+use quorate_bench::compare_builds::run_interleaved;
+use quorate_bench::report::{Report, RunReport};
+use quorate_bench::versus::ComparisonConfig;
 use quorate_client::REQUEST_TIMEOUT;
 
 use super::super::connection::block_on;
-use super::super::exit_code::{Outcome, UsageError};
+use super::super::exit_code::{CommandOutcome, UsageError};
 use super::super::output;
-use super::super::output::{Paint, paint};
+use super::super::output::{TextStyle, paint};
 use super::table::grid;
 use super::target::{connect, start, until_interrupted};
 
@@ -58,21 +58,22 @@ pub(super) struct CompareArgs {
 }
 
 /// How long a slice is: as `quorate bench versus` has it.
-const SLICE: Duration = Duration::from_secs(2);
+const SLICE_DURATION: Duration = Duration::from_secs(2);
 
 /// Runs the subcommand.
 ///
 /// # Errors
 /// A file that is neither a report nor a program, one of each, or a program that does not serve.
-pub(super) fn run(args: &CompareArgs) -> anyhow::Result<Outcome> {
-    let compared = match (is_program(&args.before), is_program(&args.after)) {
-        (true, true) => Comparison::of_pairs(&block_on(until_interrupted(args.take_turns()))?),
+pub(super) fn run(args: &CompareArgs) -> anyhow::Result<CommandOutcome> {
+    let comparison = match (is_program(&args.before), is_program(&args.after)) {
+        (true, true) => Comparison::from_pairs(&block_on(until_interrupted(args.run_interleaved()))?),
         (false, false) => {
-            args.check_reports()?;
-            Comparison::of(&Report::read(&args.before)?, &Report::read(&args.after)?)
+            args.reject_build_flags()?;
+            Comparison::from_reports(&Report::read(&args.before)?, &Report::read(&args.after)?)
         }
-        (first, _) => {
-            let (program, other) = if first { (&args.before, &args.after) } else { (&args.after, &args.before) };
+        (before_is_program, _) => {
+            let (program, other) =
+                if before_is_program { (&args.before, &args.after) } else { (&args.after, &args.before) };
             let text = format!(
                 "{} is a program and {} is none; give two programs, or two reports",
                 program.display(),
@@ -81,8 +82,8 @@ pub(super) fn run(args: &CompareArgs) -> anyhow::Result<Outcome> {
             return Err(UsageError(text).into());
         }
     };
-    output::print(render(&compared).as_bytes())?;
-    Ok(if compared.count(Verdict::Worse) > 0 { Outcome::Failed } else { Outcome::Done })
+    output::print(render(&comparison).as_bytes())?;
+    Ok(if comparison.count(Verdict::Worse) > 0 { CommandOutcome::Failed } else { CommandOutcome::Success })
 }
 
 /// Reports are written without the right to be run.
@@ -92,48 +93,49 @@ fn is_program(path: &Path) -> bool {
 
 impl CompareArgs {
     /// Refuses what is said of programs when there are none.
-    fn check_reports(&self) -> Result<(), UsageError> {
-        let said = [
+    fn reject_build_flags(&self) -> Result<(), UsageError> {
+        let flags = [
             ("--rounds", self.rounds.is_some()),
             ("--value-size", !self.value_size.is_empty()),
             ("--in-flight", self.in_flight.is_some()),
             ("--keys", self.keys.is_some()),
             ("--durability", self.durability.is_some()),
         ];
-        match said.iter().find(|(_, is_said)| *is_said) {
-            Some((argument, _)) => {
-                Err(UsageError::of(argument, &format!("it is for programs, and {} is none", self.before.display())))
-            }
+        match flags.iter().find(|(_, is_set)| *is_set) {
+            Some((argument, _)) => Err(UsageError::for_argument(
+                argument,
+                &format!("it is for programs, and {} is none", self.before.display()),
+            )),
             None => Ok(()),
         }
     }
 
     /// Has a cluster of each program, and asks them in turn.
-    async fn take_turns(&self) -> anyhow::Result<Vec<[Run; 2]>> {
+    async fn run_interleaved(&self) -> anyhow::Result<Vec<[RunReport; 2]>> {
         let sizes = if self.value_size.is_empty() { &[128, 1024][..] } else { &self.value_size };
-        let contests: Vec<Contest> = sizes.iter().map(|size| self.contest(*size)).collect();
-        for contest in &contests {
+        let configs: Vec<ComparisonConfig> = sizes.iter().map(|size| self.comparison_config(*size)).collect();
+        for config in &configs {
             // Fields of settings have the names of their arguments.
-            contest.check().map_err(|error| UsageError(format!("--{error}")))?;
+            config.check().map_err(|error| UsageError(format!("--{error}")))?;
         }
-        let options = |server: &Path| LocalOptions {
+        let options = |server: &Path| LocalClusterOptions {
             server: Some(server.to_owned()),
             durability: self.durability.clone().unwrap_or_else(|| "os".to_owned()),
-            ..LocalOptions::default()
+            ..LocalClusterOptions::default()
         };
         let (mut before, mut after) = (start(&options(&self.before)).await?, start(&options(&self.after)).await?);
         let clients = [connect(&before, REQUEST_TIMEOUT).await?, connect(&after, REQUEST_TIMEOUT).await?];
-        let servers = [before.watched(), after.watched()];
+        let servers = [before.monitored_processes(), after.monitored_processes()];
         let mut pairs = Vec::new();
-        for contest in &contests {
-            output::note(&format!("{} B: both are loaded", contest.value_bytes));
+        for config in &configs {
+            output::print_stderr(&format!("{} B: both are loaded", config.value_bytes));
             let clusters = [(&clients[0], &servers[0][..]), (&clients[1], &servers[1][..])];
-            let tell = |round| output::note(&format!("  {round} of {} rounds", contest.rounds));
-            let taken = take_turns(contest, clusters, tell).await;
+            let on_progress = |round| output::print_stderr(&format!("  {round} of {} rounds", config.rounds));
+            let result = run_interleaved(config, clusters, on_progress).await;
             // A server that has ended by itself is the reason of whatever else went wrong.
-            before.check()?;
-            after.check()?;
-            pairs.extend(taken?);
+            before.check_alive()?;
+            after.check_alive()?;
+            pairs.extend(result?);
         }
         for client in clients {
             client.close().await;
@@ -141,78 +143,84 @@ impl CompareArgs {
         Ok(pairs)
     }
 
-    fn contest(&self, value_bytes: usize) -> Contest {
+    fn comparison_config(&self, value_bytes: usize) -> ComparisonConfig {
         let (rounds, keys) = (self.rounds.unwrap_or(10), self.keys.unwrap_or(100_000));
         let in_flight = self.in_flight.unwrap_or(64).into();
-        Contest { value_bytes, in_flight, keys, rounds, duration: SLICE, seed: 1 }
+        ComparisonConfig { value_bytes, in_flight, keys, rounds, duration: SLICE_DURATION, seed: 1 }
     }
 }
 
-fn render(compared: &Comparison) -> String {
+fn render(comparison: &Comparison) -> String {
     let mut out = String::new();
-    for case in &compared.cases {
+    for case in &comparison.cases {
         out.push_str(&render_case(case));
         out.push('\n');
     }
     let mut line = |text: String| writeln!(out, "{text}").expect("a String takes all that is written to it");
-    for remark in &compared.remarks {
-        line(format!("note: {remark}"));
+    for warning in &comparison.warnings {
+        line(format!("note: {warning}"));
     }
-    let count = |verdict| compared.count(verdict);
+    let count = |verdict| comparison.count(verdict);
     let (better, worse, same) = (count(Verdict::Better), count(Verdict::Worse), count(Verdict::Same));
-    let unclear = compared.cases.iter().map(|case| case.lines.len()).sum::<usize>() - better - worse - same;
+    let unclear = comparison.cases.iter().map(|case| case.metrics.len()).sum::<usize>() - better - worse - same;
     line(format!("{better} better, {worse} worse, {same} without a difference, {unclear} without a verdict"));
     out
 }
 
-fn render_case(case: &Case) -> String {
-    let Case { name, repetitions: (first, second), lines, remarks } = case;
+fn render_case(case: &RunComparison) -> String {
+    let RunComparison { name, repetitions: (first, second), metrics: lines, warnings } = case;
     let runs = |count: &usize| if *count == 1 { "1 run".to_owned() } else { format!("{count} runs") };
-    let mut out = paint(Paint::Bold, &format!("{name} ({} and {})", runs(first), runs(second)));
+    let mut out = paint(TextStyle::Bold, &format!("{name} ({} and {})", runs(first), runs(second)));
     out.push('\n');
-    let head = ["", "", "before", "after", "change", ""].map(str::to_owned).to_vec();
-    let rows: Vec<Vec<String>> = std::iter::once(head).chain(lines.iter().map(row)).collect();
+    let header = ["", "", "before", "after", "change", ""].map(str::to_owned).to_vec();
+    let rows: Vec<Vec<String>> = std::iter::once(header).chain(lines.iter().map(row)).collect();
     for (line, text) in std::iter::once(None).chain(lines.iter().map(Some)).zip(grid(&rows)) {
-        let verdict = line.map_or_else(String::new, |line| format!("  {}", told(line)));
+        let verdict = line.map_or_else(String::new, |line| format!("  {}", format_verdict(line)));
         out.push_str(format!("{text}{verdict}").trim_end());
         out.push('\n');
     }
-    for remark in remarks {
-        writeln!(out, "  note: {remark}").expect("a String takes all that is written to it");
+    for warning in warnings {
+        writeln!(out, "  note: {warning}").expect("a String takes all that is written to it");
     }
     out
 }
 
-fn row(line: &Line) -> Vec<String> {
-    let Line { metric, a, b, change, .. } = line;
+fn row(line: &MetricComparison) -> Vec<String> {
+    let MetricComparison { metric, before: a, after: b, change, .. } = line;
     let change = match metric {
         Metric::Errors => format!("{:+.3} %", (b.mean - a.mean) * 100.0),
         _ if change.is_finite() => format!("{:+.1} %", change * 100.0),
         _ => "from zero".to_owned(),
     };
-    vec![metric.name().to_owned(), String::new(), side(*metric, a), side(*metric, b), change]
+    vec![
+        metric.name().to_owned(),
+        String::new(),
+        format_measurement(*metric, a),
+        format_measurement(*metric, b),
+        change,
+    ]
 }
 
 /// `21000 +- 90`: the mean and its standard error.
-fn side(metric: Metric, side: &Side) -> String {
-    match side.error {
-        Some(error) => format!("{} +- {}", metric.shown(side.mean), metric.shown(error)),
-        None => metric.shown(side.mean),
+fn format_measurement(metric: Metric, measurement: &Measurement) -> String {
+    match measurement.std_error {
+        Some(error) => format!("{} +- {}", metric.format(measurement.mean), metric.format(error)),
+        None => metric.format(measurement.mean),
     }
 }
 
-fn told(line: &Line) -> String {
-    let chance = line.chance.map_or_else(String::new, |chance| format!(" (by chance: {})", percent(chance)));
+fn format_verdict(line: &MetricComparison) -> String {
+    let p_value = line.p_value.map_or_else(String::new, |p_value| format!(" (by chance: {})", format_p_value(p_value)));
     match line.verdict {
-        Verdict::Better => paint(Paint::Good, &format!("better{chance}")),
-        Verdict::Worse => paint(Paint::Bad, &format!("worse{chance}")),
+        Verdict::Better => paint(TextStyle::Good, &format!("better{p_value}")),
+        Verdict::Worse => paint(TextStyle::Bad, &format!("worse{p_value}")),
         Verdict::Same => "no difference".to_owned(),
-        Verdict::Unclear(why) => format!("no verdict: {why}"),
+        Verdict::Inconclusive(reason) => format!("no verdict: {reason}"),
     }
 }
 
-fn percent(chance: f64) -> String {
-    if chance < 0.0001 { "below 0.01 %".to_owned() } else { format!("{:.2} %", chance * 100.0) }
+fn format_p_value(p_value: f64) -> String {
+    if p_value < 0.0001 { "below 0.01 %".to_owned() } else { format!("{:.2} %", p_value * 100.0) }
 }
 
 #[cfg(test)]
@@ -221,26 +229,51 @@ mod tests {
 
     #[test]
     fn verdicts_stand_beside_means_and_errors() {
-        let side = |mean: f64, error| Side { mean, error };
-        let line = |metric, a, b, chance, verdict| Line { metric, a, b, change: 0.05, chance, verdict };
-        let case = Case {
+        let measurement = |mean: f64, error| Measurement { mean, std_error: error };
+        let line = |metric, a, b, p_value, verdict| MetricComparison {
+            metric,
+            before: a,
+            after: b,
+            change: 0.05,
+            p_value,
+            verdict,
+        };
+        let case = RunComparison {
             name: "put 128 B, 64 in flight".to_owned(),
             repetitions: (3, 1),
-            lines: vec![
+            metrics: vec![
                 line(
                     Metric::Rate,
-                    side(20_000.0, Some(120.0)),
-                    side(21_000.0, Some(90.0)),
+                    measurement(20_000.0, Some(120.0)),
+                    measurement(21_000.0, Some(90.0)),
                     Some(0.002),
                     Verdict::Better,
                 ),
-                line(Metric::P99, side(4000.0, Some(100.0)), side(4200.0, Some(90.0)), Some(0.00001), Verdict::Worse),
-                line(Metric::ServerCpu, side(40.0, None), side(42.0, None), None, Verdict::Unclear("repeat the runs")),
-                line(Metric::Errors, side(0.0, Some(0.0)), side(0.002, Some(0.0)), Some(1.0), Verdict::Same),
+                line(
+                    Metric::P99,
+                    measurement(4000.0, Some(100.0)),
+                    measurement(4200.0, Some(90.0)),
+                    Some(0.00001),
+                    Verdict::Worse,
+                ),
+                line(
+                    Metric::ServerCpu,
+                    measurement(40.0, None),
+                    measurement(42.0, None),
+                    None,
+                    Verdict::Inconclusive("repeat the runs"),
+                ),
+                line(
+                    Metric::Errors,
+                    measurement(0.0, Some(0.0)),
+                    measurement(0.002, Some(0.0)),
+                    Some(1.0),
+                    Verdict::Same,
+                ),
             ],
-            remarks: vec!["the settings differ".to_owned()],
+            warnings: vec!["the settings differ".to_owned()],
         };
-        let text = render(&Comparison { cases: vec![case], remarks: vec!["the machines differ".to_owned()] });
+        let text = render(&Comparison { cases: vec![case], warnings: vec!["the machines differ".to_owned()] });
         let expected = "\
 put 128 B, 64 in flight (3 runs and 1 run)
                             before         after    change

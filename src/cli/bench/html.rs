@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_bench::report::Report;
 
-use super::super::exit_code::Outcome;
+use super::super::exit_code::CommandOutcome;
 use super::super::output;
 use super::report_output;
 
 /// Draw a report as a page: HTML in one file, with nothing to fetch.
 #[derive(Debug, Args)]
-pub(super) struct PageArgs {
+pub(super) struct HtmlArgs {
     /// A report, as --out of the other commands writes it.
     #[arg(value_name = "REPORT")]
     report: PathBuf,
@@ -24,10 +24,10 @@ pub(super) struct PageArgs {
 ///
 /// # Errors
 /// A file that is no report, or one that cannot be written.
-pub(super) fn run(args: &PageArgs) -> anyhow::Result<Outcome> {
+pub(super) fn run(args: &HtmlArgs) -> anyhow::Result<CommandOutcome> {
     let report = Report::read(&args.report)?;
     let out = args.out.clone().unwrap_or_else(|| args.report.with_extension("html"));
     report_output::write(&report, None, Some(&out))?;
-    output::note(&format!("wrote {}", out.display()));
-    Ok(Outcome::Done)
+    output::print_stderr(&format!("wrote {}", out.display()));
+    Ok(CommandOutcome::Success)
 }

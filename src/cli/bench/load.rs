@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_bench::keys::ZIPF_EXPONENT;
-use quorate_bench::settings::{Keys, Mix, Pace, Settings, ValueSize};
-use quorate_bench::ycsb::Workload;
+use quorate_bench::settings::{KeyDistribution, OpMix, Pacing, RunSettings, ValueSize};
+use quorate_bench::ycsb::YcsbWorkload;
 use quorate_client::REQUEST_TIMEOUT;
 
 use super::super::exit_code::UsageError;
-use super::super::request::timeout;
+use super::super::request::parse_timeout;
 
 /// Requests in flight of a closed loop, unless it is said.
 const IN_FLIGHT_CLOSED: usize = 64;
@@ -23,15 +23,15 @@ pub(super) struct LoadArgs {
     /// Shares of the operations get, put, delete, scan, range, rmw (read, modify, write) and insert, in any unit, such
     /// as get=95,put=5. A range reads 1 to 100 neighbours of one key, a scan lists as many addresses of the table.
     #[arg(long, value_name = "SHARES", default_value = "get=50,put=50", conflicts_with = "workload")]
-    mix: Mix,
+    mix: OpMix,
     /// One of YCSB's workloads, with its operations and its choice of keys: a (half updates), b (5 % updates), c
     /// (reads), d (reads of the latest), e (short ranges, 100 items a key), f (read, modify, write).
-    #[arg(long, value_name = "A..F", value_parser = workload)]
-    workload: Option<Workload>,
+    #[arg(long, value_name = "A..F", value_parser = parse_workload)]
+    workload: Option<YcsbWorkload>,
     /// Which keys: uniform, zipfian or zipfian:EXPONENT, latest, or hotspot:KEYS:OPERATIONS (shares from 0 to 1)
     /// [default: uniform, or the workload's].
-    #[arg(long, value_name = "LAW", value_parser = distribution)]
-    distribution: Option<Keys>,
+    #[arg(long, value_name = "LAW", value_parser = parse_distribution)]
+    distribution: Option<KeyDistribution>,
     /// How many different items, each with a key of its own unless --items-per-key says otherwise.
     #[arg(long, value_name = "N", default_value_t = 20_000)]
     keys: u64,
@@ -39,7 +39,7 @@ pub(super) struct LoadArgs {
     #[arg(long, value_name = "N")]
     items_per_key: Option<u16>,
     /// Bytes of a value: a size, or a range such as 100-2000.
-    #[arg(long, value_name = "BYTES|MIN-MAX", default_value = "1024", value_parser = value_size)]
+    #[arg(long, value_name = "BYTES|MIN-MAX", default_value = "1024", value_parser = parse_value_size)]
     value_size: ValueSize,
     /// Requests under way: of a closed loop always so many, with --rate at most [default: 64, with --rate
     /// 1024, and at most half of --keys].
@@ -53,10 +53,10 @@ pub(super) struct LoadArgs {
     #[arg(long, requires = "rate")]
     pub(super) poisson: bool,
     /// Measured time, whole seconds.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = time)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     duration: Duration,
     /// Time before that, in which the same is done and nothing counted.
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = time)]
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     warmup: Duration,
     /// Put beside what is there: each put leaves a sibling beside the others.
     #[arg(long)]
@@ -69,7 +69,7 @@ pub(super) struct LoadArgs {
     #[arg(long)]
     verify: bool,
     /// Time for one request with its retries, such as 500ms or 2s; at most 60s. Default: the profile's.
-    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     pub(super) timeout: Option<Duration>,
     /// What the random choices come from: the same seed asks for the same.
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -89,24 +89,24 @@ impl LoadArgs {
     }
 
     /// The settings, checked. The profile's timeout is not known yet.
-    pub(super) fn check(&self) -> anyhow::Result<Settings> {
+    pub(super) fn to_settings(&self) -> anyhow::Result<RunSettings> {
         let pace = match (self.rate, self.poisson) {
-            (None, _) => Pace::Closed,
-            (Some(rate), false) => Pace::Constant(rate),
-            (Some(rate), true) => Pace::Poisson(rate),
+            (None, _) => Pacing::Closed,
+            (Some(rate), false) => Pacing::Constant(rate),
+            (Some(rate), true) => Pacing::Poisson(rate),
         };
         let in_flight = match pace {
-            Pace::Closed => IN_FLIGHT_CLOSED,
-            Pace::Constant(_) | Pace::Poisson(_) => IN_FLIGHT_OPEN,
+            Pacing::Closed => IN_FLIGHT_CLOSED,
+            Pacing::Constant(_) | Pacing::Poisson(_) => IN_FLIGHT_OPEN,
         };
         // Each write in flight is of another key.
         let half = usize::try_from(self.keys / 2).unwrap_or(usize::MAX);
         let in_flight = in_flight.min(half).max(usize::from(self.processes).max(1));
-        let settings = Settings {
-            mix: self.workload.map_or(self.mix, Workload::mix),
-            keys: self.distribution.or(self.workload.map(Workload::keys)).unwrap_or(Keys::Uniform),
+        let settings = RunSettings {
+            mix: self.workload.map_or(self.mix, YcsbWorkload::mix),
+            keys: self.distribution.or(self.workload.map(YcsbWorkload::keys)).unwrap_or(KeyDistribution::Uniform),
             key_count: self.keys,
-            items_per_key: self.items_per_key.or(self.workload.map(Workload::items_per_key)).unwrap_or(1),
+            items_per_key: self.items_per_key.or(self.workload.map(YcsbWorkload::items_per_key)).unwrap_or(1),
             value: self.value_size,
             pace,
             in_flight: self.in_flight.unwrap_or(in_flight),
@@ -127,28 +127,30 @@ impl LoadArgs {
 }
 
 /// For clap: one of YCSB's workloads.
-fn workload(text: &str) -> Result<Workload, String> {
-    let found = Workload::ALL.into_iter().find(|workload| workload.name().eq_ignore_ascii_case(text));
+fn parse_workload(text: &str) -> Result<YcsbWorkload, String> {
+    let found = YcsbWorkload::ALL.into_iter().find(|workload| workload.name().eq_ignore_ascii_case(text));
     found.ok_or_else(|| "there is a, b, c, d, e and f".to_owned())
 }
 
 /// For clap: a choice of keys.
-fn distribution(text: &str) -> Result<Keys, String> {
+fn parse_distribution(text: &str) -> Result<KeyDistribution, String> {
     let share = |text: &str| text.parse::<f64>().map_err(|_| format!("{text:?} is no number"));
     let parts: Vec<&str> = text.split(':').collect();
     match parts.as_slice() {
-        ["uniform"] => Ok(Keys::Uniform),
-        ["latest"] => Ok(Keys::Latest),
-        ["zipfian"] => Ok(Keys::Zipfian(ZIPF_EXPONENT)),
-        ["zipfian", exponent] => Ok(Keys::Zipfian(share(exponent)?)),
-        ["hotspot"] => Ok(Keys::Hotspot { keys: 0.2, operations: 0.8 }),
-        ["hotspot", keys, operations] => Ok(Keys::Hotspot { keys: share(keys)?, operations: share(operations)? }),
+        ["uniform"] => Ok(KeyDistribution::Uniform),
+        ["latest"] => Ok(KeyDistribution::Latest),
+        ["zipfian"] => Ok(KeyDistribution::Zipfian(ZIPF_EXPONENT)),
+        ["zipfian", exponent] => Ok(KeyDistribution::Zipfian(share(exponent)?)),
+        ["hotspot"] => Ok(KeyDistribution::Hotspot { keys: 0.2, operations: 0.8 }),
+        ["hotspot", keys, operations] => {
+            Ok(KeyDistribution::Hotspot { keys: share(keys)?, operations: share(operations)? })
+        }
         _ => Err("there is uniform, zipfian, zipfian:0.99, latest, and hotspot:0.2:0.8".to_owned()),
     }
 }
 
 /// For clap: a size, or a range of sizes.
-fn value_size(text: &str) -> Result<ValueSize, String> {
+fn parse_value_size(text: &str) -> Result<ValueSize, String> {
     let bytes = |text: &str| {
         let number = text.trim().parse::<usize>();
         number.map_err(|_| {
@@ -162,6 +164,6 @@ fn value_size(text: &str) -> Result<ValueSize, String> {
 }
 
 /// For clap: a time.
-pub(super) fn time(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text).map_err(|error| format!("{error}; write a time such as 10s or 5m"))
 }

@@ -17,8 +17,8 @@ mod worker;
 
 use clap::{Args, Subcommand};
 
-use super::connection::Contact;
-use super::exit_code::Outcome;
+use super::connection::Connector;
+use super::exit_code::CommandOutcome;
 
 /// Measure a cluster under load.
 ///
@@ -27,36 +27,36 @@ use super::exit_code::Outcome;
 #[derive(Debug, Args)]
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
-    what: BenchWhat,
+    command: BenchCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum BenchWhat {
+enum BenchCommand {
     Run(Box<run::RunArgs>),
     Search(Box<search::SearchArgs>),
     Timeline(Box<timeline::TimelineArgs>),
     Suite(suite::SuiteArgs),
-    Floor(baseline::FloorArgs),
+    Floor(baseline::BaselineArgs),
     Versus(versus::VersusArgs),
     Compare(compare::CompareArgs),
-    Page(html::PageArgs),
-    Assist(worker::AssistArgs),
+    Page(html::HtmlArgs),
+    Assist(worker::WorkerArgs),
 }
 
 /// Runs the subcommand.
 ///
 /// # Errors
 /// No usable profile, a cluster that does not answer, settings that no run can be made of.
-pub(crate) fn run(args: &BenchArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    match &args.what {
-        BenchWhat::Run(args) => run::run(args, contact),
-        BenchWhat::Search(args) => search::run(args, contact),
-        BenchWhat::Timeline(args) => timeline::run(args),
-        BenchWhat::Suite(args) => suite::run(args),
-        BenchWhat::Floor(args) => baseline::run(args),
-        BenchWhat::Versus(args) => versus::run(args),
-        BenchWhat::Compare(args) => compare::run(args),
-        BenchWhat::Page(args) => html::run(args),
-        BenchWhat::Assist(args) => worker::run(args, contact),
+pub(crate) fn run(args: &BenchArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
+    match &args.command {
+        BenchCommand::Run(args) => run::run(args, contact),
+        BenchCommand::Search(args) => search::run(args, contact),
+        BenchCommand::Timeline(args) => timeline::run(args),
+        BenchCommand::Suite(args) => suite::run(args),
+        BenchCommand::Floor(args) => baseline::run(args),
+        BenchCommand::Versus(args) => versus::run(args),
+        BenchCommand::Compare(args) => compare::run(args),
+        BenchCommand::Page(args) => html::run(args),
+        BenchCommand::Assist(args) => worker::run(args, contact),
     }
 }

@@ -3,72 +3,72 @@
 use std::io::{self, IsTerminal as _};
 use std::time::Instant;
 
-use quorate_bench::observer::{Phase, Progress, Watch};
-use quorate_bench::report::Second;
+use quorate_bench::observer::{RunObserver, RunPhase, RunProgress};
+use quorate_bench::report::SecondStats;
 
 use super::super::output;
-use super::super::progress_bar::Meter;
+use super::super::progress_bar::ProgressReporter;
 
 /// Shows the phases of a run one after the other.
 #[derive(Default)]
-pub(super) struct Show {
-    shown: Option<(Phase, Meter)>,
+pub(super) struct ProgressDisplay {
+    current: Option<(RunPhase, ProgressReporter)>,
 }
 
-impl Show {
+impl ProgressDisplay {
     /// Takes the bar away.
     pub(super) fn finish(&mut self) {
-        if let Some((_, meter)) = self.shown.take() {
-            meter.finish();
+        if let Some((_, bar)) = self.current.take() {
+            bar.finish();
         }
     }
 }
 
-impl Watch for Show {
-    fn began(&mut self, _at: Instant) {
-        note("the measured time begins");
+impl RunObserver for ProgressDisplay {
+    fn on_start(&mut self, _at: Instant) {
+        log_unless_terminal("the measured time begins");
     }
 
-    fn progress(&mut self, progress: &Progress) {
-        let Progress { phase, done, total, second } = progress;
-        if self.shown.as_ref().is_none_or(|(shown, _)| shown != phase) {
+    fn on_progress(&mut self, progress: &RunProgress) {
+        let RunProgress { phase, done, total, second } = progress;
+        if self.current.as_ref().is_none_or(|(current, _)| current != phase) {
             self.finish();
-            let verb = verb(*phase);
-            let meter = match phase {
-                Phase::Warmup | Phase::Measuring => Meter::of_seconds(verb, *total),
-                Phase::Loading | Phase::Reading | Phase::Checking => {
-                    note(&format!("{verb} {total} keys"));
-                    Meter::new(verb, "keys", *total, 0)
+            let label = phase_label(*phase);
+            let bar = match phase {
+                RunPhase::Warmup | RunPhase::Measuring => ProgressReporter::for_seconds(label, *total),
+                RunPhase::Loading | RunPhase::Reading | RunPhase::Checking => {
+                    log_unless_terminal(&format!("{label} {total} keys"));
+                    ProgressReporter::new(label, "keys", *total, 0)
                 }
             };
-            self.shown = Some((*phase, meter));
+            self.current = Some((*phase, bar));
         }
-        if let Some((_, meter)) = &mut self.shown {
-            meter.show(*done, || second.as_ref().map(live).unwrap_or_default());
+        if let Some((_, bar)) = &mut self.current {
+            bar.update(*done, || second.as_ref().map(format_second).unwrap_or_default());
         }
     }
 }
 
 /// Where there is no bar, the beginning of a phase is told in words.
-fn note(text: &str) {
+fn log_unless_terminal(text: &str) {
     if !io::stderr().is_terminal() {
-        output::note(text);
+        output::print_stderr(text);
     }
 }
 
-const fn verb(phase: Phase) -> &'static str {
+const fn phase_label(phase: RunPhase) -> &'static str {
     match phase {
-        Phase::Loading => "loading",
-        Phase::Reading => "reading",
-        Phase::Warmup => "warming up",
-        Phase::Measuring => "measuring",
-        Phase::Checking => "checking",
+        RunPhase::Loading => "loading",
+        RunPhase::Reading => "reading",
+        RunPhase::Warmup => "warming up",
+        RunPhase::Measuring => "measuring",
+        RunPhase::Checking => "checking",
     }
 }
 
 /// `41234/s, p50 0.71 ms, p99 3.1 ms, 2 errors`
-fn live(second: &Second) -> String {
-    let Second { operations, errors, p50_us, p99_us, .. } = second;
+fn format_second(second: &SecondStats) -> String {
+    let SecondStats { operations, errors, p50_us, p99_us, .. } = second;
     let ms = |us: &u64| *us as f64 / 1000.0;
     let errors = match errors {
         0 => String::new(),

@@ -8,7 +8,7 @@ use clap::Args;
 use quorate_bench::report::Report;
 use quorate_bench::{html, report_file};
 
-use super::super::exit_code::Outcome;
+use super::super::exit_code::CommandOutcome;
 use super::super::output;
 
 /// Where a report goes.
@@ -27,7 +27,7 @@ pub(super) struct OutputArgs {
 
 impl OutputArgs {
     /// Before an hour of measuring, not after it.
-    pub(super) fn try_to_write(&self) -> anyhow::Result<()> {
+    pub(super) fn check_writable(&self) -> anyhow::Result<()> {
         self.out.iter().chain(&self.html).try_for_each(|path| {
             let opened = File::options().create(true).append(true).open(path);
             opened.map(drop).with_context(|| format!("cannot write {}", path.display()))
@@ -35,7 +35,11 @@ impl OutputArgs {
     }
 
     /// Prints a report, as JSON or with `table`, and writes it to its files.
-    pub(super) fn publish(&self, report: &Report, table: impl FnOnce(&Report) -> String) -> anyhow::Result<Outcome> {
+    pub(super) fn publish(
+        &self,
+        report: &Report,
+        table: impl FnOnce(&Report) -> String,
+    ) -> anyhow::Result<CommandOutcome> {
         write(report, self.out.as_deref(), self.html.as_deref())?;
         match self.json {
             true => output::print_json(&serde_json::to_value(report)?)?,
@@ -57,7 +61,7 @@ pub(super) fn write(report: &Report, json: Option<&Path>, html: Option<&Path>) -
 }
 
 /// A report with a run that says nothing is a failure.
-pub(super) fn outcome(report: &Report) -> Outcome {
+pub(super) fn outcome(report: &Report) -> CommandOutcome {
     let is_valid = report.runs.iter().all(|run| run.invalid.is_empty());
-    if is_valid { Outcome::Done } else { Outcome::Failed }
+    if is_valid { CommandOutcome::Success } else { CommandOutcome::Failed }
 }

@@ -1,16 +1,16 @@
 //! `quorate bench run`: one load, once or several times.
 
 use clap::Args;
-use quorate_bench::report::{Cluster, Report, Run};
+use quorate_bench::report::{ClusterInfo, Report, RunReport};
 use quorate_bench::run::Preparation;
-use quorate_bench::settings::Settings;
+use quorate_bench::settings::RunSettings;
 
-use super::super::connection::Contact;
-use super::super::exit_code::Outcome;
+use super::super::connection::Connector;
+use super::super::exit_code::CommandOutcome;
 use super::load::LoadArgs;
-use super::progress::Show;
+use super::progress::ProgressDisplay;
 use super::report_output::OutputArgs;
-use super::target::{LocalArgs, Target, on_local, on_running};
+use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster, with_running_cluster};
 use super::{baseline, table};
 
 /// Load a cluster, and measure rate, latencies and cost.
@@ -30,7 +30,7 @@ pub(super) struct RunArgs {
     #[arg(long)]
     local: bool,
     #[command(flatten)]
-    cluster: LocalArgs,
+    cluster: LocalClusterArgs,
     /// Do not write the keys first: they are there from an earlier run, and are read instead.
     #[arg(long, visible_alias = "skip-load", conflicts_with = "local")]
     keep: bool,
@@ -50,37 +50,44 @@ pub(super) struct RunArgs {
 /// # Errors
 /// Settings that no run can be made of (nothing is contacted then), a cluster that does not answer, or a file that
 /// cannot be written.
-pub(super) fn run(args: &RunArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let mut settings = args.load.check()?;
+pub(super) fn run(args: &RunArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
+    let mut settings = args.load.to_settings()?;
     if !args.local {
-        args.cluster.check_absent()?;
+        args.cluster.reject_if_set()?;
     }
-    args.output.try_to_write()?;
+    args.output.check_writable()?;
     let (cluster, runs) = if args.local {
-        on_local(&args.cluster.options(), settings.timeout, async |target| args.runs(target, &settings).await)?
+        with_local_cluster(&args.cluster.options(), settings.timeout, async |target| {
+            args.run_repetitions(target, &settings).await
+        })?
     } else {
         settings.timeout = contact.options(args.load.timeout)?.timeouts.request;
-        on_running(contact, args.load.timeout, async |target| args.runs(target, &settings).await)?
+        with_running_cluster(contact, args.load.timeout, async |target| args.run_repetitions(target, &settings).await)?
     };
     let mut report = Report::new(cluster, runs, crate::COMMIT);
     if args.floor.unwrap_or(args.local) {
-        report.floor = baseline::beside(&report, args.cluster.dir.as_deref(), baseline::TIME)?;
+        report.baseline =
+            baseline::measure_for_report(&report, args.cluster.dir.as_deref(), baseline::DEFAULT_STEP_TIME)?;
     }
     args.output.publish(&report, table::render)
 }
 
 impl RunArgs {
     /// The repetitions. Each draws other numbers.
-    async fn runs(&self, target: &Target<'_>, settings: &Settings) -> anyhow::Result<(Cluster, Vec<Run>)> {
+    async fn run_repetitions(
+        &self,
+        target: &BenchTarget<'_>,
+        settings: &RunSettings,
+    ) -> anyhow::Result<(ClusterInfo, Vec<RunReport>)> {
         let mut runs = Vec::new();
-        for number in 0..self.repeat {
-            let settings = Settings { seed: settings.seed.wrapping_add(number), ..settings.clone() };
+        for repetition in 0..self.repeat {
+            let settings = RunSettings { seed: settings.seed.wrapping_add(repetition), ..settings.clone() };
             // Blind writes leave siblings, which a run after them would measure; loading merges them.
-            let is_there = self.keep || (number > 0 && !settings.blind);
-            let preparation = if is_there { Preparation::Keep } else { Preparation::Load };
-            let mut show = Show::default();
-            let run = target.run(&settings, preparation, &mut show).await;
-            show.finish();
+            let is_loaded = self.keep || (repetition > 0 && !settings.blind);
+            let preparation = if is_loaded { Preparation::Keep } else { Preparation::Load };
+            let mut display = ProgressDisplay::default();
+            let run = target.run(&settings, preparation, &mut display).await;
+            display.finish();
             runs.push(run?);
         }
         Ok((target.cluster.clone(), runs))

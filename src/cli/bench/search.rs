@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_bench::max_rate::{Outcome as Step, Search, SearchPlan, Terms};
-use quorate_bench::report::{Cluster, Report, Run};
+use quorate_bench::max_rate::{RateSearch, SearchPlan, Slo, SloOutcome as Step};
+use quorate_bench::report::{ClusterInfo, Report, RunReport};
 use quorate_bench::run::Preparation;
-use quorate_bench::settings::{Pace, Settings};
+use quorate_bench::settings::{Pacing, RunSettings};
 
-use super::super::connection::Contact;
-use super::super::exit_code::{Outcome, UsageError};
+use super::super::connection::Connector;
+use super::super::exit_code::{CommandOutcome, UsageError};
 use super::super::output;
-use super::load::{LoadArgs, time};
-use super::progress::Show;
+use super::load::{LoadArgs, parse_duration};
+use super::progress::ProgressDisplay;
 use super::report_output::OutputArgs;
 use super::table;
-use super::target::{LocalArgs, Target, on_local, on_running};
+use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster, with_running_cluster};
 
 /// Find the highest rate at which a cluster answers 99 of 100 requests within a time.
 ///
@@ -34,7 +34,7 @@ use super::target::{LocalArgs, Target, on_local, on_running};
 )]
 pub(super) struct SearchArgs {
     /// The most that the 99th percentile may be.
-    #[arg(long, value_name = "TIME", default_value = "5ms", value_parser = time)]
+    #[arg(long, value_name = "TIME", default_value = "5ms", value_parser = parse_duration)]
     p99: Duration,
     /// The first rate, per second.
     #[arg(long, value_name = "PER_SECOND", default_value_t = 1000.0)]
@@ -48,7 +48,7 @@ pub(super) struct SearchArgs {
     #[command(flatten)]
     load: LoadArgs,
     #[command(flatten)]
-    cluster: LocalArgs,
+    cluster: LocalClusterArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -58,14 +58,16 @@ pub(super) struct SearchArgs {
 /// # Errors
 /// Settings that no run can be made of (nothing is contacted then), a cluster that does not answer, or a file that
 /// cannot be written.
-pub(super) fn run(args: &SearchArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let mut settings = args.check()?;
-    args.output.try_to_write()?;
+pub(super) fn run(args: &SearchArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
+    let mut settings = args.to_settings()?;
+    args.output.check_writable()?;
     let (cluster, runs, best) = if args.local {
-        on_local(&args.cluster.options(), settings.timeout, async |target| args.search(target, &settings).await)?
+        with_local_cluster(&args.cluster.options(), settings.timeout, async |target| {
+            args.search(target, &settings).await
+        })?
     } else {
         settings.timeout = contact.options(args.load.timeout)?.timeouts.request;
-        on_running(contact, args.load.timeout, async |target| args.search(target, &settings).await)?
+        with_running_cluster(contact, args.load.timeout, async |target| args.search(target, &settings).await)?
     };
     let report = Report::new(cluster, runs, crate::COMMIT);
     let bound = humantime::format_duration(args.p99);
@@ -74,57 +76,61 @@ pub(super) fn run(args: &SearchArgs, contact: &Contact) -> anyhow::Result<Outcom
             Some(rate) => format!("\n  {rate:.0} operations/s with a p99 of at most {bound}\n\n"),
             None => format!("\n  no rate with a p99 of at most {bound}\n\n"),
         };
-        format!("{}{found}{}", table::steps(report), table::place(report))
+        format!("{}{found}{}", table::render_run_table(report), table::render_environment(report))
     })?;
     // A step that says nothing is no failure of the search.
-    Ok(if best.is_some() { Outcome::Done } else { Outcome::Failed })
+    Ok(if best.is_some() { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
 impl SearchArgs {
-    fn check(&self) -> anyhow::Result<Settings> {
+    fn to_settings(&self) -> anyhow::Result<RunSettings> {
         if !self.local {
-            self.cluster.check_absent()?;
+            self.cluster.reject_if_set()?;
         }
         if self.load.is_paced() {
-            return Err(UsageError::of("--rate", &"it is what is searched; say where to begin with --begin").into());
+            return Err(
+                UsageError::for_argument("--rate", &"it is what is searched; say where to begin with --begin").into()
+            );
         }
         if self.p99.is_zero() {
-            return Err(UsageError::of("--p99", &"no answer takes no time; use such as 5ms").into());
+            return Err(UsageError::for_argument("--p99", &"no answer takes no time; use such as 5ms").into());
         }
         if !(0.001..=1.0).contains(&self.precision) {
-            return Err(UsageError::of("--precision", &"use 0.001 to 1, such as 0.05").into());
+            return Err(UsageError::for_argument("--precision", &"use 0.001 to 1, such as 0.05").into());
         }
-        let mut begin = self.load.clone();
-        (begin.rate, begin.poisson) = (Some(self.begin), true);
-        begin.check().map_err(|error| anyhow::Error::from(UsageError(error.to_string().replace("--rate", "--begin"))))
+        let mut initial = self.load.clone();
+        (initial.rate, initial.poisson) = (Some(self.begin), true);
+        initial
+            .to_settings()
+            .map_err(|error| anyhow::Error::from(UsageError(error.to_string().replace("--rate", "--begin"))))
     }
 
     async fn search(
         &self,
-        target: &Target<'_>,
-        settings: &Settings,
-    ) -> anyhow::Result<(Cluster, Vec<Run>, Option<f64>)> {
-        let terms = Terms::new(self.p99);
-        let mut search = Search::new(SearchPlan { begin: self.begin, precision: self.precision });
-        let mut runs: Vec<Run> = Vec::new();
+        target: &BenchTarget<'_>,
+        settings: &RunSettings,
+    ) -> anyhow::Result<(ClusterInfo, Vec<RunReport>, Option<f64>)> {
+        let slo = Slo::new(self.p99);
+        let mut search = RateSearch::new(SearchPlan { initial_rate: self.begin, precision: self.precision });
+        let mut runs: Vec<RunReport> = Vec::new();
         while let Some(rate) = search.next() {
-            let settings = Settings {
-                pace: Pace::Poisson(rate.round().max(1.0)),
+            let settings = RunSettings {
+                pace: Pacing::Poisson(rate.round().max(1.0)),
                 seed: settings.seed.wrapping_add(runs.len() as u64),
                 ..settings.clone()
             };
             let preparation = if runs.is_empty() { Preparation::Load } else { Preparation::Keep };
-            let mut show = Show::default();
-            let run = target.run(&settings, preparation, &mut show).await;
-            show.finish();
+            let mut display = ProgressDisplay::default();
+            let run = target.run(&settings, preparation, &mut display).await;
+            display.finish();
             let run = run?;
-            let judged = terms.judge(&run);
-            search.record(rate, &judged);
-            let word = match &judged {
+            let outcome = slo.evaluate(&run);
+            search.record(rate, &outcome);
+            let status = match &outcome {
                 Step::Met => "met".to_owned(),
-                Step::Failed(why) => format!("not met: {why}"),
+                Step::Failed(reason) => format!("not met: {reason}"),
             };
-            output::note(&format!("{rate:.0}/s: {word}"));
+            output::print_stderr(&format!("{rate:.0}/s: {status}"));
             runs.push(run);
         }
         Ok((target.cluster.clone(), runs, search.best()))

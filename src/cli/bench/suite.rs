@@ -3,16 +3,16 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use quorate_bench::cluster::LocalOptions;
-use quorate_bench::report::{Cluster, Report, Run};
+use quorate_bench::cluster::LocalClusterOptions;
+use quorate_bench::report::{ClusterInfo, Report, RunReport};
 use quorate_bench::run::{Preparation, prepare, run as load};
-use quorate_bench::settings::Settings;
+use quorate_bench::settings::RunSettings;
 use quorate_bench::suite::Suite;
 
-use super::super::exit_code::Outcome;
+use super::super::exit_code::CommandOutcome;
 use super::super::output;
-use super::progress::Show;
-use super::target::{LocalArgs, Target, on_local};
+use super::progress::ProgressDisplay;
+use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster};
 use super::{baseline, report_output, table};
 
 /// Measure puts and gets on a local cluster, always the same ones: three minutes, a table, a report and a page.
@@ -44,95 +44,98 @@ pub(super) struct SuiteArgs {
 ///
 /// # Errors
 /// No local cluster can be made, or a file cannot be written.
-pub(super) fn run(args: &SuiteArgs) -> anyhow::Result<Outcome> {
+pub(super) fn run(args: &SuiteArgs) -> anyhow::Result<CommandOutcome> {
     let suite = if args.quick { Suite::quick() } else { Suite::full() };
-    let mut teller = Teller { done: 0, total: suite.count() * usize::try_from(args.repeat).unwrap_or(1) };
-    let (mut cluster, mut runs) = (None::<Cluster>, Vec::new());
-    for number in 0..args.repeat {
+    let mut counter = RunCounter { done: 0, total: suite.count() * usize::try_from(args.repeat).unwrap_or(1) };
+    let (mut cluster, mut runs) = (None::<ClusterInfo>, Vec::new());
+    for repetition in 0..args.repeat {
         for durability in ["os", "sync"] {
-            let (asked, made) = args.on_one_cluster(&suite, durability, number, &mut teller)?;
-            let known = cluster.get_or_insert_with(|| asked.clone());
-            known.durability.extend(asked.durability);
-            runs.extend(made);
+            let (info, new_runs) = args.run_on_cluster(&suite, durability, repetition, &mut counter)?;
+            let merged = cluster.get_or_insert_with(|| info.clone());
+            merged.durability.extend(info.durability);
+            runs.extend(new_runs);
         }
     }
-    let Some(mut cluster) = cluster else { return Ok(Outcome::Failed) };
+    let Some(mut cluster) = cluster else { return Ok(CommandOutcome::Failed) };
     cluster.durability.sort();
     cluster.durability.dedup();
     let mut report = Report::new(cluster, runs, crate::COMMIT);
-    report.floor = baseline::beside(&report, args.dir.as_deref(), suite.floor_time)?;
+    report.baseline = baseline::measure_for_report(&report, args.dir.as_deref(), suite.baseline_time)?;
     let (json, html) = (args.out_dir.join("report.json"), args.out_dir.join("report.html"));
     report_output::write(&report, Some(&json), Some(&html))?;
     output::print(table::render_suite(&report).as_bytes())?;
-    output::note(&format!("wrote {} and {}", json.display(), html.display()));
+    output::print_stderr(&format!("wrote {} and {}", json.display(), html.display()));
     Ok(report_output::outcome(&report))
 }
 
 impl SuiteArgs {
     /// The part of the suite that is made on a cluster of this durability.
-    fn on_one_cluster(
+    fn run_on_cluster(
         &self,
         suite: &Suite,
         durability: &str,
-        number: u64,
-        teller: &mut Teller,
-    ) -> anyhow::Result<(Cluster, Vec<Run>)> {
-        let local =
-            LocalArgs { durability: Some(durability.to_owned()), server: self.server.clone(), dir: self.dir.clone() };
-        let options: LocalOptions = local.options();
+        repetition: u64,
+        counter: &mut RunCounter,
+    ) -> anyhow::Result<(ClusterInfo, Vec<RunReport>)> {
+        let local = LocalClusterArgs {
+            durability: Some(durability.to_owned()),
+            server: self.server.clone(),
+            dir: self.dir.clone(),
+        };
+        let options: LocalClusterOptions = local.options();
         let last = suite.sizes.last().copied().unwrap_or_default();
-        on_local(&options, quorate_client::REQUEST_TIMEOUT, async |target| {
+        with_local_cluster(&options, quorate_client::REQUEST_TIMEOUT, async |target| {
             let mut runs = Vec::new();
             if durability == "sync" {
-                runs.extend(series(target, vec![suite.synced(last)], number, teller).await?);
+                runs.extend(run_series(target, vec![suite.sync_run(last)], repetition, counter).await?);
                 return Ok((target.cluster.clone(), runs));
             }
             for size in &suite.sizes {
-                let closed = suite.closed(*size).into_iter().map(|settings| (settings.name(), settings));
-                runs.extend(series(target, closed.collect(), number, teller).await?);
+                let closed = suite.closed_loop_runs(*size).into_iter().map(|settings| (settings.name(), settings));
+                runs.extend(run_series(target, closed.collect(), repetition, counter).await?);
             }
-            let open = suite.open(last, &runs);
-            runs.extend(series(target, open, number, teller).await?);
+            let open = suite.open_loop_runs(last, &runs);
+            runs.extend(run_series(target, open, repetition, counter).await?);
             Ok((target.cluster.clone(), runs))
         })
     }
 }
 
 /// Runs of one table, whose keys are loaded before the first.
-async fn series(
-    target: &Target<'_>,
-    cases: Vec<(String, Settings)>,
-    number: u64,
-    teller: &mut Teller,
-) -> anyhow::Result<Vec<Run>> {
+async fn run_series(
+    target: &BenchTarget<'_>,
+    cases: Vec<(String, RunSettings)>,
+    repetition: u64,
+    counter: &mut RunCounter,
+) -> anyhow::Result<Vec<RunReport>> {
     let mut runs = Vec::new();
-    let mut show = Show::default();
+    let mut display = ProgressDisplay::default();
     let mut items = None;
     for (name, settings) in cases {
-        let settings = Settings { seed: settings.seed.wrapping_add(number), ..settings };
-        show.finish();
-        teller.tell(&name);
+        let settings = RunSettings { seed: settings.seed.wrapping_add(repetition), ..settings };
+        display.finish();
+        counter.announce(&name);
         if items.is_none() {
-            items = Some(prepare(target.client, &settings, Preparation::Load, &mut show).await?);
+            items = Some(prepare(target.client, &settings, Preparation::Load, &mut display).await?);
         }
         if let Some(items) = &mut items {
-            let run = load(target.client, &settings, items, &target.watched, &mut show).await?;
-            runs.push(Run { name, ..run });
+            let run = load(target.client, &settings, items, &target.monitored, &mut display).await?;
+            runs.push(RunReport { name, ..run });
         }
     }
-    show.finish();
+    display.finish();
     Ok(runs)
 }
 
 /// Says which run is made now.
-struct Teller {
+struct RunCounter {
     done: usize,
     total: usize,
 }
 
-impl Teller {
-    fn tell(&mut self, name: &str) {
+impl RunCounter {
+    fn announce(&mut self, name: &str) {
         self.done += 1;
-        output::note(&format!("{} of {}: {name}", self.done, self.total));
+        output::print_stderr(&format!("{} of {}: {name}", self.done, self.total));
     }
 }

@@ -12,31 +12,33 @@
 
 use std::fmt::Write as _;
 
-use quorate_bench::compare::OTHERS_MAX;
+use quorate_bench::compare::BACKGROUND_LOAD_MAX;
 use quorate_bench::recovery::{Recovery, recoveries};
-use quorate_bench::report::{ALL, Cluster, Distribution, Floor, Machine, Operations, Report, Run};
-use quorate_bench::settings::Pace;
-use quorate_bench::ycsb::Kind;
+use quorate_bench::report::{
+    ALL_OPERATIONS, Baseline, ClusterInfo, LatencyDistribution, MachineInfo, OpStats, Report, RunReport,
+};
+use quorate_bench::settings::Pacing;
+use quorate_bench::ycsb::OpKind;
 
-use super::super::output::{Paint, paint};
+use super::super::output::{TextStyle, paint};
 
 /// The percentiles that are shown, as shares and by name.
-const SHARES: [(f64, &str); 5] = [(0.5, "p50"), (0.9, "p90"), (0.99, "p99"), (0.999, "p99.9"), (0.9999, "p99.99")];
+const PERCENTILES: [(f64, &str); 5] = [(0.5, "p50"), (0.9, "p90"), (0.99, "p99"), (0.999, "p99.9"), (0.9999, "p99.99")];
 
 /// The whole report.
 pub(super) fn render(report: &Report) -> String {
     let mut out = String::new();
     for run in &report.runs {
-        out.push_str(&render_run(run, report.floor.as_ref()));
+        out.push_str(&render_run(run, report.baseline.as_ref()));
         out.push('\n');
     }
-    out.push_str(&place(report));
+    out.push_str(&render_environment(report));
     out
 }
 
 /// A suite: a row a run.
 pub(super) fn render_suite(report: &Report) -> String {
-    format!("{}\n{}", steps(report), place(report))
+    format!("{}\n{}", render_run_table(report), render_environment(report))
 }
 
 /// A run second by second, with what was done to the cluster and how long it took to recover.
@@ -44,29 +46,29 @@ pub(super) fn render_timeline(report: &Report) -> String {
     let mut out = String::new();
     for run in &report.runs {
         let mut line = |text: &str| writeln!(out, "{}", text.trim_end()).expect("a String takes all that is written");
-        for text in grid(&seconds(run)) {
+        for text in grid(&timeline_rows(run)) {
             line(&text);
         }
         line("");
-        for Recovery { what, at, seconds, errors, max_us } in recoveries(run) {
+        for Recovery { event: what, at, seconds, errors, max_us } in recoveries(run) {
             let recovered = seconds.map_or_else(
                 || "not as before until the next event or the end".to_owned(),
                 |seconds| format!("as before within {:.0} s", (seconds + 1.0).floor()),
             );
-            let longest = time(max_us);
+            let longest = format_micros(max_us);
             line(&format!("  {what} at {at:.1} s: {recovered}; {errors} errors, longest {longest}"));
         }
         line("");
-        out.push_str(&render_run(run, report.floor.as_ref()));
+        out.push_str(&render_run(run, report.baseline.as_ref()));
         out.push('\n');
     }
-    out.push_str(&place(report));
+    out.push_str(&render_environment(report));
     out
 }
 
 /// Its seconds; an event stands in the second in which it was.
-fn seconds(run: &Run) -> Vec<Vec<String>> {
-    let head = ["second", "", "per s", "errors", "p50", "p99", "max"].map(str::to_owned).to_vec();
+fn timeline_rows(run: &RunReport) -> Vec<Vec<String>> {
+    let header = ["second", "", "per s", "errors", "p50", "p99", "max"].map(str::to_owned).to_vec();
     let rows = run.timeline.iter().map(|second| {
         let is_in = |at: f64| (second.at as f64..(second.at + 1) as f64).contains(&at);
         let events = run.events.iter().filter(|event| is_in(event.at)).map(|event| event.what.as_str());
@@ -75,25 +77,25 @@ fn seconds(run: &Run) -> Vec<Vec<String>> {
             events.collect::<Vec<_>>().join(", "),
             second.operations.saturating_sub(second.errors).to_string(),
             second.errors.to_string(),
-            time(second.p50_us),
-            time(second.p99_us),
-            time(second.max_us),
+            format_micros(second.p50_us),
+            format_micros(second.p99_us),
+            format_micros(second.max_us),
         ]
     });
-    std::iter::once(head).chain(rows).collect()
+    std::iter::once(header).chain(rows).collect()
 }
 
 /// A row a run: rate, latencies, what it cost, and how many times the floor that is.
-pub(super) fn steps(report: &Report) -> String {
-    let head = ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client", "floor", "x floor"]
+pub(super) fn render_run_table(report: &Report) -> String {
+    let header = ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client", "floor", "x floor"]
         .map(str::to_owned);
     let rows = report.runs.iter().map(|run| {
-        let all = run.operations.get(ALL).cloned().unwrap_or_default();
+        let all = run.operations.get(ALL_OPERATIONS).cloned().unwrap_or_default();
         let errors: u64 = all.errors.values().sum();
-        let at = |share: f64| time(all.latency.quantile(share));
+        let at = |quantile: f64| format_micros(all.latency.quantile(quantile));
         let (servers, client) = (run.cpu_us(true), run.cpu_us(false));
-        let floor = report.floor.as_ref().and_then(|floor| floor.needed_by(run)).filter(|us| *us > 0.0);
-        let times = floor.filter(|_| servers > 0.0).map(|floor| format!("{:.1}", (servers + client) / floor));
+        let baseline = report.baseline.as_ref().and_then(|baseline| baseline.cpu_us_for(run)).filter(|us| *us > 0.0);
+        let ratio = baseline.filter(|_| servers > 0.0).map(|baseline| format!("{:.1}", (servers + client) / baseline));
         vec![
             run.name.clone(),
             if run.invalid.is_empty() { String::new() } else { "invalid".to_owned() },
@@ -104,17 +106,17 @@ pub(super) fn steps(report: &Report) -> String {
             at(0.999),
             format!("{servers:.1} us"),
             format!("{client:.1} us"),
-            floor.map_or_else(|| "-".to_owned(), |us| format!("{us:.1} us")),
-            times.unwrap_or_else(|| "-".to_owned()),
+            baseline.map_or_else(|| "-".to_owned(), |us| format!("{us:.1} us")),
+            ratio.unwrap_or_else(|| "-".to_owned()),
         ]
     });
-    let rows: Vec<Vec<String>> = std::iter::once(head.to_vec()).chain(rows).collect();
+    let rows: Vec<Vec<String>> = std::iter::once(header.to_vec()).chain(rows).collect();
     let mut out = String::new();
     for line in grid(&rows) {
         writeln!(out, "{}", line.trim_end()).expect("a String takes all that is written to it");
     }
-    let busiest = report.runs.iter().filter_map(|run| run.others).fold(0.0, f64::max);
-    if busiest > OTHERS_MAX {
+    let busiest = report.runs.iter().filter_map(|run| run.background_load).fold(0.0, f64::max);
+    if busiest > BACKGROUND_LOAD_MAX {
         let percent = busiest * 100.0;
         writeln!(out, "\n  note: other processes used up to {percent:.0} % of the machine; repeat it on a quiet one")
             .expect("a String takes all that is written to it");
@@ -123,7 +125,7 @@ pub(super) fn steps(report: &Report) -> String {
 }
 
 /// What a person is told of a run.
-pub(super) fn render_run(run: &Run, floor: Option<&Floor>) -> String {
+pub(super) fn render_run(run: &RunReport, baseline: Option<&Baseline>) -> String {
     let mut out = String::new();
     let mut line = |text: String| {
         out.push_str(text.trim_end());
@@ -133,24 +135,24 @@ pub(super) fn render_run(run: &Run, floor: Option<&Floor>) -> String {
         0.0 => String::new(),
         seconds => format!(" after {seconds} s of warmup"),
     };
-    let head = format!("{}: {} s{warmup}", run.name, run.seconds);
-    line(paint(Paint::Bold, &head));
+    let header = format!("{}: {} s{warmup}", run.name, run.seconds);
+    line(paint(TextStyle::Bold, &header));
     for reason in &run.invalid {
-        line(paint(Paint::Bad, &format!("  invalid: {reason}")));
+        line(paint(TextStyle::Bad, &format!("  invalid: {reason}")));
     }
     line(String::new());
     line(format!("  {}", summary(run)));
-    if let Some(text) = floor.and_then(|floor| compared(run, floor)) {
+    if let Some(text) = baseline.and_then(|baseline| format_baseline_ratio(run, baseline)) {
         line(format!("  {text}"));
     }
     line(String::new());
-    grid(&latencies(run)).into_iter().for_each(&mut line);
-    if run.settings.pace != Pace::Closed {
+    grid(&latency_rows(run)).into_iter().for_each(&mut line);
+    if run.settings.pace != Pacing::Closed {
         line("  latency from the intended send time; service from the real one".to_owned());
     }
     line(String::new());
     if !run.processes.is_empty() {
-        grid(&processes(run)).into_iter().for_each(&mut line);
+        grid(&process_rows(run)).into_iter().for_each(&mut line);
         line(String::new());
     }
     for text in details(run) {
@@ -166,8 +168,8 @@ pub(super) fn render_run(run: &Run, floor: Option<&Floor>) -> String {
 }
 
 /// `41234 operations/s, no errors; CPU per operation 31.2 us: servers 23.9 us, client 7.3 us`
-fn summary(run: &Run) -> String {
-    let errors: u64 = run.operations.get(ALL).map_or(0, |all| all.errors.values().sum());
+fn summary(run: &RunReport) -> String {
+    let errors: u64 = run.operations.get(ALL_OPERATIONS).map_or(0, |all| all.errors.values().sum());
     let errors = match errors {
         0 => "no errors".to_owned(),
         1 => "1 error".to_owned(),
@@ -182,8 +184,8 @@ fn summary(run: &Run) -> String {
 }
 
 /// What the run used over what the machine needs at least, if the floor has been measured near it.
-fn compared(run: &Run, floor: &Floor) -> Option<String> {
-    let needed = floor.needed_by(run).filter(|us| *us > 0.0)?;
+fn format_baseline_ratio(run: &RunReport, baseline: &Baseline) -> Option<String> {
+    let needed = baseline.cpu_us_for(run).filter(|us| *us > 0.0)?;
     // Without the servers' share the quotient would flatter.
     run.processes.iter().find(|process| process.is_server)?;
     let used = run.cpu_us(true) + run.cpu_us(false);
@@ -193,22 +195,22 @@ fn compared(run: &Run, floor: &Floor) -> Option<String> {
     ))
 }
 
-fn latencies(run: &Run) -> Vec<Vec<String>> {
-    let mut head = vec![String::new(), String::new(), "per s".to_owned(), "errors".to_owned()];
-    head.extend(SHARES.iter().map(|(_, name)| (*name).to_owned()));
-    head.push("max".to_owned());
-    let mut rows = vec![head];
-    let kinds = Kind::ALL.iter().map(|kind| kind.name()).chain([ALL]);
+fn latency_rows(run: &RunReport) -> Vec<Vec<String>> {
+    let mut header = vec![String::new(), String::new(), "per s".to_owned(), "errors".to_owned()];
+    header.extend(PERCENTILES.iter().map(|(_, name)| (*name).to_owned()));
+    header.push("max".to_owned());
+    let mut rows = vec![header];
+    let kinds = OpKind::ALL.iter().map(|kind| kind.name()).chain([ALL_OPERATIONS]);
     let found: Vec<_> = kinds.filter_map(|name| Some((name, run.operations.get(name)?))).collect();
-    let is_open = run.settings.pace != Pace::Closed;
+    let is_open = run.settings.pace != Pacing::Closed;
     // The sum of one kind is that kind.
-    let shown = if found.len() == 2 { found.get(..1).unwrap_or_default() } else { &found };
-    for (name, operations) in shown {
-        let Operations { count, errors, latency, service } = operations;
+    let selected = if found.len() == 2 { found.get(..1).unwrap_or_default() } else { &found };
+    for (name, operations) in selected {
+        let OpStats { count, errors, latency, service } = operations;
         let rate = format!("{:.1}", *count as f64 / run.seconds.max(0.001));
         let errors: u64 = errors.values().sum();
-        let what = if is_open { "latency" } else { "" };
-        let mut row = vec![(*name).to_owned(), what.to_owned(), rate, errors.to_string()];
+        let label = if is_open { "latency" } else { "" };
+        let mut row = vec![(*name).to_owned(), label.to_owned(), rate, errors.to_string()];
         row.extend(percentiles(latency));
         rows.push(row);
         if is_open {
@@ -220,15 +222,15 @@ fn latencies(run: &Run) -> Vec<Vec<String>> {
     rows
 }
 
-fn percentiles(latency: &Distribution) -> Vec<String> {
-    let shown = SHARES.iter().map(|(share, _)| time(latency.quantile(*share)));
-    shown.chain([time(latency.max())]).collect()
+fn percentiles(latency: &LatencyDistribution) -> Vec<String> {
+    let cells = PERCENTILES.iter().map(|(quantile, _)| format_micros(latency.quantile(*quantile)));
+    cells.chain([format_micros(latency.max())]).collect()
 }
 
-fn processes(run: &Run) -> Vec<Vec<String>> {
-    let head = ["process", "", "CPU", "per operation", "memory", "at most"];
-    let count = run.operations.get(ALL).map_or(0, |all| all.count);
-    let mut rows = vec![head.map(str::to_owned).to_vec()];
+fn process_rows(run: &RunReport) -> Vec<Vec<String>> {
+    let header = ["process", "", "CPU", "per operation", "memory", "at most"];
+    let count = run.operations.get(ALL_OPERATIONS).map_or(0, |all| all.count);
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
     for process in &run.processes {
         let share = process.cpu_us as f64 / 1e4 / run.seconds.max(0.001);
         let each = process.cpu_us as f64 / (count as f64).max(1.0);
@@ -245,9 +247,9 @@ fn processes(run: &Run) -> Vec<Vec<String>> {
 }
 
 /// What there is to say of a run beside its figures.
-fn details(run: &Run) -> Vec<String> {
+fn details(run: &RunReport) -> Vec<String> {
     let mut lines = Vec::new();
-    for (kind, operations) in run.operations.iter().filter(|(kind, _)| *kind != ALL) {
+    for (kind, operations) in run.operations.iter().filter(|(kind, _)| *kind != ALL_OPERATIONS) {
         for (name, count) in &operations.errors {
             lines.push(format!("errors: {count} of {kind}, {name}"));
         }
@@ -260,26 +262,26 @@ fn details(run: &Run) -> Vec<String> {
             "schedule: {:.0}/s offered; {} requests sent more than 1 ms late, the latest by {}; {} never sent",
             schedule.offered,
             schedule.late,
-            time(schedule.late_max_us),
+            format_micros(schedule.late_max_us),
             schedule.unsent
         ));
     }
-    if let Some(found) = &run.verification {
+    if let Some(verification) = &run.verification {
         lines.push(format!(
             "checked {} reads: {} wrong, {} stale, {} writes lost",
-            found.checked, found.wrong, found.stale, found.lost
+            verification.checked, verification.wrong, verification.stale, verification.lost
         ));
     }
     lines
 }
 
 /// Where it was measured.
-pub(super) fn place(report: &Report) -> String {
-    let Machine { cpu, cores, memory_bytes, kernel } = &report.machine;
-    let Cluster { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions } = &report.cluster;
+pub(super) fn render_environment(report: &Report) -> String {
+    let MachineInfo { cpu, cores, memory_bytes, kernel } = &report.machine;
+    let ClusterInfo { nodes, partitions, replicas, read_quorum, write_quorum, durability, versions } = &report.cluster;
     let mut out = String::new();
     let (durability, versions) = (durability.join(" and "), versions.join(" and "));
-    let words = [
+    let lines = [
         format!(
             "cluster: {nodes} nodes of version {versions}, {partitions} partitions, N={replicas} R={read_quorum} \
              W={write_quorum}, durability {durability}"
@@ -287,14 +289,14 @@ pub(super) fn place(report: &Report) -> String {
         format!("machine: {cpu}, {cores} cores, {}, {kernel}", mebibytes(*memory_bytes)),
         format!("{}, {}", report.program, report.made_at),
     ];
-    for line in words {
+    for line in lines {
         writeln!(out, "{line}").expect("a String takes all that is written to it");
     }
     out
 }
 
 /// Three digits, and a unit that fits.
-pub(super) fn time(us: u64) -> String {
+pub(super) fn format_micros(us: u64) -> String {
     let (value, unit) = match us {
         0..1_000 => return format!("{us} us"),
         1_000..1_000_000 => (us as f64 / 1e3, "ms"),

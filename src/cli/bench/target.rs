@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use quorate_bench::cluster::{LocalCluster, LocalOptions};
-use quorate_bench::environment::Located;
-use quorate_bench::multi_process::{Companion, run_together};
-use quorate_bench::observer::{Watch, Watched};
-use quorate_bench::report::{Cluster, Run};
+use quorate_bench::cluster::{LocalCluster, LocalClusterOptions};
+use quorate_bench::environment::LocalServers;
+use quorate_bench::multi_process::{WorkerCommand, run_multi_process};
+use quorate_bench::observer::{MonitoredProcess, RunObserver};
+use quorate_bench::report::{ClusterInfo, RunReport};
 use quorate_bench::run::Preparation;
-use quorate_bench::settings::Settings;
+use quorate_bench::settings::RunSettings;
 use quorate_client::Client;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::super::connection::{Contact, block_on};
+use super::super::connection::{Connector, block_on};
 use super::super::exit_code::UsageError;
 use super::super::output;
 
 /// How a local cluster is made.
 #[derive(Debug, Clone, Default, Args)]
-pub(super) struct LocalArgs {
+pub(super) struct LocalClusterArgs {
     /// When the local cluster's nodes take a write for safe: os (the operating system has it), interval or sync
     /// [default: os].
     #[arg(long, value_name = "WHEN", value_parser = ["os", "interval", "sync"])]
@@ -38,11 +38,11 @@ pub(super) struct LocalArgs {
     pub(super) dir: Option<PathBuf>,
 }
 
-impl LocalArgs {
+impl LocalClusterArgs {
     /// What the cluster is made with.
-    pub(super) fn options(&self) -> LocalOptions {
-        let default = LocalOptions::default();
-        LocalOptions {
+    pub(super) fn options(&self) -> LocalClusterOptions {
+        let default = LocalClusterOptions::default();
+        LocalClusterOptions {
             dir: self.dir.clone(),
             server: self.server.clone(),
             durability: self.durability.clone().unwrap_or(default.durability),
@@ -51,78 +51,78 @@ impl LocalArgs {
     }
 
     /// Refuses what is said of a local cluster when there is none.
-    pub(super) fn check_absent(&self) -> Result<(), UsageError> {
+    pub(super) fn reject_if_set(&self) -> Result<(), UsageError> {
         let Self { durability, server, dir } = self;
-        let said = [("--durability", durability.is_some()), ("--server", server.is_some()), ("--dir", dir.is_some())];
-        match said.iter().find(|(_, is_said)| *is_said) {
-            Some((argument, _)) => Err(UsageError::of(argument, &"it is the local cluster's; add --local")),
+        let flags = [("--durability", durability.is_some()), ("--server", server.is_some()), ("--dir", dir.is_some())];
+        match flags.iter().find(|(_, is_set)| *is_set) {
+            Some((argument, _)) => Err(UsageError::for_argument(argument, &"it is the local cluster's; add --local")),
             None => Ok(()),
         }
     }
 }
 
 /// A cluster that can be loaded.
-pub(super) struct Target<'a> {
+pub(super) struct BenchTarget<'a> {
     pub(super) client: &'a Client,
     /// How it is set.
-    pub(super) cluster: Cluster,
+    pub(super) cluster: ClusterInfo,
     /// The processes that are charged.
-    pub(super) watched: Vec<Watched>,
+    pub(super) monitored: Vec<MonitoredProcess>,
     /// What a reader of any of its runs has to know.
-    remarks: Vec<String>,
-    companion: Companion,
+    warnings: Vec<String>,
+    worker_command: WorkerCommand,
 }
 
-impl Target<'_> {
+impl BenchTarget<'_> {
     /// Prepares and makes one run.
     pub(super) async fn run(
         &self,
-        settings: &Settings,
+        settings: &RunSettings,
         preparation: Preparation,
-        watch: &mut dyn Watch,
-    ) -> anyhow::Result<Run> {
-        let Self { client, companion, watched, remarks, .. } = self;
-        let mut run = run_together(client, settings, preparation, companion, watched, watch).await?;
-        run.warnings.extend(remarks.iter().cloned());
+        observer: &mut dyn RunObserver,
+    ) -> anyhow::Result<RunReport> {
+        let Self { client, worker_command, monitored, warnings, .. } = self;
+        let mut run = run_multi_process(client, settings, preparation, worker_command, monitored, observer).await?;
+        run.warnings.extend(warnings.iter().cloned());
         Ok(run)
     }
 }
 
 /// Does something with the cluster of the profile.
-pub(super) fn on_running<T>(
-    contact: &Contact,
+pub(super) fn with_running_cluster<T>(
+    contact: &Connector,
     timeout: Option<Duration>,
-    work: impl AsyncFnOnce(&Target<'_>) -> anyhow::Result<T>,
+    work: impl AsyncFnOnce(&BenchTarget<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let companion = companion(contact, timeout)?;
+    let worker_command = build_worker_command(contact, timeout)?;
     contact.with_client(timeout, async |client| {
-        let cluster = Cluster::ask(client).await;
-        let Located { watched, remarks } = Located::of(&client.view().roster);
-        work(&Target { client, cluster, watched, remarks, companion }).await
+        let cluster = ClusterInfo::query(client).await;
+        let LocalServers { monitored, warnings } = LocalServers::discover(&client.view().roster);
+        work(&BenchTarget { client, cluster, monitored, warnings, worker_command }).await
     })
 }
 
 /// Does something with a local cluster, which is removed then.
-pub(super) fn on_local<T>(
-    options: &LocalOptions,
+pub(super) fn with_local_cluster<T>(
+    options: &LocalClusterOptions,
     timeout: Duration,
-    work: impl AsyncFnOnce(&Target<'_>) -> anyhow::Result<T>,
+    work: impl AsyncFnOnce(&BenchTarget<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     block_on(until_interrupted(async {
         let mut local = start(options).await?;
         let client = connect(&local, timeout).await?;
-        let done = work(&local_target(&client, &local, timeout).await?).await;
+        let result = work(&local_target(&client, &local, timeout).await?).await;
         client.close().await;
         // A node that has ended by itself is the reason of whatever else went wrong.
-        local.check()?;
-        done
+        local.check_alive()?;
+        result
     }))
 }
 
 /// Starts a local cluster.
-pub(super) async fn start(options: &LocalOptions) -> anyhow::Result<LocalCluster> {
-    let LocalOptions { nodes, durability, .. } = options;
-    output::note(&format!("starting a local cluster: {nodes} server processes, durability {durability}"));
+pub(super) async fn start(options: &LocalClusterOptions) -> anyhow::Result<LocalCluster> {
+    let LocalClusterOptions { nodes, durability, .. } = options;
+    output::print_stderr(&format!("starting a local cluster: {nodes} server processes, durability {durability}"));
     Ok(LocalCluster::start(options).await?)
 }
 
@@ -138,34 +138,34 @@ pub(super) async fn local_target<'a>(
     client: &'a Client,
     local: &LocalCluster,
     timeout: Duration,
-) -> anyhow::Result<Target<'a>> {
-    let companion = companion(&Contact::new(Some(local.profile())), Some(timeout))?;
-    let cluster = Cluster::ask(client).await;
-    Ok(Target { client, cluster, watched: local.watched(), remarks: Vec::new(), companion })
+) -> anyhow::Result<BenchTarget<'a>> {
+    let worker_command = build_worker_command(&Connector::new(Some(local.profile())), Some(timeout))?;
+    let cluster = ClusterInfo::query(client).await;
+    Ok(BenchTarget { client, cluster, monitored: local.monitored_processes(), warnings: Vec::new(), worker_command })
 }
 
 /// How other client processes are started.
-fn companion(contact: &Contact, timeout: Option<Duration>) -> anyhow::Result<Companion> {
+fn build_worker_command(contact: &Connector, timeout: Option<Duration>) -> anyhow::Result<WorkerCommand> {
     let program = std::env::current_exe().context("cannot tell where this program is, to start another of it")?;
     let mut arguments = contact.arguments();
     arguments.extend(["bench", "assist"].map(Into::into));
     if let Some(timeout) = timeout {
         arguments.extend(["--timeout".into(), humantime::format_duration(timeout).to_string().into()]);
     }
-    Ok(Companion { program, arguments })
+    Ok(WorkerCommand { program, arguments })
 }
 
 /// Works until a signal says that nobody waits for it any more; what was begun is dropped then, with all that it has.
 pub(super) async fn until_interrupted<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let ears = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
-    let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = ears else {
+    let signals = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
+    let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = signals else {
         anyhow::bail!("this program cannot hear signals, and would leave processes behind");
     };
-    let heard = tokio::select! {
-        done = work => return done,
+    let signal_name = tokio::select! {
+        result = work => return result,
         _ = interrupt.recv() => "Ctrl-C",
         _ = terminate.recv() => "SIGTERM",
         _ = hangup.recv() => "SIGHUP",
     };
-    anyhow::bail!("interrupted by {heard}; what was started is removed, and nothing is reported")
+    anyhow::bail!("interrupted by {signal_name}; what was started is removed, and nothing is reported")
 }

@@ -1,20 +1,20 @@
 //! `quorate bench timeline`: what users notice when nodes of a cluster die, stand still and come back.
 
 use clap::Args;
-use quorate_bench::cluster::Act;
-use quorate_bench::fault_script::{Cue, Deed, Script, Stage};
-use quorate_bench::observer::{Progress, Watch, Watched};
+use quorate_bench::cluster::NodeAction;
+use quorate_bench::fault_script::{FaultInjector, FaultScript, FaultTrigger, ScriptedFault};
+use quorate_bench::observer::{MonitoredProcess, RunObserver, RunProgress};
 use quorate_bench::report::Report;
 use quorate_bench::run::Preparation;
-use quorate_bench::settings::Settings;
+use quorate_bench::settings::RunSettings;
 
 use super::super::connection::block_on;
-use super::super::exit_code::{Outcome, UsageError};
+use super::super::exit_code::{CommandOutcome, UsageError};
 use super::load::LoadArgs;
-use super::progress::Show;
+use super::progress::ProgressDisplay;
 use super::report_output::OutputArgs;
 use super::table;
-use super::target::{LocalArgs, connect, local_target, start, until_interrupted};
+use super::target::{LocalClusterArgs, connect, local_target, start, until_interrupted};
 
 /// Load a local cluster while nodes are killed, stopped and started again, and show it second by second.
 ///
@@ -26,20 +26,20 @@ use super::target::{LocalArgs, connect, local_target, start, until_interrupted};
 pub(super) struct TimelineArgs {
     /// End a node with kill -9, such as n2@20s. May be given several times, like the others.
     #[arg(long, value_name = "NODE@TIME")]
-    kill: Vec<Cue>,
+    kill: Vec<FaultTrigger>,
     /// Start a killed node again, with the data it had.
     #[arg(long, value_name = "NODE@TIME")]
-    restart: Vec<Cue>,
+    restart: Vec<FaultTrigger>,
     /// Let a node stand still (SIGSTOP): its connections stay, and nothing is answered.
     #[arg(long, value_name = "NODE@TIME")]
-    stop: Vec<Cue>,
+    stop: Vec<FaultTrigger>,
     /// Let it go on (SIGCONT).
     #[arg(long, value_name = "NODE@TIME")]
-    cont: Vec<Cue>,
+    cont: Vec<FaultTrigger>,
     #[command(flatten)]
     load: LoadArgs,
     #[command(flatten)]
-    cluster: LocalArgs,
+    cluster: LocalClusterArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -48,41 +48,45 @@ pub(super) struct TimelineArgs {
 ///
 /// # Errors
 /// A script that makes no sense (nothing is started then), no local cluster, or a file that cannot be written.
-pub(super) fn run(args: &TimelineArgs) -> anyhow::Result<Outcome> {
-    let settings = args.load.check()?;
+pub(super) fn run(args: &TimelineArgs) -> anyhow::Result<CommandOutcome> {
+    let settings = args.load.to_settings()?;
     let options = args.cluster.options();
     let names: Vec<String> = (1..=options.nodes).map(|number| format!("n{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let script = Script::new(args.deeds(), &names, settings.duration).map_err(|error| UsageError(error.to_string()))?;
-    args.output.try_to_write()?;
-    let report = block_on(until_interrupted(args.play(&settings, script)))?;
+    let script =
+        FaultScript::new(args.faults(), &names, settings.duration).map_err(|error| UsageError(error.to_string()))?;
+    args.output.check_writable()?;
+    let report = block_on(until_interrupted(args.run_script(&settings, script)))?;
     args.output.publish(&report, table::render_timeline)
 }
 
 impl TimelineArgs {
-    fn deeds(&self) -> Vec<Deed> {
-        let acts = [
-            (Act::Kill, &self.kill),
-            (Act::Restart, &self.restart),
-            (Act::Stop, &self.stop),
-            (Act::Continue, &self.cont),
+    fn faults(&self) -> Vec<ScriptedFault> {
+        let actions = [
+            (NodeAction::Kill, &self.kill),
+            (NodeAction::Restart, &self.restart),
+            (NodeAction::Stop, &self.stop),
+            (NodeAction::Continue, &self.cont),
         ];
-        let deeds = acts.into_iter().flat_map(|(act, cues)| cues.iter().map(move |cue| Deed { act, cue: cue.clone() }));
-        deeds.collect()
+        let faults = actions.into_iter().flat_map(|(action, triggers)| {
+            triggers.iter().map(move |trigger| ScriptedFault { action, trigger: trigger.clone() })
+        });
+        faults.collect()
     }
 
-    async fn play(&self, settings: &Settings, script: Script) -> anyhow::Result<Report> {
+    async fn run_script(&self, settings: &RunSettings, script: FaultScript) -> anyhow::Result<Report> {
         let local = start(&self.cluster.options()).await?;
         let client = connect(&local, settings.timeout).await?;
         let target = local_target(&client, &local, settings.timeout).await?;
-        let mut audience = Audience { show: Show::default(), stage: Stage::set(local, script)? };
-        let run = target.run(settings, Preparation::Load, &mut audience).await;
-        let Audience { mut show, stage } = audience;
-        show.finish();
+        let mut observer =
+            TimelineObserver { display: ProgressDisplay::default(), injector: FaultInjector::spawn(local, script)? };
+        let run = target.run(settings, Preparation::Load, &mut observer).await;
+        let TimelineObserver { mut display, injector } = observer;
+        display.finish();
         let cluster = target.cluster;
         client.close().await;
         // What went wrong on the stage is why the run went wrong, when both did.
-        let (_local, events) = stage.end()?;
+        let (_local, events) = injector.finish()?;
         let mut run = run?;
         run.events = events;
         Ok(Report::new(cluster, vec![run], crate::COMMIT))
@@ -90,22 +94,22 @@ impl TimelineArgs {
 }
 
 /// Sees the run, and tells the stage when it begins.
-struct Audience {
-    show: Show,
-    stage: Stage,
+struct TimelineObserver {
+    display: ProgressDisplay,
+    injector: FaultInjector,
 }
 
-impl Watch for Audience {
-    fn began(&mut self, at: std::time::Instant) {
-        self.show.began(at);
-        self.stage.begin(at);
+impl RunObserver for TimelineObserver {
+    fn on_start(&mut self, at: std::time::Instant) {
+        self.display.on_start(at);
+        self.injector.start(at);
     }
 
-    fn progress(&mut self, progress: &Progress) {
-        self.show.progress(progress);
+    fn on_progress(&mut self, progress: &RunProgress) {
+        self.display.on_progress(progress);
     }
 
-    fn appeared(&mut self) -> Vec<Watched> {
-        self.stage.appeared()
+    fn take_new_processes(&mut self) -> Vec<MonitoredProcess> {
+        self.injector.take_new_processes()
     }
 }

@@ -5,28 +5,28 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_bench::cluster::LocalOptions;
-use quorate_bench::redis::{Redis, RedisOptions};
-use quorate_bench::versus::{Contest, Entrant, Standing, compare};
+use quorate_bench::cluster::LocalClusterOptions;
+use quorate_bench::redis::{RedisCluster, RedisOptions};
+use quorate_bench::versus::{ComparisonConfig, Contender, VersusResults, compare};
 use quorate_client::REQUEST_TIMEOUT;
 use serde_json::json;
 
 use super::super::connection::block_on;
-use super::super::exit_code::{Outcome, UsageError};
+use super::super::exit_code::{CommandOutcome, UsageError};
 use super::super::output;
-use super::load::time;
-use super::table::{grid, time as latency};
+use super::load::parse_duration;
+use super::table::{format_micros as latency, grid};
 use super::target::{connect, start, until_interrupted};
 
 /// Hold this store against another one, on this machine and in one sitting.
 #[derive(Debug, Args)]
 pub(super) struct VersusArgs {
     #[command(subcommand)]
-    rival: Rival,
+    command: VersusCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Rival {
+enum VersusCommand {
     Redis(RedisArgs),
 }
 
@@ -57,7 +57,7 @@ struct RedisArgs {
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// How long a slice is, in whole seconds.
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = time)]
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     duration: Duration,
     /// Where both keep their files, which are removed afterwards: the disk that is measured [default: the system's
     /// temporary directory].
@@ -69,35 +69,35 @@ struct RedisArgs {
 }
 
 /// How both stand with one durability and one size of values.
-type Held = (String, usize, Standing);
+type VersusCase = (String, usize, VersusResults);
 
 /// Runs the subcommand.
 ///
 /// # Errors
 /// No Redis, no local cluster, or a request that failed on either side.
-pub(super) fn run(args: &VersusArgs) -> anyhow::Result<Outcome> {
-    let Rival::Redis(args) = &args.rival;
-    for contest in args.contests() {
+pub(super) fn run(args: &VersusArgs) -> anyhow::Result<CommandOutcome> {
+    let VersusCommand::Redis(args) = &args.command;
+    for config in args.comparison_configs() {
         // Fields of settings have the names of their arguments.
-        contest.check().map_err(|error| UsageError(format!("--{error}")))?;
+        config.check().map_err(|error| UsageError(format!("--{error}")))?;
     }
-    let mut found = Vec::new();
+    let mut results = Vec::new();
     for durability in &args.durability {
         let fsync = if durability == "sync" { "always" } else { "everysec" };
-        found.extend(block_on(until_interrupted(args.on_one_pair(durability, fsync)))?);
+        results.extend(block_on(until_interrupted(args.run_with_durability(durability, fsync)))?);
     }
     if args.json {
-        output::print_json(&json!(found.iter().map(entry).collect::<Vec<_>>()))?;
+        output::print_json(&json!(results.iter().map(case_to_json).collect::<Vec<_>>()))?;
     } else {
-        output::print(render(&found, args.in_flight).as_bytes())?;
+        output::print(render(&results, args.in_flight).as_bytes())?;
     }
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
 impl RedisArgs {
     /// One for each size.
-    fn contests(&self) -> impl Iterator<Item = Contest> {
-        self.value_size.iter().map(|value_bytes| Contest {
+    fn comparison_configs(&self) -> impl Iterator<Item = ComparisonConfig> {
+        self.value_size.iter().map(|value_bytes| ComparisonConfig {
             value_bytes: *value_bytes,
             in_flight: self.in_flight.into(),
             keys: self.keys,
@@ -108,47 +108,50 @@ impl RedisArgs {
     }
 
     /// All sizes, on a cluster and a Redis that stay up.
-    async fn on_one_pair(&self, durability: &str, fsync: &'static str) -> anyhow::Result<Vec<Held>> {
+    async fn run_with_durability(&self, durability: &str, fsync: &'static str) -> anyhow::Result<Vec<VersusCase>> {
         let options = RedisOptions { program: self.redis.clone(), dir: self.dir.clone(), fsync };
-        let mut redis = Redis::start(&options).await?;
-        let options =
-            LocalOptions { durability: durability.to_owned(), dir: self.dir.clone(), ..LocalOptions::default() };
+        let mut redis = RedisCluster::start(&options).await?;
+        let options = LocalClusterOptions {
+            durability: durability.to_owned(),
+            dir: self.dir.clone(),
+            ..LocalClusterOptions::default()
+        };
         let mut local = start(&options).await?;
         let client = connect(&local, REQUEST_TIMEOUT).await?;
-        let mut found = Vec::new();
-        for contest in self.contests() {
-            let value_bytes = contest.value_bytes;
-            output::note(&format!("{value_bytes} B, {durability} beside appendfsync {fsync}: both are loaded"));
-            let slices = Entrant::ALL.len() * usize::try_from(self.rounds).unwrap_or(1);
-            let tell = |done: usize| {
-                if done.is_multiple_of(Entrant::ALL.len()) {
-                    output::note(&format!("  {done} of {slices} slices"));
+        let mut results = Vec::new();
+        for config in self.comparison_configs() {
+            let value_bytes = config.value_bytes;
+            output::print_stderr(&format!("{value_bytes} B, {durability} beside appendfsync {fsync}: both are loaded"));
+            let slices = Contender::ALL.len() * usize::try_from(self.rounds).unwrap_or(1);
+            let on_progress = |done: usize| {
+                if done.is_multiple_of(Contender::ALL.len()) {
+                    output::print_stderr(&format!("  {done} of {slices} slices"));
                 }
             };
-            let outcome = compare(&contest, (&client, &local.watched()), &redis, tell).await;
+            let outcome = compare(&config, (&client, &local.monitored_processes()), &redis, on_progress).await;
             // A server that has ended by itself is the reason of whatever else went wrong.
-            redis.check()?;
-            local.check()?;
-            found.push((durability.to_owned(), value_bytes, outcome?));
+            redis.check_alive()?;
+            local.check_alive()?;
+            results.push((durability.to_owned(), value_bytes, outcome?));
         }
         client.close().await;
-        Ok(found)
+        Ok(results)
     }
 }
 
-fn entry((durability, value_bytes, found): &Held) -> serde_json::Value {
-    json!({"durability": durability, "value_bytes": value_bytes, "slices": found})
+fn case_to_json((durability, value_bytes, results): &VersusCase) -> serde_json::Value {
+    json!({"durability": durability, "value_bytes": value_bytes, "slices": results})
 }
 
-fn render(found: &[Held], in_flight: u16) -> String {
+fn render(results: &[VersusCase], in_flight: u16) -> String {
     let mut out = String::new();
     let mut line = |text: &str| writeln!(out, "{}", text.trim_end()).expect("a String takes all that is written to it");
-    for (durability, value_bytes, found) in found {
+    for (durability, value_bytes, results) in results {
         let fsync = if durability == "sync" { "always" } else { "everysec" };
         line(&format!("{value_bytes} B, {in_flight} in flight, durability {durability} beside appendfsync {fsync}"));
-        let head = ["", "", "server CPU", "of Redis'", "quartiles", "rate", "p50", "p99"].map(str::to_owned).to_vec();
-        let rows = Entrant::ALL.iter().map(|of| row(found, *of));
-        for row in grid(&std::iter::once(head).chain(rows).collect::<Vec<_>>()) {
+        let header = ["", "", "server CPU", "of Redis'", "quartiles", "rate", "p50", "p99"].map(str::to_owned).to_vec();
+        let rows = Contender::ALL.iter().map(|of| row(results, *of));
+        for row in grid(&std::iter::once(header).chain(rows).collect::<Vec<_>>()) {
             line(&row);
         }
         line("");
@@ -157,44 +160,44 @@ fn render(found: &[Held], in_flight: u16) -> String {
     out
 }
 
-fn row(found: &Standing, entrant: Entrant) -> Vec<String> {
-    let (store, what) = match entrant {
-        Entrant::RedisPut => ("redis", "SET, WAIT 1"),
-        Entrant::Put => ("quorate", "put, with its context"),
-        Entrant::PutUnread => ("quorate", "put, without"),
-        Entrant::RedisGet => ("redis", "GET"),
-        Entrant::Get => ("quorate", "get"),
+fn row(results: &VersusResults, contender: Contender) -> Vec<String> {
+    let (store, request) = match contender {
+        Contender::RedisPut => ("redis", "SET, WAIT 1"),
+        Contender::Put => ("quorate", "put, with its context"),
+        Contender::PutUnread => ("quorate", "put, without"),
+        Contender::RedisGet => ("redis", "GET"),
+        Contender::Get => ("quorate", "get"),
     };
-    let (ratio, spread) = match found.ratio(entrant) {
+    let (ratio, spread) = match results.ratio(contender) {
         Some([low, median, high]) => (format!("{median:.2}"), format!("{low:.2}-{high:.2}")),
         None => (String::new(), String::new()),
     };
-    let whole = |value: f64| latency(format!("{value:.0}").parse().unwrap_or_default());
+    let format_latency = |value: f64| latency(format!("{value:.0}").parse().unwrap_or_default());
     vec![
         store.to_owned(),
-        what.to_owned(),
-        format!("{:.1} us", found.median(entrant, |slice| slice.cpu_us)),
+        request.to_owned(),
+        format!("{:.1} us", results.median(contender, |slice| slice.cpu_us)),
         ratio,
         spread,
-        format!("{:.0}/s", found.median(entrant, |slice| slice.rate)),
-        whole(found.median(entrant, |slice| slice.p50_us as f64)),
-        whole(found.median(entrant, |slice| slice.p99_us as f64)),
+        format!("{:.0}/s", results.median(contender, |slice| slice.rate)),
+        format_latency(results.median(contender, |slice| slice.p50_us as f64)),
+        format_latency(results.median(contender, |slice| slice.p99_us as f64)),
     ]
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_bench::versus::Slice;
+    use quorate_bench::versus::SliceStats;
 
     use super::*;
 
     #[test]
     fn ratios_stand_beside_what_they_are_of() {
-        let slice = |cpu_us: f64| vec![Slice { cpu_us, rate: 20_000.0, p50_us: 900, p99_us: 3000 }];
-        let found = Standing([(Entrant::RedisGet, slice(10.0)), (Entrant::Get, slice(12.5))].into());
-        let text = render(&[("os".to_owned(), 128, found)], 64);
-        for words in ["128 B, 64 in flight", "everysec", "12.5 us", "1.25", "1.25-1.25", "20000/s"] {
-            assert!(text.contains(words), "no {words:?} in\n{text}");
+        let slice = |cpu_us: f64| vec![SliceStats { cpu_us, rate: 20_000.0, p50_us: 900, p99_us: 3000 }];
+        let results = VersusResults([(Contender::RedisGet, slice(10.0)), (Contender::Get, slice(12.5))].into());
+        let text = render(&[("os".to_owned(), 128, results)], 64);
+        for expected_text in ["128 B, 64 in flight", "everysec", "12.5 us", "1.25", "1.25-1.25", "20000/s"] {
+            assert!(text.contains(expected_text), "no {expected_text:?} in\n{text}");
         }
     }
 }

@@ -5,21 +5,21 @@ use std::time::Duration;
 use clap::Args;
 use quorate_bench::multi_process;
 
-use super::super::connection::Contact;
-use super::super::exit_code::Outcome;
-use super::super::request::timeout;
+use super::super::connection::Connector;
+use super::super::exit_code::CommandOutcome;
+use super::super::request::parse_timeout;
 
 /// Take part in a run of another process, which says on standard input what to do.
 #[derive(Debug, Args)]
 #[command(hide = true)]
-pub(super) struct AssistArgs {
+pub(super) struct WorkerArgs {
     /// Time for one request, as the first process has it.
-    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
 }
 
 /// Runs the subcommand.
-pub(super) fn run(args: &AssistArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    contact.with_client(args.timeout, async |client| Ok(multi_process::assist(client).await?))?;
-    Ok(Outcome::Done)
+pub(super) fn run(args: &WorkerArgs, contact: &Connector) -> anyhow::Result<CommandOutcome> {
+    contact.with_client(args.timeout, async |client| Ok(multi_process::run_worker(client).await?))?;
+    Ok(CommandOutcome::Success)
 }

@@ -6,12 +6,12 @@ use anyhow::Context;
 use quorate_pki::Leaf;
 use quorate_pki::authority::Authority;
 
-pub(super) fn authority(dir: &Path) -> anyhow::Result<Authority> {
+pub(super) fn load_authority(dir: &Path) -> anyhow::Result<Authority> {
     Authority::load(dir)
         .with_context(|| format!("there is no usable authority in {}; `quorate cert ca` makes one", dir.display()))
 }
 
-pub(super) fn write(leaf: &Leaf, dir: &Path, name: &str, force: bool, next: &str) -> anyhow::Result<String> {
+pub(super) fn write_leaf(leaf: &Leaf, dir: &Path, name: &str, force: bool, next_step: &str) -> anyhow::Result<String> {
     let files = match force {
         true => leaf.replace(dir, name)?,
         false => leaf.write(dir, name)?,
@@ -22,7 +22,7 @@ pub(super) fn write(leaf: &Leaf, dir: &Path, name: &str, force: bool, next: &str
          \x20 certificate  {}\n\
          \x20 key          {}  (mode 0600)\n\
          \x20 valid until  {}\n\
-         next: {next}\n",
+         next: {next_step}\n",
         leaf.identity().role,
         leaf.identity(),
         files.certificate.display(),

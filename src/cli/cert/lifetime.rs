@@ -10,17 +10,17 @@ const DAYS_MAX: u64 = 36_500;
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, Args)]
-pub(super) struct Lifetime {
+pub(super) struct ValidityArgs {
     /// Days of validity; 3650 for an authority and 365 for a certificate when not given.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=DAYS_MAX))]
     days: Option<u64>,
     /// Validity in other units, as in 12h.
-    #[arg(long, value_name = "DURATION", conflicts_with = "days", value_parser = lifetime)]
+    #[arg(long, value_name = "DURATION", conflicts_with = "days", value_parser = parse_lifetime)]
     lifetime: Option<Duration>,
 }
 
-impl Lifetime {
-    pub(super) fn or(&self, default: Duration) -> Duration {
+impl ValidityArgs {
+    pub(super) fn duration_or(&self, default: Duration) -> Duration {
         match self.days.and_then(|days| u32::try_from(days).ok()) {
             Some(days) => DAY.saturating_mul(days),
             None => self.lifetime.unwrap_or(default),
@@ -29,7 +29,7 @@ impl Lifetime {
 }
 
 /// A lifetime from a second to [`DAYS_MAX`].
-fn lifetime(text: &str) -> Result<Duration, String> {
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| format!("{error}; write it as in 12h or 90d"))?;
     let days_max = u32::try_from(DAYS_MAX).map_or(Duration::MAX, |days| DAY.saturating_mul(days));
     match duration >= Duration::from_secs(1) && duration <= days_max {

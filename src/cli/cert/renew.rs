@@ -4,30 +4,30 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use quorate_pki::authority::{LEAF_LIFETIME, LeafFiles, hosts_of};
-use quorate_pki::{Identity, Moment, Role, pem, revocation};
+use quorate_pki::{CertTime, Identity, Role, pem, revocation};
 use quorate_protocol::types::NodeId;
 
-use super::files::{authority, write};
-use super::lifetime::Lifetime;
+use super::files::{load_authority, write_leaf};
+use super::lifetime::ValidityArgs;
 
 /// Issues a certificate of the same identity and hosts again, in place of the one that is there.
 pub(super) fn renew(
     dir: &Path,
     name: &str,
     from: Option<PathBuf>,
-    lifetime: &Lifetime,
-    now: Moment,
+    lifetime: &ValidityArgs,
+    now: CertTime,
 ) -> anyhow::Result<String> {
     let from = match from {
         Some(from) => from,
-        None => LeafFiles::of(dir, name)?.certificate,
+        None => LeafFiles::new(dir, name)?.certificate,
     };
     let certificates = pem::read_certificates(&from)?;
     let [certificate, ..] = certificates.as_slice() else { bail!("{} has no certificate", from.display()) };
-    let of_file = || format!("{} cannot be renewed", from.display());
-    let identity = Identity::from_certificate(certificate).with_context(of_file)?;
-    let hosts = hosts_of(certificate).with_context(of_file)?;
-    let authority = authority(dir)?;
+    let error_context = || format!("{} cannot be renewed", from.display());
+    let identity = Identity::from_certificate(certificate).with_context(error_context)?;
+    let hosts = hosts_of(certificate).with_context(error_context)?;
+    let authority = load_authority(dir)?;
     if identity.cluster != authority.cluster() {
         let (theirs, ours) = (identity.cluster, authority.cluster());
         bail!(
@@ -36,32 +36,32 @@ pub(super) fn renew(
             dir.display()
         );
     }
-    let leaf = authority.issue_for_hosts(name, identity.role, &hosts, lifetime.or(LEAF_LIFETIME), now)?;
+    let leaf = authority.issue_for_hosts(name, identity.role, &hosts, lifetime.duration_or(LEAF_LIFETIME), now)?;
     let next = "bring both files to where the old ones are in use; a node takes them within a few seconds, or at once \
                 on `systemctl reload` (SIGHUP)";
-    write(&leaf, dir, name, true, next)
+    write_leaf(&leaf, dir, name, true, next)
 }
 
 /// Puts a certificate on the authority's list.
-pub(super) fn revoke(dir: &Path, file: &Path, now: Moment) -> anyhow::Result<String> {
+pub(super) fn revoke(dir: &Path, file: &Path, now: CertTime) -> anyhow::Result<String> {
     let certificates = pem::read_certificates(file)?;
     let [certificate, ..] = certificates.as_slice() else { bail!("{} has no certificate", file.display()) };
-    let revoked = revocation::revoke(&authority(dir)?, dir, certificate, now)?;
-    let what = if revoked.already { "was revoked already" } else { "is revoked" };
+    let revoked = revocation::revoke(&load_authority(dir)?, dir, certificate, now)?;
+    let state = if revoked.already_revoked { "was revoked already" } else { "is revoked" };
     Ok(format!(
-        "the certificate of {} {what}\n\
+        "the certificate of {} {state}\n\
          \x20 list         {}  ({} on it)\n\
          next: bring the list to every node, as crl under [tls] in its quorate.toml; nodes end the sessions of whoever \
          is on it within a few seconds\n",
         revoked.identity,
-        revoked.list.display(),
+        revoked.crl_path.display(),
         revoked.count,
     ))
 }
 
 /// The id of the node whose certificate is there: replacing the file must not make another node of it.
-pub(super) fn node_there(dir: &Path, name: &str) -> anyhow::Result<Option<NodeId>> {
-    let path = LeafFiles::of(dir, name)?.certificate;
+pub(super) fn existing_node_id(dir: &Path, name: &str) -> anyhow::Result<Option<NodeId>> {
+    let path = LeafFiles::new(dir, name)?.certificate;
     if !path.exists() {
         return Ok(None);
     }

@@ -9,7 +9,7 @@ const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 const NODE: &str = "fedcba9876543210fedcba9876543210";
 
 #[derive(Parser)]
-struct Program {
+struct TestCli {
     #[command(flatten)]
     cert: CertArgs,
 }
@@ -18,7 +18,7 @@ struct Program {
 fn cert(dir: &Path, line: &str) -> anyhow::Result<String> {
     let dir = dir.to_str().unwrap();
     let words = ["cert", "--dir", dir].into_iter().chain(line.split_whitespace());
-    make(Program::try_parse_from(words)?.cert, Moment::now())
+    execute(TestCli::try_parse_from(words)?.cert, CertTime::now())
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn days_set_the_last_day() {
     cert(dir.path(), "client app --days 30").unwrap();
     let path = |name: &str| dir.path().join(name);
     let credentials = Credentials::load(&path("app.crt"), &path("app.key"), &path("ca.crt")).unwrap();
-    let days = (credentials.not_after().as_unix() - Moment::now().as_unix()).div_ceil(24 * 60 * 60);
+    let days = (credentials.not_after().as_unix() - CertTime::now().as_unix()).div_ceil(24 * 60 * 60);
     assert_eq!(days, 30);
     assert!(cert(dir.path(), "client other --days 0").is_err());
     assert!(cert(dir.path(), "client other --days 36501").is_err());
@@ -102,10 +102,10 @@ fn renewing_keeps_identity_and_hosts_and_makes_a_new_key() {
     assert_eq!(after.identity(), before.identity());
     assert!(after.not_after() < before.not_after());
     assert_ne!(std::fs::read(path("n1.key")).unwrap(), key);
-    let shown = cert(dir.path(), "show").unwrap();
-    assert!(shown.contains("hosts        kv1, 10.0.0.1"), "{shown}");
-    assert!(shown.contains("may          connect, serve"), "{shown}");
-    assert!(shown.contains("11 h left"), "{shown}");
+    let output = cert(dir.path(), "show").unwrap();
+    assert!(output.contains("hosts        kv1, 10.0.0.1"), "{output}");
+    assert!(output.contains("may          connect, serve"), "{output}");
+    assert!(output.contains("11 h left"), "{output}");
 
     let error = cert(dir.path(), "renew n2").unwrap_err().to_string();
     assert!(error.contains("n2.crt"), "{error}");
@@ -157,8 +157,8 @@ fn revoked_certificate_is_on_the_list_that_is_shown() {
     let file = dir.path().join("app.crt").display().to_string();
     let report = cert(dir.path(), &format!("revoke {file}")).unwrap();
     assert!(report.contains("is revoked") && report.contains("ca.crl  (1 on it)"), "{report}");
-    let shown = cert(dir.path(), "show").unwrap();
-    let serial = shown.lines().skip_while(|line| !line.ends_with("app.crt")).find(|line| line.contains("serial"));
+    let output = cert(dir.path(), "show").unwrap();
+    let serial = output.lines().skip_while(|line| !line.ends_with("app.crt")).find(|line| line.contains("serial"));
     let serial = serial.unwrap().split_whitespace().last().unwrap();
-    assert!(shown.contains(&format!("revoked      serial {serial} since")), "{shown}");
+    assert!(output.contains(&format!("revoked      serial {serial} since")), "{output}");
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use quorate_client::Control;
+use quorate_client::AdminClient;
 use quorate_pki::{Credentials, Role};
-use quorate_protocol::ring::Charter;
+use quorate_protocol::ring::ClusterMetadata;
 
-use crate::cli::connection::Contact;
-use crate::cli::request::timeout;
+use crate::cli::connection::Connector;
+use crate::cli::request::parse_timeout;
 
 /// Who changes the cluster: three files, or a directory and a name as `quorate cert admin` leaves them.
 #[derive(Debug, Args)]
@@ -35,7 +35,7 @@ pub(super) struct AdminArgs {
 
 impl AdminArgs {
     pub(super) fn credentials(self) -> anyhow::Result<Credentials> {
-        let file = |name: &str, end: &str| self.admin_dir.join(format!("{name}.{end}"));
+        let file = |name: &str, extension: &str| self.admin_dir.join(format!("{name}.{extension}"));
         let certificate = self.certificate.unwrap_or_else(|| file(&self.admin, "crt"));
         let key = self.key.unwrap_or_else(|| file(&self.admin, "key"));
         let ca = self.ca.unwrap_or_else(|| file("ca", "crt"));
@@ -55,14 +55,17 @@ pub(in crate::cli) struct MemberArgs {
     #[command(flatten)]
     admin: AdminArgs,
     /// Time for each answer, such as 5s.
-    #[arg(long, default_value = "5s", value_name = "TIME", value_parser = timeout)]
+    #[arg(long, default_value = "5s", value_name = "TIME", value_parser = parse_timeout)]
     timeout: Duration,
 }
 
 impl MemberArgs {
     /// Where to ask, and as whom: the profile's certificate, where that is an administrator's.
-    pub(in crate::cli) fn resolve(self, contact: &Contact) -> anyhow::Result<(Vec<SocketAddr>, Credentials, Duration)> {
-        let profile = contact.options(None);
+    pub(in crate::cli) fn resolve(
+        self,
+        connector: &Connector,
+    ) -> anyhow::Result<(Vec<SocketAddr>, Credentials, Duration)> {
+        let profile = connector.options(None);
         if let Ok(options) = &profile
             && matches!(options.credentials.identity().role, Role::Admin(_))
         {
@@ -82,22 +85,22 @@ pub(super) async fn dial_any(
     nodes: &[SocketAddr],
     credentials: &Credentials,
     timeout: Duration,
-) -> anyhow::Result<Control> {
-    let mut tried = Vec::new();
+) -> anyhow::Result<AdminClient> {
+    let mut errors = Vec::new();
     for address in nodes {
-        match Control::dial(credentials, *address, timeout).await {
+        match AdminClient::connect(credentials, *address, timeout).await {
             Ok(control) => return Ok(control),
-            Err(error) => tried.push(error.to_string()),
+            Err(error) => errors.push(error.to_string()),
         }
     }
-    bail!("no member answers: {}", tried.join("; "))
+    bail!("no member answers: {}", errors.join("; "))
 }
 
 /// What a member knows of the cluster. One of a version that knows the first layout only cannot tell.
-pub(super) async fn charter_of(control: &Control) -> anyhow::Result<Charter> {
+pub(super) async fn fetch_metadata(control: &AdminClient) -> anyhow::Result<ClusterMetadata> {
     ensure!(
         control.hello().can_move(),
         "the member that answers runs a program that cannot move partitions; upgrade every member first"
     );
-    Ok(control.charter().await?)
+    Ok(control.metadata().await?)
 }

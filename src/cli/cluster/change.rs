@@ -14,21 +14,21 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use quorate_client::Control;
+use quorate_client::AdminClient;
 use quorate_pki::{Credentials, Role};
-use quorate_protocol::ring::Charter;
+use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::wire::NodeState;
 
-use super::super::connection::{Contact, block_on};
-use super::super::exit_code::Outcome;
+use super::super::connection::{Connector, block_on};
+use super::super::exit_code::CommandOutcome;
 use super::super::output;
-use super::admin::{MemberArgs, charter_of, dial_any};
-use super::desired::Wish;
-use super::diff::newest_change;
-use super::members::{ask_all, spread, tell_all};
-use super::name_value::Named;
-use super::plan::plan;
-use super::progress::settled_by;
+use super::admin::{MemberArgs, dial_any, fetch_metadata};
+use super::desired::DesiredChange;
+use super::diff::describe_latest_change;
+use super::members::{broadcast_metadata, propagation_summary, query_all};
+use super::name_value::NameValue;
+use super::plan::render_plan;
+use super::progress::settled_partitions;
 use super::{data_loss, desired};
 
 /// Add and remove nodes, or give them another share, while the cluster serves.
@@ -38,10 +38,10 @@ use super::{data_loss, desired};
 #[derive(Debug, Args)]
 pub(super) struct ChangeArgs {
     #[command(flatten)]
-    wish: Wish,
+    desired: DesiredChange,
     /// Do it, if the plan still has this name.
     #[arg(long, value_name = "LAYOUT")]
-    commit: Option<Name>,
+    commit: Option<LayoutName>,
     #[command(flatten)]
     member: MemberArgs,
 }
@@ -71,9 +71,9 @@ pub(super) struct UndoArgs {
 
 /// A layout as people name it: `2-9f3c01aa5b2d7e10`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Name(String);
+struct LayoutName(String);
 
-impl FromStr for Name {
+impl FromStr for LayoutName {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -88,7 +88,7 @@ impl FromStr for Name {
     }
 }
 
-impl Name {
+impl LayoutName {
     /// Its place in the line of changes.
     fn number(&self) -> u32 {
         self.0.split_once('-').and_then(|(number, _)| number.parse().ok()).unwrap_or_default()
@@ -96,48 +96,54 @@ impl Name {
 }
 
 impl PauseArgs {
-    pub(super) fn run(self, contact: &Contact) -> anyhow::Result<Outcome> {
-        follow_up(self.member, contact, |now, author| desired::paused(now, true, author))
+    pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+        apply_change(self.member, connector, |current, author| desired::set_paused(current, true, author))
     }
 }
 
 impl ResumeArgs {
-    pub(super) fn run(self, contact: &Contact) -> anyhow::Result<Outcome> {
-        follow_up(self.member, contact, |now, author| desired::paused(now, false, author))
+    pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+        apply_change(self.member, connector, |current, author| desired::set_paused(current, false, author))
     }
 }
 
 impl UndoArgs {
-    pub(super) fn run(self, contact: &Contact) -> anyhow::Result<Outcome> {
-        follow_up(self.member, contact, |now, author| desired::undone(now, author).map(Some))
+    pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+        apply_change(self.member, connector, |current, author| desired::undo(current, author).map(Some))
     }
 }
 
 /// A change that needs no plan.
-fn follow_up(
+fn apply_change(
     member: MemberArgs,
-    contact: &Contact,
-    next: impl FnOnce(&Charter, &str) -> anyhow::Result<Option<Charter>>,
-) -> anyhow::Result<Outcome> {
-    let (nodes, credentials, timeout) = member.resolve(contact)?;
+    connector: &Connector,
+    next: impl FnOnce(&ClusterMetadata, &str) -> anyhow::Result<Option<ClusterMetadata>>,
+) -> anyhow::Result<CommandOutcome> {
+    let (nodes, credentials, timeout) = member.resolve(connector)?;
     block_on(async {
         let control = dial_any(&nodes, &credentials, timeout).await?;
-        let now = charter_of(&control).await?;
-        let text = match next(&now, author_of(&credentials)?)? {
-            None => format!("layout {} is like that already\n", now.layout().id()),
+        let current = fetch_metadata(&control).await?;
+        let text = match next(&current, admin_name(&credentials)?)? {
+            None => format!("layout {} is like that already\n", current.layout().id()),
             Some(next) => {
-                let then = control.change(now.layout().id(), &next).await?;
-                let known = spread(&then, &tell_all(now.layout().id(), &then, &credentials, timeout).await)?;
-                format!("layout {} is {known}; follow it with `quorate cluster progress`\n", then.layout().id())
+                let committed = control.change_metadata(current.layout().id(), &next).await?;
+                let propagation = propagation_summary(
+                    &committed,
+                    &broadcast_metadata(current.layout().id(), &committed, &credentials, timeout).await,
+                )?;
+                format!(
+                    "layout {} is {propagation}; follow it with `quorate cluster progress`\n",
+                    committed.layout().id()
+                )
             }
         };
         control.close().await;
         output::print(text.as_bytes())?;
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Success)
     })
 }
 
-fn author_of(credentials: &Credentials) -> anyhow::Result<&str> {
+fn admin_name(credentials: &Credentials) -> anyhow::Result<&str> {
     match &credentials.identity().role {
         Role::Admin(name) => Ok(name),
         other => bail!("a cluster is changed by administrators, and the certificate is of {other}"),
@@ -145,22 +151,22 @@ fn author_of(credentials: &Credentials) -> anyhow::Result<&str> {
 }
 
 /// Runs `change`.
-pub(super) fn run(args: ChangeArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let (nodes, credentials, timeout) = args.member.resolve(contact)?;
-    let consent = args.commit.map_or(Consent::None, Consent::To);
-    block_on(change(&args.wish, &consent, (nodes, credentials, timeout)))
+pub(super) fn run(args: ChangeArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let (nodes, credentials, timeout) = args.member.resolve(connector)?;
+    let confirmation = args.commit.map_or(Confirmation::None, Confirmation::Layout);
+    block_on(change(&args.desired, &confirmation, (nodes, credentials, timeout)))
 }
 
 /// Shows what a change moves, and does it.
-pub(in crate::cli) fn change_now(wish: &Wish, contact: &Contact) -> anyhow::Result<()> {
-    let options = contact.options(None)?;
+pub(in crate::cli) fn change_unconfirmed(desired: &DesiredChange, connector: &Connector) -> anyhow::Result<()> {
+    let options = connector.options(None)?;
     let member = (options.nodes, options.credentials, options.timeouts.request);
-    block_on(change(wish, &Consent::Whatever, member)).map(drop)
+    block_on(change(desired, &Confirmation::Any, member)).map(drop)
 }
 
 /// Fails unless a member answers.
-pub(in crate::cli) fn check_that_it_runs(contact: &Contact) -> anyhow::Result<()> {
-    let options = contact.options(None)?;
+pub(in crate::cli) fn ensure_reachable(connector: &Connector) -> anyhow::Result<()> {
+    let options = connector.options(None)?;
     block_on(async {
         dial_any(&options.nodes, &options.credentials, options.timeouts.request).await?.close().await;
         Ok(())
@@ -169,137 +175,140 @@ pub(in crate::cli) fn check_that_it_runs(contact: &Contact) -> anyhow::Result<()
 
 /// To what an administrator has agreed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Consent {
+enum Confirmation {
     /// To nothing yet: the plan is shown.
     None,
     /// To the plan that has this name.
-    To(Name),
+    Layout(LayoutName),
     /// To what the command line says.
-    Whatever,
+    Any,
 }
 
 async fn change(
-    wish: &Wish,
-    consent: &Consent,
+    desired: &DesiredChange,
+    confirmation: &Confirmation,
     (nodes, credentials, timeout): (Vec<SocketAddr>, Credentials, Duration),
-) -> anyhow::Result<Outcome> {
+) -> anyhow::Result<CommandOutcome> {
     let control = dial_any(&nodes, &credentials, timeout).await?;
-    let now = charter_of(&control).await?;
-    let newcomers = greet(&wish.add, &credentials, timeout).await?;
-    let states: Vec<NodeState> = newcomers.iter().map(|newcomer| newcomer.state.clone()).collect();
-    let next = wish.follow(&now, &states, author_of(&credentials)?)?;
-    if let (Some(next), Consent::To(name)) = (&next, consent) {
-        check_name(name, &now, next)?;
+    let current = fetch_metadata(&control).await?;
+    let new_nodes = connect_new_nodes(&desired.add, &credentials, timeout).await?;
+    let states: Vec<NodeState> = new_nodes.iter().map(|new_node| new_node.state.clone()).collect();
+    let next = desired.apply(&current, &states, admin_name(&credentials)?)?;
+    if let (Some(next), Confirmation::Layout(name)) = (&next, confirmation) {
+        check_layout_name(name, &current, next)?;
     }
     let mut text = match &next {
-        Some(next) => preview(wish, &now, next, &credentials, timeout).await?,
-        None => format!("layout {} is like that already\n", now.layout().id()),
+        Some(next) => preview(desired, &current, next, &credentials, timeout).await?,
+        None => format!("layout {} is like that already\n", current.layout().id()),
     };
-    let joining: Vec<&Newcomer> = newcomers.iter().filter(|newcomer| newcomer.state.creation.is_none()).collect();
-    if *consent == Consent::None {
+    let joining: Vec<&JoiningNode> = new_nodes.iter().filter(|new_node| new_node.state.spec.is_none()).collect();
+    if *confirmation == Confirmation::None {
         if next.is_some() || !joining.is_empty() {
-            let wanted = next.as_ref().unwrap_or(&now).layout().id();
+            let wanted = next.as_ref().unwrap_or(&current).layout().id();
             writeln!(text, "nothing was changed; to do it, the same again with  --commit {wanted}")?;
         }
         output::print(text.as_bytes())?;
-        return Ok(Outcome::Done);
+        return Ok(CommandOutcome::Success);
     }
-    if next.is_some() && *consent != Consent::Whatever {
+    if next.is_some() && *confirmation != Confirmation::Any {
         // It was shown when it got its name.
         text.clear();
     }
-    let then = match &next {
-        Some(next) => control.change(now.layout().id(), next).await?,
-        None => now.clone(),
+    let committed = match &next {
+        Some(next) => control.change_metadata(current.layout().id(), next).await?,
+        None => current.clone(),
     };
-    let creation = control.state().await?.creation.context("the member has forgotten its cluster")?;
-    for newcomer in joining {
-        let joined = newcomer.control.join(&creation, &then).await;
-        joined.with_context(|| format!("{} did not join; run the same command again", newcomer.name))?;
-        writeln!(text, "{} is a member now", newcomer.name)?;
+    let spec = control.state().await?.spec.context("the member has forgotten its cluster")?;
+    for new_node in joining {
+        let joined = new_node.control.join(&spec, &committed).await;
+        joined.with_context(|| format!("{} did not join; run the same command again", new_node.name))?;
+        writeln!(text, "{} is a member now", new_node.name)?;
     }
-    let known = spread(&then, &tell_all(now.layout().id(), &then, &credentials, timeout).await)?;
-    writeln!(text, "layout {} is {known}; follow it with `quorate cluster progress`", then.layout().id())?;
-    for newcomer in newcomers {
-        newcomer.control.close().await;
+    let propagation = propagation_summary(
+        &committed,
+        &broadcast_metadata(current.layout().id(), &committed, &credentials, timeout).await,
+    )?;
+    writeln!(text, "layout {} is {propagation}; follow it with `quorate cluster progress`", committed.layout().id())?;
+    for new_node in new_nodes {
+        new_node.control.close().await;
     }
     control.close().await;
     output::print(text.as_bytes())?;
-    Ok(Outcome::Done)
+    Ok(CommandOutcome::Success)
 }
 
 /// What the change would do. An error when there is no room for it, or when it would lose what nobody has accepted.
 async fn preview(
-    wish: &Wish,
-    now: &Charter,
-    next: &Charter,
+    desired: &DesiredChange,
+    current: &ClusterMetadata,
+    next: &ClusterMetadata,
     credentials: &Credentials,
     timeout: Duration,
 ) -> anyhow::Result<String> {
-    let (before, after) = (now.roster(), next.roster());
+    let (before, after) = (current.roster(), next.roster());
     // Those who are given up may live.
     let dead = before.members().iter().filter(|member| after.member(member.id).is_none());
-    let told = ask_all(after.members().iter().chain(dead), credentials, timeout).await;
-    if wish.dead {
-        data_loss::refuse(now, next.register(), &settled_by(now.layout(), &told))?;
+    let reports = query_all(after.members().iter().chain(dead), credentials, timeout).await;
+    if desired.dead {
+        data_loss::check_data_loss(current, next.registry(), &settled_partitions(current.layout(), &reports))?;
     }
-    plan(now, next, &told)
+    render_plan(current, next, &reports)
 }
 
 /// Whether the plan is still the one to which somebody agreed.
-fn check_name(agreed: &Name, now: &Charter, next: &Charter) -> anyhow::Result<()> {
+fn check_layout_name(confirmed: &LayoutName, current: &ClusterMetadata, next: &ClusterMetadata) -> anyhow::Result<()> {
     let wanted = next.layout().id();
-    let reason = match agreed.number() <= now.layout().id().number() {
-        true => format!("for {} came before it", newest_change(now)),
-        false => format!("and {} that of another command line", agreed.0),
+    let reason = match confirmed.number() <= current.layout().id().number() {
+        true => format!("for {} came before it", describe_latest_change(current)),
+        false => format!("and {} that of another command line", confirmed.0),
     };
     ensure!(
-        wanted.to_string() == agreed.0,
+        wanted.to_string() == confirmed.0,
         "the plan is {wanted} by now, {reason}; nothing was changed: look at it again, without --commit"
     );
     Ok(())
 }
 
 /// A node that is to be added.
-struct Newcomer {
+struct JoiningNode {
     name: String,
     state: NodeState,
-    control: Control,
+    control: AdminClient,
 }
 
 /// A session with each node that is to be added. Changes nothing.
-async fn greet(
-    wanted: &[Named<SocketAddr>],
+async fn connect_new_nodes(
+    nodes: &[NameValue<SocketAddr>],
     credentials: &Credentials,
     timeout: Duration,
-) -> anyhow::Result<Vec<Newcomer>> {
-    let mut newcomers = Vec::new();
-    for Named { name, value } in wanted {
-        let control = Control::dial(credentials, *value, timeout).await;
+) -> anyhow::Result<Vec<JoiningNode>> {
+    let mut new_nodes = Vec::new();
+    for NameValue { name, value } in nodes {
+        let control = AdminClient::connect(credentials, *value, timeout).await;
         let control = control.with_context(|| format!("nothing was changed: {name} does not answer"))?;
         let state = control.state().await?;
         ensure!(
             control.hello().can_move(),
             "nothing was changed: {name} runs a program that partitions cannot be moved to; upgrade it first"
         );
-        newcomers.push(Newcomer { name: name.clone(), state, control });
+        new_nodes.push(JoiningNode { name: name.clone(), state, control });
     }
-    Ok(newcomers)
+    Ok(new_nodes)
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ring::{Layout, Member, Parameters, Roster, Seat};
+    use quorate_protocol::ring::{Layout, LayoutNode, Member, RingParameters, Roster};
     use quorate_protocol::types::NodeId;
 
     use super::*;
 
     /// The same nodes, of which the first gets another weight.
-    fn weighed(from: &Charter, weight: u32, author: &str) -> Charter {
-        let mut seats: Vec<Seat> = from.layout().seats().to_vec();
-        seats[0].weight = weight;
-        let layout = from.layout().next(seats, Vec::new(), author).unwrap();
-        from.next(from.register().clone(), layout).unwrap()
+    fn with_weight(from: &ClusterMetadata, weight: u32, author: &str) -> ClusterMetadata {
+        let mut layout_nodes: Vec<LayoutNode> = from.layout().layout_nodes().to_vec();
+        layout_nodes[0].weight = weight;
+        let layout = from.layout().next(layout_nodes, Vec::new(), author).unwrap();
+        from.next(from.registry().clone(), layout).unwrap()
     }
 
     #[test]
@@ -312,18 +321,18 @@ mod tests {
             address: ([127, 0, 0, 1], id).into(),
         };
         let roster = Roster::new((1..4).map(member).collect()).unwrap();
-        let parameters = Parameters { partitions: 4, replicas: 3, hash_seed: 1 };
-        let first = Charter::first(&roster, Layout::first(&roster, parameters).unwrap()).unwrap();
-        let name = |plan: &Charter| Name(plan.layout().id().to_string());
-        let seen = weighed(&first, 2, "ann");
-        check_name(&name(&seen), &first, &seen).unwrap();
-        let bobs = weighed(&first, 3, "bob");
-        let error = check_name(&name(&seen), &bobs, &weighed(&bobs, 2, "ann")).unwrap_err().to_string();
+        let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
+        let first = ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap();
+        let name = |plan: &ClusterMetadata| LayoutName(plan.layout().id().to_string());
+        let planned = with_weight(&first, 2, "ann");
+        check_layout_name(&name(&planned), &first, &planned).unwrap();
+        let bobs = with_weight(&first, 3, "bob");
+        let error = check_layout_name(&name(&planned), &bobs, &with_weight(&bobs, 2, "ann")).unwrap_err().to_string();
         assert!(
             error.contains(&format!("for {} by bob (n1 with weight 3) came before it", bobs.layout().id())),
             "{error}"
         );
-        let error = check_name(&name(&seen), &first, &weighed(&first, 9, "ann")).unwrap_err().to_string();
+        let error = check_layout_name(&name(&planned), &first, &with_weight(&first, 9, "ann")).unwrap_err().to_string();
         assert!(error.contains("another command line") && error.contains("nothing was changed"), "{error}");
     }
 }

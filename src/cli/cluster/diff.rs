@@ -1,33 +1,35 @@
 //! What the newest layout has changed, in words: for an administrator whose plan came too late.
 
-use quorate_protocol::ring::{Charter, Layout, Seat};
+use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutNode};
 use quorate_protocol::types::NodeId;
 
 use super::label::label_of;
 
 /// `2-9f3c01aa5b2d7e10 by bob (n5 added, n3 with weight 2)`.
-pub(super) fn newest_change(now: &Charter) -> String {
-    let layout = now.layout();
+pub(super) fn describe_latest_change(current: &ClusterMetadata) -> String {
+    let layout = current.layout();
     let by = if layout.author().is_empty() { String::new() } else { format!(" by {}", layout.author()) };
-    let changes = now.before().map(|before| changes(now, before)).unwrap_or_default();
+    let changes = current.previous_layout().map(|before| describe_changes(current, before)).unwrap_or_default();
     let changes = if changes.is_empty() { String::new() } else { format!(" ({})", changes.join(", ")) };
     format!("{}{by}{changes}", layout.id())
 }
 
-fn changes(now: &Charter, before: &Layout) -> Vec<String> {
-    let layout = now.layout();
-    let label = |node: NodeId| label_of(now.register(), node);
-    let seat_of = |of: &Layout, node: NodeId| of.seats().iter().find(|seat| seat.node == node).cloned();
+fn describe_changes(current: &ClusterMetadata, before: &Layout) -> Vec<String> {
+    let layout = current.layout();
+    let label = |node: NodeId| label_of(current.registry(), node);
+    let find_node = |layout_to_search: &Layout, node: NodeId| {
+        layout_to_search.layout_nodes().iter().find(|layout_node| layout_node.node == node).cloned()
+    };
     let mut changes = Vec::new();
-    for Seat { node, zone, weight } in layout.seats() {
-        let Some(there) = seat_of(before, *node) else {
+    for LayoutNode { node, zone, weight } in layout.layout_nodes() {
+        let Some(previous) = find_node(before, *node) else {
             changes.push(format!("{} added", label(*node)));
             continue;
         };
-        if there.weight != *weight {
+        if previous.weight != *weight {
             changes.push(format!("{} with weight {weight}", label(*node)));
         }
-        if there.zone != *zone {
+        if previous.zone != *zone {
             changes.push(format!("{} in zone {zone:?}", label(*node)));
         }
     }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::ensure;
-use quorate_client::Control;
+use quorate_client::AdminClient;
 use quorate_pki::Credentials;
-use quorate_protocol::ring::{Charter, Layout, LayoutId, Member, Parameters};
+use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, RingParameters};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{NodeMoves, NodeStatus};
 use tokio::task::JoinSet;
@@ -15,74 +15,74 @@ use super::label::labels_of;
 
 /// What a member says of itself; nothing while it does not answer.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(super) struct MemberReport {
     pub(super) status: Option<NodeStatus>,
     pub(super) moves: Option<NodeMoves>,
     /// Those of its cluster; none while it waits for one.
-    pub(super) parameters: Option<Parameters>,
+    pub(super) parameters: Option<RingParameters>,
 }
 
-impl Told {
+impl MemberReport {
     /// Whether it belongs to the cluster of this layout. Every cluster draws a hash seed of its own.
-    pub(super) fn is_of(&self, layout: &Layout) -> bool {
+    pub(super) fn is_same_cluster(&self, layout: &Layout) -> bool {
         self.parameters == Some(layout.parameters())
     }
 }
 
 /// Asks each how it is, and what it has.
-pub(super) async fn ask_all(
+pub(super) async fn query_all(
     members: impl Iterator<Item = &Member>,
     credentials: &Credentials,
     timeout: Duration,
-) -> BTreeMap<NodeId, Told> {
-    let mut asking = JoinSet::new();
+) -> BTreeMap<NodeId, MemberReport> {
+    let mut tasks = JoinSet::new();
     for member in members {
         let (member, credentials) = (member.clone(), credentials.clone());
-        asking.spawn(async move {
-            let asked = async {
+        tasks.spawn(async move {
+            let request = async {
                 let control = dial(&member, &credentials, timeout).await?;
                 let status = control.status().await.ok()?;
-                let parameters = control.state().await.ok()?.creation.map(|creation| creation.parameters);
-                let told = Told { status: Some(status), moves: control.moves().await.ok(), parameters };
+                let parameters = control.state().await.ok()?.spec.map(|spec| spec.parameters);
+                let report = MemberReport { status: Some(status), moves: control.moves().await.ok(), parameters };
                 control.close().await;
-                Some(told)
+                Some(report)
             };
-            (member.id, asked.await.unwrap_or_default())
+            (member.id, request.await.unwrap_or_default())
         });
     }
-    asking.join_all().await.into_iter().collect()
+    tasks.join_all().await.into_iter().collect()
 }
 
 /// Tells each what is wanted in place of the layout that is expected, and asks what it goes by then. Gossip would tell
 /// them too, a little later.
-pub(super) async fn tell_all(
+pub(super) async fn broadcast_metadata(
     expected: LayoutId,
-    wanted: &Charter,
+    desired: &ClusterMetadata,
     credentials: &Credentials,
     timeout: Duration,
-) -> BTreeMap<NodeId, Option<Charter>> {
-    let mut telling = JoinSet::new();
-    for member in wanted.roster().members() {
-        let (member, credentials, wanted) = (member.clone(), credentials.clone(), wanted.clone());
-        telling.spawn(async move {
-            let told = async {
+) -> BTreeMap<NodeId, Option<ClusterMetadata>> {
+    let mut tasks = JoinSet::new();
+    for member in desired.roster().members() {
+        let (member, credentials, desired) = (member.clone(), credentials.clone(), desired.clone());
+        tasks.spawn(async move {
+            let request = async {
                 let control = dial(&member, &credentials, timeout).await?;
-                let charter = match control.change(expected, &wanted).await {
-                    Ok(charter) => Some(charter),
-                    Err(_) => control.charter().await.ok(),
+                let metadata = match control.change_metadata(expected, &desired).await {
+                    Ok(metadata) => Some(metadata),
+                    Err(_) => control.metadata().await.ok(),
                 };
                 control.close().await;
-                charter
+                metadata
             };
-            (member.id, told.await)
+            (member.id, request.await)
         });
     }
-    telling.join_all().await.into_iter().collect()
+    tasks.join_all().await.into_iter().collect()
 }
 
 /// A session with a member. Another node may have its address by now.
-async fn dial(member: &Member, credentials: &Credentials, timeout: Duration) -> Option<Control> {
-    let control = Control::dial(credentials, member.address, timeout).await.ok()?;
+async fn dial(member: &Member, credentials: &Credentials, timeout: Duration) -> Option<AdminClient> {
+    let control = AdminClient::connect(credentials, member.address, timeout).await.ok()?;
     if control.node() == Some(member.id) {
         return Some(control);
     }
@@ -92,10 +92,18 @@ async fn dial(member: &Member, credentials: &Credentials, timeout: Duration) -> 
 
 /// `known to 3 of 4 members, not yet to n2`; an error when another layout is followed, which was made by somebody who
 /// did not know of this one.
-pub(super) fn spread(wanted: &Charter, told: &BTreeMap<NodeId, Option<Charter>>) -> anyhow::Result<String> {
-    let layout = wanted.layout();
-    let heard = |charter: &&Charter| charter.layout().parameters() == layout.parameters();
-    let newest = told.values().flatten().filter(heard).map(Charter::layout).max_by_key(|layout| layout.id());
+pub(super) fn propagation_summary(
+    desired: &ClusterMetadata,
+    responses: &BTreeMap<NodeId, Option<ClusterMetadata>>,
+) -> anyhow::Result<String> {
+    let layout = desired.layout();
+    let is_same_cluster = |metadata: &&ClusterMetadata| metadata.layout().parameters() == layout.parameters();
+    let newest = responses
+        .values()
+        .flatten()
+        .filter(is_same_cluster)
+        .map(ClusterMetadata::layout)
+        .max_by_key(|layout| layout.id());
     if let Some(newest) = newest {
         ensure!(
             newest.id() <= layout.id() || newest.parent() == layout.id(),
@@ -105,24 +113,25 @@ pub(super) fn spread(wanted: &Charter, told: &BTreeMap<NodeId, Option<Charter>>)
             newest.author()
         );
     }
-    let knows = |charter: &Option<Charter>| {
-        charter.as_ref().filter(heard).is_some_and(|charter| charter.layout().id() >= layout.id())
+    let is_up_to_date = |metadata: &Option<ClusterMetadata>| {
+        metadata.as_ref().filter(is_same_cluster).is_some_and(|metadata| metadata.layout().id() >= layout.id())
     };
-    let missing: Vec<NodeId> = told.iter().filter(|(_, charter)| !knows(charter)).map(|(node, _)| *node).collect();
-    let text = format!("known to {} of {} members", told.len() - missing.len(), told.len());
+    let missing: Vec<NodeId> =
+        responses.iter().filter(|(_, metadata)| !is_up_to_date(metadata)).map(|(node, _)| *node).collect();
+    let text = format!("known to {} of {} members", responses.len() - missing.len(), responses.len());
     Ok(match missing.is_empty() {
         true => text,
-        false => format!("{text}, not yet to {}", labels_of(wanted.register(), missing)),
+        false => format!("{text}, not yet to {}", labels_of(desired.registry(), missing)),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ring::{Roster, Seat};
+    use quorate_protocol::ring::{LayoutNode, Roster};
 
     use super::*;
 
-    fn cluster() -> Charter {
+    fn cluster() -> ClusterMetadata {
         let member = |id: u16| Member {
             id: NodeId::new(id.into()),
             name: format!("n{id}"),
@@ -131,45 +140,49 @@ mod tests {
             address: ([127, 0, 0, 1], id).into(),
         };
         let roster = Roster::new((1..4).map(member).collect()).unwrap();
-        let parameters = Parameters { partitions: 4, replicas: 3, hash_seed: 1 };
-        Charter::first(&roster, Layout::first(&roster, parameters).unwrap()).unwrap()
+        let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
+        ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap()
     }
 
     /// What an administrator wants who gives the first node this weight.
-    fn changed(from: &Charter, weight: u32, author: &str) -> Charter {
-        let mut seats: Vec<Seat> = from.layout().seats().to_vec();
-        seats[0].weight = weight;
-        let layout = from.layout().next(seats, Vec::new(), author).unwrap();
-        from.next(from.register().clone(), layout).unwrap()
+    fn with_weight(from: &ClusterMetadata, weight: u32, author: &str) -> ClusterMetadata {
+        let mut layout_nodes: Vec<LayoutNode> = from.layout().layout_nodes().to_vec();
+        layout_nodes[0].weight = weight;
+        let layout = from.layout().next(layout_nodes, Vec::new(), author).unwrap();
+        from.next(from.registry().clone(), layout).unwrap()
     }
 
-    fn told(charters: [Option<&Charter>; 3]) -> BTreeMap<NodeId, Option<Charter>> {
-        (1..).map(NodeId::new).zip(charters.map(Option::<&Charter>::cloned)).collect()
+    fn responses_from(metadata: [Option<&ClusterMetadata>; 3]) -> BTreeMap<NodeId, Option<ClusterMetadata>> {
+        (1..).map(NodeId::new).zip(metadata.map(Option::<&ClusterMetadata>::cloned)).collect()
     }
 
     #[test]
     fn administrator_is_told_how_many_know_of_the_change() {
-        let now = cluster();
-        let wanted = changed(&now, 2, "ann");
-        let all = told([Some(&wanted), Some(&wanted), Some(&wanted)]);
-        assert_eq!(spread(&wanted, &all).unwrap(), "known to 3 of 3 members");
-        let some = told([Some(&wanted), Some(&now), None]);
-        assert_eq!(spread(&wanted, &some).unwrap(), "known to 1 of 3 members, not yet to n2 and n3");
-        let later = changed(&wanted, 3, "bob");
-        assert!(spread(&wanted, &told([Some(&wanted), Some(&later), None])).unwrap().contains("2 of 3"));
+        let current = cluster();
+        let desired = with_weight(&current, 2, "ann");
+        let all = responses_from([Some(&desired), Some(&desired), Some(&desired)]);
+        assert_eq!(propagation_summary(&desired, &all).unwrap(), "known to 3 of 3 members");
+        let some = responses_from([Some(&desired), Some(&current), None]);
+        assert_eq!(propagation_summary(&desired, &some).unwrap(), "known to 1 of 3 members, not yet to n2 and n3");
+        let later = with_weight(&desired, 3, "bob");
+        assert!(
+            propagation_summary(&desired, &responses_from([Some(&desired), Some(&later), None]))
+                .unwrap()
+                .contains("2 of 3")
+        );
     }
 
     #[test]
     fn administrator_whose_layout_was_overtaken_is_told_by_whose() {
-        let now = cluster();
-        let (a, b) = (changed(&now, 2, "ann"), changed(&now, 3, "bob"));
+        let current = cluster();
+        let (a, b) = (with_weight(&current, 2, "ann"), with_weight(&current, 3, "bob"));
         let (lost, won) = if a.layout().id() < b.layout().id() { (a, b) } else { (b, a) };
-        let both = told([Some(&lost), Some(&won), None]);
-        let error = spread(&lost, &both).unwrap_err().to_string();
+        let both = responses_from([Some(&lost), Some(&won), None]);
+        let error = propagation_summary(&lost, &both).unwrap_err().to_string();
         assert!(
             error.contains(&format!("overtaken by {}, by {}", won.layout().id(), won.layout().author())),
             "{error}"
         );
-        assert_eq!(spread(&won, &both).unwrap(), "known to 1 of 3 members, not yet to n1 and n3");
+        assert_eq!(propagation_summary(&won, &both).unwrap(), "known to 1 of 3 members, not yet to n1 and n3");
     }
 }

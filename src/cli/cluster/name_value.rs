@@ -4,12 +4,12 @@ use std::str::FromStr;
 
 /// `NAME=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Named<T> {
+pub(super) struct NameValue<T> {
     pub(super) name: String,
     pub(super) value: T,
 }
 
-impl<T: FromStr<Err: ToString>> FromStr for Named<T> {
+impl<T: FromStr<Err: ToString>> FromStr for NameValue<T> {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -19,6 +19,6 @@ impl<T: FromStr<Err: ToString>> FromStr for Named<T> {
     }
 }
 
-pub(super) fn last<'a, T>(named: &'a [Named<T>], name: &str) -> Option<&'a T> {
-    named.iter().rev().find(|named| named.name == name).map(|named| &named.value)
+pub(super) fn last_value<'a, T>(pairs: &'a [NameValue<T>], name: &str) -> Option<&'a T> {
+    pairs.iter().rev().find(|pairs| pairs.name == name).map(|pairs| &pairs.value)
 }

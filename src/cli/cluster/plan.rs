@@ -5,112 +5,116 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::ensure;
-use quorate_protocol::ring::{Charter, Layout, is_too_coarse};
+use quorate_protocol::ring::{ClusterMetadata, Layout, is_too_coarse};
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::wire::NodeStatus;
 
-use super::super::output::Colours;
-use super::super::text_table::{Cell, Column, Table};
+use super::super::output::Colors;
+use super::super::text_table::{TableCell, TableColumn, TextTable};
 use super::super::{output, units};
 use super::data_loss;
 use super::label::{label_of, labels_of};
-use super::members::Told;
+use super::members::MemberReport;
 
-const COLUMNS: [Column; 6] = [
-    Column::text("NODE", 0),
-    Column::number("WEIGHT", 4),
-    Column::number("PARTITIONS", 0),
-    Column::number("RECEIVES", 1),
-    Column::number("GIVES", 2),
-    Column::text("DISK AFTER", 3),
+const COLUMNS: [TableColumn; 6] = [
+    TableColumn::text("NODE", 0),
+    TableColumn::number("WEIGHT", 4),
+    TableColumn::number("PARTITIONS", 0),
+    TableColumn::number("RECEIVES", 1),
+    TableColumn::number("GIVES", 2),
+    TableColumn::text("DISK AFTER", 3),
 ];
 
 /// What a node takes in while it serves, bytes: for saying how long a change takes, about. `cluster progress` measures.
-const RECEIVED_PER_SECOND: u64 = 20 << 20;
+const ESTIMATED_TRANSFER_RATE: u64 = 20 << 20;
 
 /// What a change does to a node.
-struct Share {
+struct NodeImpact {
     before: usize,
     after: usize,
-    receives: usize,
+    incoming: usize,
     bytes: u64,
-    more_bytes: u64,
+    incoming_bytes: u64,
 }
 
-impl Share {
-    fn of(node: NodeId, now: &Layout, next: &Layout, sizes: &BTreeMap<PartitionId, u64>) -> Self {
+impl NodeImpact {
+    fn new(node: NodeId, current: &Layout, next: &Layout, sizes: &BTreeMap<PartitionId, u64>) -> Self {
         let size = |partition: &PartitionId| sizes.get(partition).copied().unwrap_or_default();
         let owned: Vec<PartitionId> = next.owned_by(node).collect();
-        let new: Vec<PartitionId> = owned.iter().copied().filter(|at| !now.is_owner(*at, node)).collect();
+        let new: Vec<PartitionId> = owned.iter().copied().filter(|at| !current.is_owner(*at, node)).collect();
         Self {
-            before: now.owned_by(node).count(),
+            before: current.owned_by(node).count(),
             after: owned.len(),
-            receives: new.len(),
+            incoming: new.len(),
             bytes: owned.iter().map(size).sum(),
-            more_bytes: new.iter().map(size).sum(),
+            incoming_bytes: new.iter().map(size).sum(),
         }
     }
 }
 
 /// What would move, by what members have told; an error when there is no room for it.
-pub(super) fn plan(now: &Charter, next: &Charter, told: &BTreeMap<NodeId, Told>) -> anyhow::Result<String> {
+pub(super) fn render_plan(
+    current: &ClusterMetadata,
+    next: &ClusterMetadata,
+    reports: &BTreeMap<NodeId, MemberReport>,
+) -> anyhow::Result<String> {
     let members = next.roster();
     let mut sizes: BTreeMap<PartitionId, u64> = BTreeMap::new();
-    for copy in told.values().filter_map(|told| told.moves.as_ref()).flat_map(|moves| &moves.copies) {
+    for copy in reports.values().filter_map(|reports| reports.moves.as_ref()).flat_map(|moves| &moves.copies) {
         let size = sizes.entry(copy.partition).or_default();
         *size = copy.bytes.max(*size);
     }
-    let (before, after) = (now.layout(), next.layout());
-    let (mut rows, mut moved, mut moved_bytes, mut most_bytes) = (Vec::new(), 0, 0, 0);
+    let (before, after) = (current.layout(), next.layout());
+    let (mut rows, mut moved, mut moved_bytes, mut max_bytes) = (Vec::new(), 0, 0, 0);
     for member in members.members() {
-        let share = Share::of(member.id, before, after, &sizes);
-        let status = told.get(&member.id).and_then(|told| told.status.as_ref());
-        refuse_without_room(&member.name, &share, status)?;
-        moved += share.receives;
-        moved_bytes += share.more_bytes;
-        most_bytes = most_bytes.max(share.more_bytes);
-        let label = match now.register().member(member.id) {
+        let impact = NodeImpact::new(member.id, before, after, &sizes);
+        let status = reports.get(&member.id).and_then(|reports| reports.status.as_ref());
+        check_disk_space(&member.name, &impact, status)?;
+        moved += impact.incoming;
+        moved_bytes += impact.incoming_bytes;
+        max_bytes = max_bytes.max(impact.incoming_bytes);
+        let label = match current.registry().member(member.id) {
             None => format!("{} new", member.name),
             Some(_) if after.leaving().contains(&member.id) => format!("{} leaves", member.name),
             Some(_) => member.name.clone(),
         };
-        let gives = share.before + share.receives - share.after;
-        let number = |count: usize| if count == 0 { Cell::none() } else { Cell::new(count.to_string()) };
+        let outgoing = impact.before + impact.incoming - impact.after;
+        let number = |count: usize| if count == 0 { TableCell::none() } else { TableCell::new(count.to_string()) };
         let free = status.map(|status| format!(" of {} free", units::bytes(status.disk_free + status.stored_bytes)));
         rows.push(vec![
-            Cell::new(label),
-            Cell::new(member.weight.to_string()),
-            Cell::new(format!("{} -> {}", share.before, share.after)),
-            number(share.receives),
-            number(gives),
-            Cell::new(units::bytes(share.bytes) + &free.unwrap_or_default()),
+            TableCell::new(label),
+            TableCell::new(member.weight.to_string()),
+            TableCell::new(format!("{} -> {}", impact.before, impact.after)),
+            number(impact.incoming),
+            number(outgoing),
+            TableCell::new(units::bytes(impact.bytes) + &free.unwrap_or_default()),
         ]);
     }
-    let (lines, _) = Table::new(&COLUMNS, rows).lines(output::width(), Colours::of_stdout());
+    let (lines, _) = TextTable::new(&COLUMNS, rows).render(output::terminal_width(), Colors::for_stdout());
     let mut text = format!("layout {} -> {}\n{}\n", before.id(), after.id(), lines.join("\n"));
-    let time = Duration::from_secs(most_bytes / RECEIVED_PER_SECOND + 1);
+    let time = Duration::from_secs(max_bytes / ESTIMATED_TRANSFER_RATE + 1);
     writeln!(
         text,
         "{moved} of {} copies move, the fewest possible: {}, about {} at {}/s for each node.\nEvery \
          partition keeps its copies all the time.",
-        after.parameters().partitions as usize * after.crew_size(),
+        after.parameters().partitions as usize * after.replica_set_size(),
         units::bytes(moved_bytes),
         units::age(time),
-        units::bytes(RECEIVED_PER_SECOND)
+        units::bytes(ESTIMATED_TRANSFER_RATE)
     )?;
-    text.push_str(&warnings(now, next, told));
+    text.push_str(&warnings(current, next, reports));
     Ok(text)
 }
 
 /// What else an administrator should know before saying yes.
-fn warnings(now: &Charter, next: &Charter, told: &BTreeMap<NodeId, Told>) -> String {
+fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> String {
     let layout = next.layout();
-    let (partitions, copies, wanted) =
-        (layout.parameters().partitions, layout.crew_size(), usize::from(layout.parameters().replicas));
+    let (partitions, replicas, wanted) =
+        (layout.parameters().partitions, layout.replica_set_size(), usize::from(layout.parameters().replicas));
     let mut text = String::new();
     let mut add = |line: String| text.extend([line, "\n".to_owned()]);
-    if copies < wanted {
-        add(format!("{copies} nodes have {copies} copies of everything, not {wanted}, until there are more nodes"));
+    if replicas < wanted {
+        add(format!("{replicas} nodes have {replicas} copies of everything, not {wanted}, until there are more nodes"));
     }
     if is_too_coarse(partitions, layout.parameters().replicas, layout.nodes().len()) {
         add(format!(
@@ -122,34 +126,35 @@ fn warnings(now: &Charter, next: &Charter, told: &BTreeMap<NodeId, Told>) -> Str
     if layout.is_paused() {
         add("the cluster is paused, and stays so: nothing begins to move before `quorate cluster resume`".to_owned());
     }
-    let was_here = |node: &NodeId| now.register().gone(*node).is_none();
-    for (node, _) in data_loss::given_up(next.register()).filter(|(node, _)| was_here(node)) {
+    let was_member = |node: &NodeId| current.registry().removal(*node).is_none();
+    for (node, _) in data_loss::dead_members(next.registry()).filter(|(node, _)| was_member(node)) {
         // Who is dead says nothing, and nobody else knows what it kept.
-        let Some(status) = told.get(&node).and_then(|told| told.status.as_ref()) else { continue };
+        let Some(status) = reports.get(&node).and_then(|reports| reports.status.as_ref()) else { continue };
         add(format!(
             "{} answers, and keeps {} partitions and {} hints for others; without --dead it gives them away first",
-            label_of(next.register(), node),
+            label_of(next.registry(), node),
             status.partitions,
             status.hints
         ));
     }
-    let was_accepted = |node: &NodeId| now.register().gone(*node).is_some_and(|gone| gone.accept_loss);
-    let accepted = data_loss::given_up(next.register()).filter(|(node, gone)| gone.accept_loss && !was_accepted(node));
+    let was_accepted = |node: &NodeId| current.registry().removal(*node).is_some_and(|gone| gone.accept_loss);
+    let accepted =
+        data_loss::dead_members(next.registry()).filter(|(node, gone)| gone.accept_loss && !was_accepted(node));
     let accepted: Vec<NodeId> = accepted.map(|(node, _)| node).collect();
     if !accepted.is_empty() {
-        add(format!("what only {} had is lost, and that is accepted", labels_of(next.register(), accepted)));
+        add(format!("what only {} had is lost, and that is accepted", labels_of(next.registry(), accepted)));
     }
     text
 }
 
-fn refuse_without_room(name: &str, share: &Share, status: Option<&NodeStatus>) -> anyhow::Result<()> {
+fn check_disk_space(name: &str, impact: &NodeImpact, status: Option<&NodeStatus>) -> anyhow::Result<()> {
     let Some(status) = status else { return Ok(()) };
-    let room = status.disk_free.saturating_sub(status.disk_reserve);
+    let available = status.disk_free.saturating_sub(status.disk_reserve);
     ensure!(
-        share.more_bytes <= room,
+        impact.incoming_bytes <= available,
         "nothing was changed: {name} has room for {} and is to get {}; give it a larger disk, or a smaller --weight",
-        units::bytes(room),
-        units::bytes(share.more_bytes)
+        units::bytes(available),
+        units::bytes(impact.incoming_bytes)
     );
     Ok(())
 }

@@ -15,17 +15,17 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_pki::Credentials;
-use quorate_protocol::ring::Charter;
+use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::NodeId;
 use state::ChangeProgress;
-pub(super) use state::settled_by;
-use text::Trend;
+pub(super) use state::settled_partitions;
+use text::ProgressTrend;
 
-use super::super::connection::{Contact, block_on};
-use super::super::exit_code::Outcome;
+use super::super::connection::{Connector, block_on};
+use super::super::exit_code::CommandOutcome;
 use super::super::output;
-use super::admin::{MemberArgs, charter_of, dial_any};
-use super::members::ask_all;
+use super::admin::{MemberArgs, dial_any, fetch_metadata};
+use super::members::query_all;
 
 mod state;
 mod text;
@@ -46,76 +46,80 @@ pub(super) struct ProgressArgs {
 }
 
 /// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Columns of the bar.
-const BAR: usize = 30;
+const BAR_WIDTH: usize = 30;
 
 /// Runs the subcommand.
-pub(super) fn run(args: ProgressArgs, contact: &Contact) -> anyhow::Result<Outcome> {
-    let (nodes, credentials, timeout) = args.member.resolve(contact)?;
+pub(super) fn run(args: ProgressArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let (nodes, credentials, timeout) = args.member.resolve(connector)?;
     block_on(async {
-        let (charter, progress) = look(&nodes, &credentials, timeout).await?;
+        let (metadata, progress) = fetch_progress(&nodes, &credentials, timeout).await?;
         if args.json {
-            output::print_json(&progress.to_json(&charter))?;
+            output::print_json(&progress.to_json(&metadata))?;
         } else if args.watch {
             return watch((nodes, credentials, timeout), progress).await;
         } else {
-            output::print(progress.to_text(&charter, &Trend::default()).as_bytes())?;
+            output::print(progress.to_text(&metadata, &ProgressTrend::default()).as_bytes())?;
         }
-        Ok(if progress.is_done() { Outcome::Done } else { Outcome::Failed })
+        Ok(if progress.is_done() { CommandOutcome::Success } else { CommandOutcome::Failed })
     })
 }
 
-async fn look(
+async fn fetch_progress(
     nodes: &[SocketAddr],
     credentials: &Credentials,
     timeout: Duration,
-) -> anyhow::Result<(Charter, ChangeProgress)> {
+) -> anyhow::Result<(ClusterMetadata, ChangeProgress)> {
     let control = dial_any(nodes, credentials, timeout).await?;
-    let charter = charter_of(&control).await?;
+    let metadata = fetch_metadata(&control).await?;
     control.close().await;
-    let told = ask_all(charter.roster().members().iter(), credentials, timeout).await;
-    let progress = ChangeProgress::of(&charter, &told);
-    Ok((charter, progress))
+    let reports = query_all(metadata.roster().members().iter(), credentials, timeout).await;
+    let progress = ChangeProgress::new(&metadata, &reports);
+    Ok((metadata, progress))
 }
 
 /// Shows it again and again, in place, until all is done.
 async fn watch(
     (nodes, credentials, timeout): (Vec<SocketAddr>, Credentials, Duration),
     first: ChangeProgress,
-) -> anyhow::Result<Outcome> {
-    let (began, there) = (Instant::now(), first.bytes_there);
-    let mut silent: BTreeMap<NodeId, Instant> = BTreeMap::new();
+) -> anyhow::Result<CommandOutcome> {
+    let (started, initial_bytes) = (Instant::now(), first.bytes_transferred);
+    let mut unresponsive: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
-        let looked = match look(&nodes, &credentials, timeout).await {
-            Ok(looked) => looked,
+        let fetched = match fetch_progress(&nodes, &credentials, timeout).await {
+            Ok(fetched) => fetched,
             // The member that was asked may have left just then.
-            Err(_) => look(&nodes, &credentials, timeout).await?,
+            Err(_) => fetch_progress(&nodes, &credentials, timeout).await?,
         };
-        let (charter, progress) = looked;
-        silent = progress.silent.iter().map(|node| (*node, *silent.get(node).unwrap_or(&Instant::now()))).collect();
-        let trend = Trend {
-            pace: Some((progress.bytes_there.saturating_sub(there), began.elapsed())),
-            silent: silent.iter().map(|(node, since)| (*node, since.elapsed())).collect(),
+        let (metadata, progress) = fetched;
+        unresponsive = progress
+            .unresponsive
+            .iter()
+            .map(|node| (*node, *unresponsive.get(node).unwrap_or(&Instant::now())))
+            .collect();
+        let trend = ProgressTrend {
+            throughput: Some((progress.bytes_transferred.saturating_sub(initial_bytes), started.elapsed())),
+            unresponsive: unresponsive.iter().map(|(node, since)| (*node, since.elapsed())).collect(),
         };
         let mut text = String::new();
-        if output::width().is_some() {
+        if output::terminal_width().is_some() {
             // The last picture goes.
             text.push_str("\x1b[H\x1b[2J");
         }
         if !progress.is_done() {
-            let done = BAR * progress.moved() / progress.copies.max(1);
-            writeln!(text, "[{}{}]", "#".repeat(done), ".".repeat(BAR - done))?;
+            let done = BAR_WIDTH * progress.moved() / progress.copies.max(1);
+            writeln!(text, "[{}{}]", "#".repeat(done), ".".repeat(BAR_WIDTH - done))?;
         }
-        text.push_str(&progress.to_text(&charter, &trend));
+        text.push_str(&progress.to_text(&metadata, &trend));
         let mut out = std::io::stdout().lock();
         out.write_all(text.as_bytes())?;
         out.flush()?;
         drop(out);
         if progress.is_done() {
-            return Ok(Outcome::Done);
+            return Ok(CommandOutcome::Success);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -5,14 +5,14 @@ use clap::Parser as _;
 use super::*;
 
 #[derive(clap::Parser)]
-struct Program {
+struct TestCli {
     #[command(flatten)]
     args: CreateArgs,
 }
 
-fn check(line: &str) -> Result<Plan, String> {
+fn check(line: &str) -> Result<CreatePlan, String> {
     let words = ["create"].into_iter().chain(line.split_whitespace());
-    Program::try_parse_from(words).unwrap().args.check().map_err(|error| error.to_string())
+    TestCli::try_parse_from(words).unwrap().args.validate().map_err(|error| error.to_string())
 }
 
 const NODES: &str = "n1=127.0.0.1:1 n2=127.0.0.1:2 n3=127.0.0.1:3";
@@ -40,16 +40,16 @@ fn plan_that_cannot_be_is_a_usage_error() {
     }
 }
 
-fn state(node: u128, creation: Option<Creation>) -> NodeState {
-    NodeState { node: quorate_protocol::types::NodeId::new(node), name: "x".to_owned(), creation }
+fn state(node: u128, spec: Option<ClusterSpec>) -> NodeState {
+    NodeState { node: quorate_protocol::types::NodeId::new(node), name: "x".to_owned(), spec }
 }
 
 #[test]
 fn new_records_have_seeds_of_their_own_and_the_nodes_ids() {
     let plan = check(NODES).unwrap();
     let states = [state(3, None), state(1, None), state(2, None)];
-    let a = plan.creation(ClusterId::new(7), &states).unwrap();
-    let b = plan.creation(ClusterId::new(7), &states).unwrap();
+    let a = plan.cluster_spec(ClusterId::new(7), &states).unwrap();
+    let b = plan.cluster_spec(ClusterId::new(7), &states).unwrap();
     assert_ne!((a.parameters.hash_seed, a.token_keys), (b.parameters.hash_seed, b.token_keys));
     assert_eq!(a.roster.member(quorate_protocol::types::NodeId::new(3)).unwrap().name, "n1");
     assert_eq!(Layout::verified(&a.roster, a.parameters, a.layout).unwrap().id(), a.layout);
@@ -59,22 +59,24 @@ fn new_records_have_seeds_of_their_own_and_the_nodes_ids() {
 fn existing_record_is_reused_or_refused() {
     let plan = check(NODES).unwrap();
     let waiting = [state(1, None), state(2, None), state(3, None)];
-    let (a, b) =
-        (plan.creation(ClusterId::new(7), &waiting).unwrap(), plan.creation(ClusterId::new(7), &waiting).unwrap());
+    let (a, b) = (
+        plan.cluster_spec(ClusterId::new(7), &waiting).unwrap(),
+        plan.cluster_spec(ClusterId::new(7), &waiting).unwrap(),
+    );
     let partly = [state(1, None), state(2, Some(a.clone())), state(3, None)];
-    assert_eq!(plan.creation(ClusterId::new(7), &partly).unwrap(), a);
+    assert_eq!(plan.cluster_spec(ClusterId::new(7), &partly).unwrap(), a);
     let two = [state(1, Some(b.clone())), state(2, Some(a.clone())), state(3, None)];
-    let error = plan.creation(ClusterId::new(7), &two).unwrap_err().to_string();
+    let error = plan.cluster_spec(ClusterId::new(7), &two).unwrap_err().to_string();
     assert!(error.contains(&a.layout.to_string()) && error.contains(&b.layout.to_string()), "{error}");
     let other = check(&format!("{NODES} --partitions 128")).unwrap();
-    let error = other.creation(ClusterId::new(7), &partly).unwrap_err().to_string();
+    let error = other.cluster_spec(ClusterId::new(7), &partly).unwrap_err().to_string();
     assert!(error.contains("partitions (64 there)") && error.contains("nothing was changed"), "{error}");
 }
 
 #[test]
 fn node_that_is_named_twice_is_refused() {
     let plan = check(NODES).unwrap();
-    let error = plan.creation(ClusterId::new(7), &[state(1, None), state(1, None), state(2, None)]).unwrap_err();
+    let error = plan.cluster_spec(ClusterId::new(7), &[state(1, None), state(1, None), state(2, None)]).unwrap_err();
     assert!(error.to_string().contains("twice"), "{error}");
 }
 
@@ -83,8 +85,8 @@ fn partitions_fit_the_nodes_that_there_may_be_and_need_not_be_said_again() {
     let twenty: Vec<String> = (1..=20).map(|at| format!("n{at}=127.0.0.1:{at}")).collect();
     assert_eq!(check(&twenty.join(" ")).unwrap().partitions, 256);
     let plan = check(&format!("{NODES} --grow-to 100 --table t=lww")).unwrap();
-    let made = plan.creation(ClusterId::new(7), &[state(1, None), state(2, None), state(3, None)]).unwrap();
-    assert_eq!(made.parameters.partitions, 1_024);
-    let one_lost = [state(1, None), state(2, Some(made.clone())), state(3, Some(made.clone()))];
-    assert_eq!(check(NODES).unwrap().creation(ClusterId::new(7), &one_lost).unwrap(), made);
+    let created = plan.cluster_spec(ClusterId::new(7), &[state(1, None), state(2, None), state(3, None)]).unwrap();
+    assert_eq!(created.parameters.partitions, 1_024);
+    let one_lost = [state(1, None), state(2, Some(created.clone())), state(3, Some(created.clone()))];
+    assert_eq!(check(NODES).unwrap().cluster_spec(ClusterId::new(7), &one_lost).unwrap(), created);
 }

@@ -19,20 +19,20 @@ fn value(bytes: &'static str, counter: u64) -> Value {
 
 #[test]
 fn nothing_is_added_to_a_value_that_a_program_reads() {
-    assert_eq!(text(&[value("bread", 1)], false), b"bread");
-    assert_eq!(text(&[value("bread", 1)], true), b"bread\n");
-    assert_eq!(text(&[value("bread\n", 1)], true), b"bread\n");
+    assert_eq!(format_values(&[value("bread", 1)], false), b"bread");
+    assert_eq!(format_values(&[value("bread", 1)], true), b"bread\n");
+    assert_eq!(format_values(&[value("bread\n", 1)], true), b"bread\n");
 }
 
 #[test]
 fn each_sibling_stands_under_its_dot_and_time() {
-    let shown = String::from_utf8(text(&[value("a", 1), value("b\n", 2)], false)).unwrap();
+    let output = String::from_utf8(format_values(&[value("a", 1), value("b\n", 2)], false)).unwrap();
     let expected = "--- version 1 of 2, dot 0000000000000001:1, written 1970-01-01T00:00:00.000Z\na\n\
                     --- version 2 of 2, dot 0000000000000001:2, written 1970-01-01T00:00:00.000Z\nb\n";
-    assert_eq!(shown, expected);
+    assert_eq!(output, expected);
 }
 
 #[test]
 fn time_beyond_the_calendar_is_still_shown() {
-    assert_eq!(output::time(WallTime::from_millis(u64::MAX)), "9999-12-31T23:59:59.999Z");
+    assert_eq!(output::format_time(WallTime::from_millis(u64::MAX)), "9999-12-31T23:59:59.999Z");
 }

@@ -27,20 +27,20 @@ const SUFFIX: &str = ".quorate-progress";
 
 /// The state of an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Progress {
+pub(super) struct ImportCheckpoint {
     /// Of the imported file.
     pub(super) digest: u128,
     /// Drawn by the run; `None` for one that an earlier version of the program began.
-    pub(super) run: Option<u64>,
+    pub(super) run_id: Option<u64>,
     /// All lines up to this one are finished.
     pub(super) line: u64,
     /// Lines up to it that were no items.
-    pub(super) bad: u64,
+    pub(super) invalid: u64,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Raw {
+struct CheckpointFile {
     digest: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     run: Option<String>,
@@ -48,15 +48,15 @@ struct Raw {
     bad: u64,
 }
 
-impl Progress {
+impl ImportCheckpoint {
     /// The beginning of a run with this number.
     pub(super) const fn new(digest: u128, run: u64) -> Self {
-        Self { digest, run: Some(run), line: 0, bad: 0 }
+        Self { digest, run_id: Some(run), line: 0, invalid: 0 }
     }
 
     /// What the names of the run's writes are made from, beside their lines.
-    pub(super) fn names(&self) -> u128 {
-        let Some(run) = self.run else { return self.digest };
+    pub(super) fn write_id_seed(&self) -> u128 {
+        let Some(run) = self.run_id else { return self.digest };
         let mut bytes = [0; 16 + 8];
         let (front, back) = bytes.split_at_mut(16);
         front.copy_from_slice(&self.digest.to_be_bytes());
@@ -65,48 +65,49 @@ impl Progress {
     }
 
     /// Where the progress of importing this file is kept.
-    pub(super) fn place(file: &Path) -> PathBuf {
+    pub(super) fn path_for(file: &Path) -> PathBuf {
         let mut name = file.as_os_str().to_owned();
         name.push(SUFFIX);
         name.into()
     }
 
     /// `None` when there is no such file.
-    pub(super) fn load(place: &Path) -> anyhow::Result<Option<Self>> {
-        let wrong = || format!("{} is no progress file of an import; remove it to begin at line 1", place.display());
-        let text = match fs::read(place) {
+    pub(super) fn load(path: &Path) -> anyhow::Result<Option<Self>> {
+        let parse_error =
+            || format!("{} is no progress file of an import; remove it to begin at line 1", path.display());
+        let text = match fs::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error).with_context(|| format!("cannot read {}", place.display())),
+            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
-        let raw: Raw = serde_json::from_slice(&text).with_context(wrong)?;
-        let digest = u128::from_str_radix(&raw.digest, 16).with_context(wrong)?;
-        let run = raw.run.map(|run| u64::from_str_radix(&run, 16)).transpose().with_context(wrong)?;
-        Ok(Some(Self { digest, run, line: raw.line, bad: raw.bad }))
+        let raw: CheckpointFile = serde_json::from_slice(&text).with_context(parse_error)?;
+        let digest = u128::from_str_radix(&raw.digest, 16).with_context(parse_error)?;
+        let run = raw.run.map(|run| u64::from_str_radix(&run, 16)).transpose().with_context(parse_error)?;
+        Ok(Some(Self { digest, run_id: run, line: raw.line, invalid: raw.bad }))
     }
 
     /// Replaces the file.
-    pub(super) fn save(&self, place: &Path) -> anyhow::Result<()> {
-        let failed =
-            || format!("cannot write the progress to {}; give its directory room, or write access", place.display());
-        let run = self.run.map(|run| format!("{run:016x}"));
-        let raw = Raw { digest: format!("{:032x}", self.digest), run, line: self.line, bad: self.bad };
-        let mut fresh = place.as_os_str().to_owned();
-        fresh.push(".new");
-        let mut file = File::create(&fresh).with_context(failed)?;
-        file.write_all(&serde_json::to_vec(&raw)?).with_context(failed)?;
-        file.sync_all().with_context(failed)?;
-        fs::rename(&fresh, place).with_context(failed)?;
+    pub(super) fn save(&self, path: &Path) -> anyhow::Result<()> {
+        let write_error =
+            || format!("cannot write the progress to {}; give its directory room, or write access", path.display());
+        let run = self.run_id.map(|run| format!("{run:016x}"));
+        let raw = CheckpointFile { digest: format!("{:032x}", self.digest), run, line: self.line, bad: self.invalid };
+        let mut temp_path = path.as_os_str().to_owned();
+        temp_path.push(".new");
+        let mut file = File::create(&temp_path).with_context(write_error)?;
+        file.write_all(&serde_json::to_vec(&raw)?).with_context(write_error)?;
+        file.sync_all().with_context(write_error)?;
+        fs::rename(&temp_path, path).with_context(write_error)?;
         // Without this a power loss may take the name back, and with it the run's number.
-        let parent = place.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(parent).and_then(|parent| parent.sync_all()).with_context(failed)
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        File::open(parent).and_then(|parent| parent.sync_all()).with_context(write_error)
     }
 
     /// The import is complete.
-    pub(super) fn remove(place: &Path) -> anyhow::Result<()> {
-        match fs::remove_file(place) {
+    pub(super) fn remove(path: &Path) -> anyhow::Result<()> {
+        match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(error).with_context(|| format!("the import is complete, but {} cannot be removed", place.display()))
+                Err(error).with_context(|| format!("the import is complete, but {} cannot be removed", path.display()))
             }
             _ => Ok(()),
         }
@@ -115,53 +116,53 @@ impl Progress {
 
 /// Follows lines that finish in any order.
 #[derive(Debug)]
-pub(super) struct Tracker {
-    progress: Progress,
+pub(super) struct LineTracker {
+    checkpoint: ImportCheckpoint,
     /// Finished ranges beyond the first gap: first line -> last line, and how many of them are bad.
-    beyond: BTreeMap<u64, (u64, u64)>,
+    out_of_order: BTreeMap<u64, (u64, u64)>,
 }
 
-impl Tracker {
-    pub(super) const fn new(progress: Progress) -> Self {
-        Self { progress, beyond: BTreeMap::new() }
+impl LineTracker {
+    pub(super) const fn new(checkpoint: ImportCheckpoint) -> Self {
+        Self { checkpoint, out_of_order: BTreeMap::new() }
     }
 
     /// These lines are finished.
     pub(super) fn finish(&mut self, lines: RangeInclusive<u64>) {
-        self.note(lines, 0);
+        self.record(lines, 0);
     }
 
     /// This line is no item, and was reported.
-    pub(super) fn finish_bad(&mut self, line: u64) {
-        self.note(line..=line, 1);
+    pub(super) fn finish_invalid(&mut self, line: u64) {
+        self.record(line..=line, 1);
     }
 
-    fn note(&mut self, lines: RangeInclusive<u64>, bad: u64) {
+    fn record(&mut self, lines: RangeInclusive<u64>, invalid: u64) {
         let (first, last) = lines.into_inner();
-        if first != self.progress.line + 1 {
-            return self.note_beyond(first, last, bad);
+        if first != self.checkpoint.line + 1 {
+            return self.record_out_of_order(first, last, invalid);
         }
-        self.progress.line = last;
-        self.progress.bad += bad;
-        while let Some((last, bad)) = self.beyond.remove(&(self.progress.line + 1)) {
-            self.progress.line = last;
-            self.progress.bad += bad;
+        self.checkpoint.line = last;
+        self.checkpoint.invalid += invalid;
+        while let Some((last, invalid)) = self.out_of_order.remove(&(self.checkpoint.line + 1)) {
+            self.checkpoint.line = last;
+            self.checkpoint.invalid += invalid;
         }
     }
 
     /// Ranges that touch become one, so there are no more of them than there are gaps.
-    fn note_beyond(&mut self, first: u64, last: u64, bad: u64) {
-        let (last, bad) = match self.beyond.remove(&(last + 1)) {
-            Some((end, more)) => (end, bad + more),
-            None => (last, bad),
+    fn record_out_of_order(&mut self, first: u64, last: u64, invalid: u64) {
+        let (last, invalid) = match self.out_of_order.remove(&(last + 1)) {
+            Some((end, more)) => (end, invalid + more),
+            None => (last, invalid),
         };
-        match self.beyond.range_mut(..first).next_back() {
+        match self.out_of_order.range_mut(..first).next_back() {
             Some((_, (end, count))) if *end + 1 == first => {
                 *end = last;
-                *count += bad;
+                *count += invalid;
             }
             _ => {
-                self.beyond.insert(first, (last, bad));
+                self.out_of_order.insert(first, (last, invalid));
             }
         }
     }
@@ -169,10 +170,10 @@ impl Tracker {
     /// Finished ranges beyond the first gap.
     #[cfg(test)]
     pub(super) fn ranges(&self) -> usize {
-        self.beyond.len()
+        self.out_of_order.len()
     }
 
-    pub(super) const fn progress(&self) -> Progress {
-        self.progress
+    pub(super) const fn checkpoint(&self) -> ImportCheckpoint {
+        self.checkpoint
     }
 }

@@ -8,7 +8,7 @@ use quorate_protocol::types::limits::{VALUE_BYTES_MAX, VERSIONS_MAX};
 use quorate_protocol::types::{Address, TableName, WriteId};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
-use crate::cli::jsonl::{End, Line};
+use crate::cli::jsonl::{ImportExpiry, ItemLine};
 
 /// Longest line, bytes: a value at its limit, each byte of it written as \u0000.
 pub(super) const LINE_BYTES_MAX: usize = VALUE_BYTES_MAX * 6 + 64 * 1024;
@@ -17,13 +17,13 @@ const CHUNK_BYTES: usize = 256 * 1024;
 
 /// What is known of a file after the first pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Digest {
+pub(super) struct FileDigest {
     pub(super) hash: u128,
     pub(super) lines: u64,
 }
 
-impl Digest {
-    pub(super) fn of(mut file: impl Read) -> io::Result<Self> {
+impl FileDigest {
+    pub(super) fn compute(mut file: impl Read) -> io::Result<Self> {
         let mut hash = Xxh3Default::new();
         let mut chunk = vec![0; CHUNK_BYTES];
         let (mut lines, mut last) = (0_u64, b'\n');
@@ -40,50 +40,50 @@ impl Digest {
     }
 }
 
-/// The name of the write that a line becomes: the same whenever its run goes on ([`names`](super::Progress::names)).
-pub(super) fn write_id(names: u128, line: u64) -> WriteId {
+/// The name of the write that a line becomes: the same whenever its run goes on ([`write_id_seed`](super::Progress::write_id_seed)).
+pub(super) fn write_id(write_id_seed: u128, line: u64) -> WriteId {
     let mut bytes = [0; 16 + 8];
     let (front, back) = bytes.split_at_mut(16);
-    front.copy_from_slice(&names.to_be_bytes());
+    front.copy_from_slice(&write_id_seed.to_be_bytes());
     back.copy_from_slice(&line.to_be_bytes());
     WriteId::new(xxh3_128(&bytes))
 }
 
 /// What comes next in a file.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Entry {
+pub(super) enum ImportEntry {
     /// Nothing stands in the line.
     Blank(u64),
     /// The line is no item.
-    Bad { line: u64, reason: String },
+    Invalid { line: u64, reason: String },
     /// The line is an item.
-    Unit(Unit),
+    Item(ImportItem),
 }
 
 /// The versions that belong to one item: one, or siblings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Unit {
+pub(super) struct ImportItem {
     first_line: u64,
     address: Address,
-    pub(super) versions: Vec<Version>,
+    pub(super) versions: Vec<ImportVersion>,
 }
 
 /// One of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Version {
+pub(super) struct ImportVersion {
     /// The name of the write that it becomes.
     pub(super) write_id: WriteId,
     pub(super) value: Bytes,
-    pub(super) end: End,
+    pub(super) expiry: ImportExpiry,
 }
 
-impl Version {
-    fn of(names: u128, number: u64, line: Line) -> Self {
-        Self { write_id: write_id(names, number), value: line.value, end: line.end }
+impl ImportVersion {
+    fn new(write_id_seed: u128, number: u64, line: ItemLine) -> Self {
+        Self { write_id: write_id(write_id_seed, number), value: line.value, expiry: line.expiry }
     }
 }
 
-impl Unit {
+impl ImportItem {
     pub(super) const fn address(&self) -> &Address {
         &self.address
     }
@@ -101,62 +101,62 @@ impl Unit {
 }
 
 /// Reads a file line by line.
-pub(super) struct Source<R> {
+pub(super) struct ImportReader<R> {
     reader: R,
-    names: u128,
+    write_id_seed: u128,
     table: TableName,
     /// Lines that are finished already.
     skip: u64,
     line: u64,
     /// Read, and no sibling of the unit before it.
-    ahead: Option<Parsed>,
+    peeked: Option<ParsedLine>,
 }
 
 /// A line of the file.
-enum Parsed {
+enum ParsedLine {
     Blank(u64),
-    Bad { line: u64, reason: String },
-    Item(u64, Line),
+    Invalid { line: u64, reason: String },
+    Item(u64, ItemLine),
 }
 
-impl<R: BufRead> Source<R> {
+impl<R: BufRead> ImportReader<R> {
     /// A source that begins after the first `skip` lines.
-    pub(super) const fn new(reader: R, names: u128, table: TableName, skip: u64) -> Self {
-        Self { reader, names, table, skip, line: 0, ahead: None }
+    pub(super) const fn new(reader: R, write_id_seed: u128, table: TableName, skip: u64) -> Self {
+        Self { reader, write_id_seed, table, skip, line: 0, peeked: None }
     }
 
     /// The next entry; `None` at the end of the file.
-    pub(super) fn next(&mut self) -> io::Result<Option<Entry>> {
-        let parsed = match self.ahead.take() {
+    pub(super) fn next(&mut self) -> io::Result<Option<ImportEntry>> {
+        let parsed = match self.peeked.take() {
             Some(parsed) => Some(parsed),
             None => self.parse()?,
         };
         let (first_line, first) = match parsed {
             None => return Ok(None),
-            Some(Parsed::Blank(line)) => return Ok(Some(Entry::Blank(line))),
-            Some(Parsed::Bad { line, reason }) => return Ok(Some(Entry::Bad { line, reason })),
-            Some(Parsed::Item(line, item)) => (line, item),
+            Some(ParsedLine::Blank(line)) => return Ok(Some(ImportEntry::Blank(line))),
+            Some(ParsedLine::Invalid { line, reason }) => return Ok(Some(ImportEntry::Invalid { line, reason })),
+            Some(ParsedLine::Item(line, item)) => (line, item),
         };
-        let mut versions = vec![Version::of(self.names, first_line, first.clone())];
+        let mut versions = vec![ImportVersion::new(self.write_id_seed, first_line, first.clone())];
         while versions.len() < VERSIONS_MAX && first.context.is_some() {
             match self.parse()? {
-                Some(Parsed::Item(line, item)) if item.is_sibling_of(&first) => {
-                    versions.push(Version::of(self.names, line, item));
+                Some(ParsedLine::Item(line, item)) if item.is_sibling_of(&first) => {
+                    versions.push(ImportVersion::new(self.write_id_seed, line, item));
                 }
                 other => {
-                    self.ahead = other;
+                    self.peeked = other;
                     break;
                 }
             }
         }
-        Ok(Some(Entry::Unit(Unit { first_line, address: first.address, versions })))
+        Ok(Some(ImportEntry::Item(ImportItem { first_line, address: first.address, versions })))
     }
 
-    fn parse(&mut self) -> io::Result<Option<Parsed>> {
+    fn parse(&mut self) -> io::Result<Option<ParsedLine>> {
         loop {
             let mut text = Vec::new();
-            let most = u64::try_from(LINE_BYTES_MAX).unwrap_or(u64::MAX);
-            let count = (&mut self.reader).take(most).read_until(b'\n', &mut text)?;
+            let limit = u64::try_from(LINE_BYTES_MAX).unwrap_or(u64::MAX);
+            let count = (&mut self.reader).take(limit).read_until(b'\n', &mut text)?;
             if count == 0 {
                 return Ok(None);
             }
@@ -171,15 +171,15 @@ impl<R: BufRead> Source<R> {
             }
             if is_long {
                 let reason = format!("the line has more than {LINE_BYTES_MAX} bytes, more than any value needs");
-                return Ok(Some(Parsed::Bad { line, reason }));
+                return Ok(Some(ParsedLine::Invalid { line, reason }));
             }
             let text = text.trim_ascii();
             if text.is_empty() {
-                return Ok(Some(Parsed::Blank(line)));
+                return Ok(Some(ParsedLine::Blank(line)));
             }
-            return Ok(Some(match Line::parse(text, &self.table) {
-                Ok(item) => Parsed::Item(line, item),
-                Err(reason) => Parsed::Bad { line, reason },
+            return Ok(Some(match ItemLine::parse(text, &self.table) {
+                Ok(item) => ParsedLine::Item(line, item),
+                Err(reason) => ParsedLine::Invalid { line, reason },
             }));
         }
     }

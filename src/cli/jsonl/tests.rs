@@ -6,8 +6,8 @@ use quorate_protocol::version::Dot;
 
 use super::*;
 
-fn parse(text: &str) -> Result<Line, String> {
-    Line::parse(text.as_bytes(), &TableName::new("default".into()).unwrap())
+fn parse(text: &str) -> Result<ItemLine, String> {
+    ItemLine::parse(text.as_bytes(), &TableName::new("default".into()).unwrap())
 }
 
 #[test]
@@ -59,25 +59,28 @@ fn what_is_written_is_read_back() {
     let address = Address::new("t".into(), Bytes::from_static(b"\xff\0key"), "s\"ort".into()).unwrap();
     let context = Context::from_token(Bytes::from_static(b"token"));
     let read = Versions { context, values: vec![value(b"text\n", 1), value(b"\xfe", 2)] };
-    let text = lines_of(&address, &read).unwrap();
-    let lines: Vec<Line> = text.lines().map(|line| parse(line).unwrap()).collect();
+    let text = encode_lines(&address, &read).unwrap();
+    let lines: Vec<ItemLine> = text.lines().map(|line| parse(line).unwrap()).collect();
     assert!(lines[0].is_sibling_of(&lines[1]));
     assert!(lines.iter().all(|line| line.address == address));
     assert_eq!((&lines[0].value[..], &lines[1].value[..]), (&b"text\n"[..], &b"\xfe"[..]));
     assert!(text.contains(r#""dot":"0000000000000009:2","written_at":"1970-01-01T00:00:00.000Z""#), "{text}");
 
-    let ends = Value { expires_at: Some(WallTime::from_millis(1_800_000_000_123)), ..value(b"v", 1) };
-    let text = lines_of(&address, &Versions { values: vec![ends], ..read.clone() }).unwrap();
+    let expiring = Value { expires_at: Some(WallTime::from_millis(1_800_000_000_123)), ..value(b"v", 1) };
+    let text = encode_lines(&address, &Versions { values: vec![expiring], ..read.clone() }).unwrap();
     assert!(text.contains(r#""expires_at":"2027-01-15T08:00:00.123Z""#), "{text}");
-    assert_eq!(parse(&text).unwrap().end, End::At(WallTime::from_millis(1_800_000_000_123)));
+    assert_eq!(parse(&text).unwrap().expiry, ImportExpiry::At(WallTime::from_millis(1_800_000_000_123)));
 
     let plain = &Address::new("t".into(), "k".into(), "".into()).unwrap();
     let single = Versions { values: vec![value(b"v", 1)], ..read.clone() };
-    let text = lines_of(plain, &single).unwrap();
+    let text = encode_lines(plain, &single).unwrap();
     assert_eq!(text, "{\"table\":\"t\",\"key\":\"k\",\"value\":\"v\",\"expires_at\":null}\n");
     let by_hand = text.replace(",\"expires_at\":null", "");
-    assert_eq!([parse(&text).unwrap().end, parse(&by_hand).unwrap().end], [End::Never, End::OfTable]);
-    assert_eq!(lines_of(&address, &Versions { values: Vec::new(), ..read }).unwrap(), "");
+    assert_eq!(
+        [parse(&text).unwrap().expiry, parse(&by_hand).unwrap().expiry],
+        [ImportExpiry::Never, ImportExpiry::TableDefault]
+    );
+    assert_eq!(encode_lines(&address, &Versions { values: Vec::new(), ..read }).unwrap(), "");
 }
 
 /// In the order of their dots the older one could be imported last, and win.
@@ -93,6 +96,6 @@ fn siblings_are_written_from_the_oldest_to_the_latest() {
     };
     let read =
         Versions { values: [("new", 1, 8), ("old", 2, 7)].map(value).into(), context: Context::from_token("t".into()) };
-    let lines = lines_of(&Address::new("t".into(), "k".into(), Bytes::new()).unwrap(), &read).unwrap();
+    let lines = encode_lines(&Address::new("t".into(), "k".into(), Bytes::new()).unwrap(), &read).unwrap();
     assert_eq!(lines.lines().map(|line| parse(line).unwrap().value).collect::<Vec<_>>(), ["old", "new"]);
 }

@@ -9,42 +9,42 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value as Json, json};
 
-use super::rates::{Rates, VerbRates};
-use super::watch::{Roll, SAMPLES_MAX, Watched};
-use crate::cli::output::{Colours, Paint};
-use crate::cli::text_table::{Cell, Column, Table, shortened};
+use super::rates::{NodeRates, OperationRates};
+use super::watch::{ClusterSamples, NodeSamples, SAMPLES_MAX};
+use crate::cli::output::{Colors, TextStyle};
+use crate::cli::text_table::{TableCell, TableColumn, TextTable, truncate};
 use crate::cli::{member_status, units};
 
 /// The numbers say what a narrow terminal does without first.
-const COLUMNS: [Column; 13] = [
-    Column::text("NODE", 0),
-    Column::text("STATE", 0),
-    Column::number("GET/S", 1),
-    Column::number("GET P50", 6),
-    Column::number("GET P99", 2),
-    Column::number("PUT/S", 1),
-    Column::number("PUT P50", 6),
-    Column::number("PUT P99", 2),
-    Column::number("FAILED/S", 5),
-    Column::number("UNDER WAY", 7),
-    Column::number("QUEUE", 8),
-    Column::number("HINTS", 4),
-    Column::number("IN SYNC", 3),
+const COLUMNS: [TableColumn; 13] = [
+    TableColumn::text("NODE", 0),
+    TableColumn::text("STATE", 0),
+    TableColumn::number("GET/S", 1),
+    TableColumn::number("GET P50", 6),
+    TableColumn::number("GET P99", 2),
+    TableColumn::number("PUT/S", 1),
+    TableColumn::number("PUT P50", 6),
+    TableColumn::number("PUT P99", 2),
+    TableColumn::number("FAILED/S", 5),
+    TableColumn::number("UNDER WAY", 7),
+    TableColumn::number("QUEUE", 8),
+    TableColumn::number("HINTS", 4),
+    TableColumn::number("IN SYNC", 3),
 ];
 
 /// Columns of a sparkline at least; with fewer there is none.
-const SPARK_MIN: usize = 10;
+const SPARK_WIDTH_MIN: usize = 10;
 /// With fewer than these, the two of a node stand below each other.
-const SPARK_BESIDE_MIN: usize = 25;
+const SPARK_SIDE_BY_SIDE_MIN: usize = 25;
 /// What is written behind a sparkline: its last and its greatest value.
-const SPARK_LABEL: usize = 24;
+const SPARK_LABEL_WIDTH: usize = 24;
 /// Longest name before a sparkline.
-const SPARK_NAME: usize = 12;
+const SPARK_NAME_WIDTH: usize = 12;
 /// From here on a 99th percentile is yellow, and from ten times that on red.
-const LATENCY_LATE: Duration = Duration::from_millis(100);
+const LATENCY_WARNING: Duration = Duration::from_millis(100);
 
 /// Where the scale of latencies begins, seconds.
-const LATENCY_LEAST: f64 = 50e-6;
+const LATENCY_SCALE_MIN: f64 = 50e-6;
 
 /// What sparklines are drawn with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub(super) enum Glyphs {
 
 impl Glyphs {
     /// What the locale can show.
-    pub(super) fn of_locale() -> Self {
+    pub(super) fn from_locale() -> Self {
         let set = ["LC_ALL", "LC_CTYPE", "LANG"].iter().filter_map(std::env::var_os).find(|value| !value.is_empty());
         let locale = set.map(|value| value.to_string_lossy().to_lowercase()).unwrap_or_default();
         if locale.contains("utf-8") || locale.contains("utf8") { Self::Blocks } else { Self::Ascii }
@@ -77,47 +77,49 @@ impl Glyphs {
 }
 
 /// What a column of sparklines shows.
-struct Line {
-    head: &'static str,
+struct SparklineSpec {
+    title: &'static str,
     /// The value of a look; none when there is none.
-    of: fn(&Rates) -> Option<f64>,
+    value: fn(&NodeRates) -> Option<f64>,
     /// How much of the greatest value a value is, 0 to 1. Latencies rise by factors: beside one of a second all others
     /// would be flat.
-    part: fn(f64, f64) -> f64,
-    shown: fn(f64) -> String,
+    scale: fn(f64, f64) -> f64,
+    format: fn(f64) -> String,
 }
 
 /// How a frame is drawn.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Frame {
+pub(super) struct TopFrame {
     /// Columns; none for as many as it takes.
     pub(super) width: Option<usize>,
-    pub(super) colours: Colours,
+    pub(super) colors: Colors,
     pub(super) glyphs: Glyphs,
     /// Between two looks.
     pub(super) interval: Duration,
 }
 
-impl Frame {
+impl TopFrame {
     /// Its lines, none wider than the terminal.
-    pub(super) fn lines(&self, roll: &Roll) -> Vec<String> {
-        let mut lines = vec![self.head(roll), String::new()];
-        let rows = roll.nodes.iter().map(|node| cells(roll, node)).collect();
-        lines.extend(Table::new(&COLUMNS, rows).lines(self.width, self.colours).0);
-        lines.extend(self.sparklines(&roll.nodes));
+    pub(super) fn render(&self, cluster: &ClusterSamples) -> Vec<String> {
+        let mut lines = vec![self.header(cluster), String::new()];
+        let rows = cluster.nodes.iter().map(|node| node_row(cluster, node)).collect();
+        lines.extend(TextTable::new(&COLUMNS, rows).render(self.width, self.colors).0);
+        lines.extend(self.sparklines(&cluster.nodes));
         lines
     }
 
-    fn head(&self, roll: &Roll) -> String {
-        let (answered, all) = (roll.answered(), roll.nodes.len());
-        let sum = |of: fn(&Rates) -> f64| roll.nodes.iter().filter_map(|node| node.rates.as_ref()).map(of).sum::<f64>();
+    fn header(&self, samples: &ClusterSamples) -> String {
+        let (answered, all) = (samples.responding(), samples.nodes.len());
+        let sum = |select: fn(&NodeRates) -> f64| {
+            samples.nodes.iter().filter_map(|node| node.rates.as_ref()).map(select).sum::<f64>()
+        };
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-        let cluster: String = roll.cluster.to_string().chars().take(8).collect();
+        let cluster: String = samples.id.to_string().chars().take(8).collect();
         let mut parts = vec![
             format!("{answered} of {all} nodes answer"),
-            format!("{} gets/s", units::count(sum(|rates| rates.gets.begun))),
-            format!("{} puts/s", units::count(sum(|rates| rates.puts.begun))),
-            format!("{} failed/s", units::count(sum(Rates::failures))),
+            format!("{} gets/s", units::count(sum(|rates| rates.gets.started))),
+            format!("{} puts/s", units::count(sum(|rates| rates.puts.started))),
+            format!("{} failed/s", units::count(sum(NodeRates::failures))),
             format!("cluster {cluster}"),
             time,
         ];
@@ -132,40 +134,40 @@ impl Frame {
             }
             line = longer;
         }
-        let paint = match all - answered {
-            0 => Paint::Good,
-            _ if answered == 0 => Paint::Bad,
-            _ => Paint::Warn,
+        let style = match all - answered {
+            0 => TextStyle::Good,
+            _ if answered == 0 => TextStyle::Bad,
+            _ => TextStyle::Warn,
         };
-        let line = shortened(&line, self.width.unwrap_or(usize::MAX));
-        self.colours.paint(paint, &line)
+        let line = truncate(&line, self.width.unwrap_or(usize::MAX));
+        self.colors.paint(style, &line)
     }
 
     /// Two columns of sparklines, side by side where they fit. All of a column are drawn to one scale.
-    fn sparklines(&self, nodes: &[Watched]) -> Vec<String> {
+    fn sparklines(&self, nodes: &[NodeSamples]) -> Vec<String> {
         let Some(width) = self.width.filter(|_| self.glyphs != Glyphs::None) else { return Vec::new() };
-        let name = nodes.iter().map(|node| node.member.label().len()).max().unwrap_or(0).min(SPARK_NAME);
-        let beside = name + 2 + SPARK_LABEL;
-        let room = |columns: usize| (width.saturating_sub(2 * (columns - 1)) / columns).saturating_sub(beside);
-        let (columns, spark) = match (room(2), room(1)) {
-            (two, _) if two >= SPARK_BESIDE_MIN => (2, two),
-            (_, one) if one >= SPARK_MIN => (1, one),
+        let name = nodes.iter().map(|node| node.member.label().len()).max().unwrap_or(0).min(SPARK_NAME_WIDTH);
+        let margin = name + 2 + SPARK_LABEL_WIDTH;
+        let available = |columns: usize| (width.saturating_sub(2 * (columns - 1)) / columns).saturating_sub(margin);
+        let (columns, spark) = match (available(2), available(1)) {
+            (two, _) if two >= SPARK_SIDE_BY_SIDE_MIN => (2, two),
+            (_, one) if one >= SPARK_WIDTH_MIN => (1, one),
             _ => return Vec::new(),
         };
         let spark = spark.min(SAMPLES_MAX);
-        let requests = Line {
-            head: "REQUESTS/S",
-            of: |rates| Some(rates.requests()),
-            part: |value, greatest| value / greatest,
-            shown: units::count,
+        let requests = SparklineSpec {
+            title: "REQUESTS/S",
+            value: |rates| Some(rates.requests()),
+            scale: |value, max| value / max,
+            format: units::count,
         };
-        let p99 = Line {
-            head: "P99",
-            of: |rates| rates.p99().map(|time| time.as_secs_f64()),
-            part: |value, greatest| (value / LATENCY_LEAST).ln().max(0.0) / (greatest / LATENCY_LEAST).ln(),
-            shown: |value| units::latency(Duration::from_secs_f64(value.max(0.0))),
+        let p99 = SparklineSpec {
+            title: "P99",
+            value: |rates| rates.p99().map(|time| time.as_secs_f64()),
+            scale: |value, max| (value / LATENCY_SCALE_MIN).ln().max(0.0) / (max / LATENCY_SCALE_MIN).ln(),
+            format: |value| units::latency(Duration::from_secs_f64(value.max(0.0))),
         };
-        let [left, right] = [requests, p99].map(|line| self.column(&line, nodes, (name, spark)));
+        let [left, right] = [requests, p99].map(|line| self.sparkline_column(&line, nodes, (name, spark)));
         let mut lines = vec![String::new()];
         match columns {
             2 => lines.extend(left.into_iter().zip(right).map(|(left, right)| format!("{left}  {right}"))),
@@ -175,87 +177,96 @@ impl Frame {
     }
 
     /// A sparkline a node under a head, all as wide as each other.
-    fn column(&self, line: &Line, nodes: &[Watched], (name, spark): (usize, usize)) -> Vec<String> {
-        let samples = |node: &Watched| {
+    fn sparkline_column(
+        &self,
+        spec: &SparklineSpec,
+        nodes: &[NodeSamples],
+        (name, spark): (usize, usize),
+    ) -> Vec<String> {
+        let samples = |node: &NodeSamples| {
             let skipped = node.history.len().saturating_sub(spark);
-            let samples = node.history.iter().skip(skipped).map(|rates| rates.as_ref().and_then(line.of));
+            let samples = node.history.iter().skip(skipped).map(|rates| rates.as_ref().and_then(spec.value));
             samples.collect::<Vec<_>>()
         };
         let all: Vec<Vec<Option<f64>>> = nodes.iter().map(samples).collect();
-        let greatest = all.iter().flatten().flatten().copied().fold(0.0, f64::max);
-        let width = name + 2 + spark + SPARK_LABEL;
+        let max = all.iter().flatten().flatten().copied().fold(0.0, f64::max);
+        let width = name + 2 + spark + SPARK_LABEL_WIDTH;
         let span = self.interval * u32::try_from(spark).unwrap_or(u32::MAX);
-        let title = format!("{}, last {}", line.head, units::age(span));
-        let mut lines = vec![self.colours.paint(Paint::Bold, &format!("{title:<width$}"))];
+        let title = format!("{}, last {}", spec.title, units::age(span));
+        let mut lines = vec![self.colors.paint(TextStyle::Bold, &format!("{title:<width$}"))];
         for (node, samples) in nodes.iter().zip(&all) {
-            let label = shortened(&node.member.label(), name);
-            let part = |value: f64| if greatest > 0.0 { (line.part)(value, greatest) } else { 0.0 };
-            let drawn: String = samples.iter().map(|sample| self.glyph(sample.map(part))).collect();
-            let last = samples.last().copied().flatten().map_or_else(|| "-".to_owned(), line.shown);
-            let most = samples.iter().flatten().copied().fold(0.0, f64::max);
-            let told = format!("  {last:>8} max {:>8}", (line.shown)(most));
-            lines.push(format!("{label:<name$}  {drawn:>spark$}{told:<SPARK_LABEL$}"));
+            let label = truncate(&node.member.label(), name);
+            let scale = |value: f64| if max > 0.0 { (spec.scale)(value, max) } else { 0.0 };
+            let drawn: String = samples.iter().map(|sample| self.glyph(sample.map(scale))).collect();
+            let last = samples.last().copied().flatten().map_or_else(|| "-".to_owned(), spec.format);
+            let node_max = samples.iter().flatten().copied().fold(0.0, f64::max);
+            let stats = format!("  {last:>8} max {:>8}", (spec.format)(node_max));
+            lines.push(format!("{label:<name$}  {drawn:>spark$}{stats:<SPARK_LABEL_WIDTH$}"));
         }
         lines
     }
 
     /// What a part of the greatest is drawn with; a gap where nothing is known.
-    fn glyph(&self, part: Option<f64>) -> char {
-        let Some(part) = part else { return ' ' };
+    fn glyph(&self, fraction: Option<f64>) -> char {
+        let Some(fraction) = fraction else { return ' ' };
         // The lowest step is nothing at all; whatever is more is above it.
         let steps = self.glyphs.steps();
-        let reached = |at: usize| part > 0.0 && (at <= 1 || part > at as f64 / steps.len() as f64);
+        let reached = |at: usize| fraction > 0.0 && (at <= 1 || fraction > at as f64 / steps.len() as f64);
         let highest = (1..steps.len()).rev().find(|at| reached(*at)).unwrap_or(0);
         steps.get(highest).copied().unwrap_or(' ')
     }
 }
 
-fn cells(roll: &Roll, node: &Watched) -> Vec<Cell> {
-    let rated = |of: &dyn Fn(&Rates) -> Cell| node.rates.as_ref().map_or_else(Cell::none, of);
-    let mut cells = vec![Cell::new(node.member.label()), roll.state_of(node)];
-    for verb in [(|rates: &Rates| &rates.gets) as fn(&Rates) -> &VerbRates, |rates: &Rates| &rates.puts] {
-        cells.push(rated(&|rates| Cell::new(units::count(verb(rates).begun))));
-        cells.push(rated(&|rates| latency(verb(rates).p50)));
-        cells.push(rated(&|rates| latency(verb(rates).p99)));
+fn node_row(cluster: &ClusterSamples, node: &NodeSamples) -> Vec<TableCell> {
+    let rate_cell = |select: &dyn Fn(&NodeRates) -> TableCell| node.rates.as_ref().map_or_else(TableCell::none, select);
+    let mut cells = vec![TableCell::new(node.member.label()), cluster.state_of(node)];
+    for verb in
+        [(|rates: &NodeRates| &rates.gets) as fn(&NodeRates) -> &OperationRates, |rates: &NodeRates| &rates.puts]
+    {
+        cells.push(rate_cell(&|rates| TableCell::new(units::count(verb(rates).started))));
+        cells.push(rate_cell(&|rates| latency_cell(verb(rates).p50)));
+        cells.push(rate_cell(&|rates| latency_cell(verb(rates).p99)));
     }
-    cells.push(rated(&|rates| match rates.failures() {
-        failed if failed > 0.0 => Cell::painted(units::count(failed), Paint::Bad),
-        _ => Cell::new("0"),
+    cells.push(rate_cell(&|rates| match rates.failures() {
+        failed if failed > 0.0 => TableCell::styled(units::count(failed), TextStyle::Bad),
+        _ => TableCell::new("0"),
     }));
-    cells.push(rated(&|rates| Cell::new(rates.in_flight.to_string())));
-    cells.push(rated(&|rates| rates.queued.map_or_else(Cell::none, |inputs| Cell::new(inputs.to_string()))));
-    cells.push(node.member.told(member_status::hints));
-    cells.push(node.member.told(member_status::in_sync));
+    cells.push(rate_cell(&|rates| TableCell::new(rates.in_flight.to_string())));
+    cells.push(rate_cell(&|rates| {
+        rates.queued.map_or_else(TableCell::none, |inputs| TableCell::new(inputs.to_string()))
+    }));
+    cells.push(node.member.status_cell(member_status::hints_cell));
+    cells.push(node.member.status_cell(member_status::sync_age_cell));
     cells
 }
 
-fn latency(time: Option<Duration>) -> Cell {
+fn latency_cell(time: Option<Duration>) -> TableCell {
     match time {
-        None => Cell::none(),
-        Some(time) if time >= LATENCY_LATE * 10 => Cell::painted(units::latency(time), Paint::Bad),
-        Some(time) if time >= LATENCY_LATE => Cell::painted(units::latency(time), Paint::Warn),
-        Some(time) => Cell::new(units::latency(time)),
+        None => TableCell::none(),
+        Some(time) if time >= LATENCY_WARNING * 10 => TableCell::styled(units::latency(time), TextStyle::Bad),
+        Some(time) if time >= LATENCY_WARNING => TableCell::styled(units::latency(time), TextStyle::Warn),
+        Some(time) => TableCell::new(units::latency(time)),
     }
 }
 
 /// The frame for programs.
-pub(super) fn to_json(roll: &Roll, interval: Duration) -> Json {
+pub(super) fn to_json(cluster: &ClusterSamples, interval: Duration) -> Json {
     let millis = |time: Option<Duration>| time.map(|time| time.as_secs_f64() * 1e3);
-    let verb = |rates: &VerbRates| {
+    let verb = |rates: &OperationRates| {
         json!({
-            "per_s": rates.begun,
+            "per_s": rates.started,
             "failed_per_s": rates.failed,
             "p50_ms": millis(rates.p50),
             "p99_ms": millis(rates.p99),
         })
     };
-    let node = |node: &Watched| {
+    let node = |node: &NodeSamples| {
         let (rates, status) = (node.rates.as_ref(), node.member.status.as_ref());
         json!({
             "name": node.member.name,
             "node": node.member.node.map(|node| node.to_string()),
             "address": node.member.address.to_string(),
-            "state": roll.state_of(node).text,
+            "state": cluster.state_of(node).text,
             "error": status.err(),
             "gets": rates.map(|rates| verb(&rates.gets)),
             "puts": rates.map(|rates| verb(&rates.puts)),
@@ -267,9 +278,9 @@ pub(super) fn to_json(roll: &Roll, interval: Duration) -> Json {
         })
     };
     json!({
-        "cluster": roll.cluster.to_string(),
+        "cluster": cluster.id.to_string(),
         "interval_ms": u64::try_from(interval.as_millis()).unwrap_or(u64::MAX),
-        "nodes": roll.nodes.iter().map(node).collect::<Vec<_>>(),
+        "nodes": cluster.nodes.iter().map(node).collect::<Vec<_>>(),
     })
 }
 

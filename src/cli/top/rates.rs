@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use quorate_protocol::wire::{Bucket, NodeCounts, ShardCounts, VerbCounts};
+use quorate_protocol::wire::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply};
 
 /// An account may be this much older than the moment at which it was asked for (`server/shard/status.rs`), and one of a shard
 /// that did nothing much older still.
-const ACCOUNT_AGE_MAX: Duration = Duration::from_millis(250);
+const SNAPSHOT_AGE_MAX: Duration = Duration::from_millis(250);
 
 /// What a node did.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(super) struct Rates {
-    pub(super) gets: VerbRates,
-    pub(super) puts: VerbRates,
+pub(super) struct NodeRates {
+    pub(super) gets: OperationRates,
+    pub(super) puts: OperationRates,
     /// Requests under way, at the end of it.
     pub(super) in_flight: u64,
     /// Inputs that waited for a turn, most of the time: its 99th percentile. None when there were no turns.
@@ -21,9 +21,9 @@ pub(super) struct Rates {
 
 /// What it did of one kind.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(super) struct VerbRates {
+pub(super) struct OperationRates {
     /// Requests a second.
-    pub(super) begun: f64,
+    pub(super) started: f64,
     /// Failures a second.
     pub(super) failed: f64,
     /// None when none succeeded.
@@ -31,10 +31,10 @@ pub(super) struct VerbRates {
     pub(super) p99: Option<Duration>,
 }
 
-impl Rates {
+impl NodeRates {
     /// Requests a second.
     pub(super) fn requests(&self) -> f64 {
-        self.gets.begun + self.puts.begun
+        self.gets.started + self.puts.started
     }
 
     /// Failures a second.
@@ -49,21 +49,22 @@ impl Rates {
 
     /// What happened between two accounts that were asked for this long after each other. Of a shard that is of
     /// another process by then nothing is said.
-    pub(super) fn between(before: &NodeCounts, after: &NodeCounts, apart: Duration) -> Self {
+    pub(super) fn between(before: &NodeStatsReply, after: &NodeStatsReply, interval: Duration) -> Self {
         let mut rates = Self::default();
-        let (mut gets, mut puts, mut queued) = (Buckets::default(), Buckets::default(), Buckets::default());
+        let (mut gets, mut puts, mut queued) =
+            (LatencyHistogram::default(), LatencyHistogram::default(), LatencyHistogram::default());
         for now in &after.shards {
             rates.in_flight += now.in_flight;
             let earlier = before.shards.iter().find(|earlier| earlier.shard == now.shard);
             let Some(earlier) = earlier.filter(|earlier| earlier.at_ns <= now.at_ns) else { continue };
-            let seconds = elapsed(earlier, now, apart).as_secs_f64();
+            let seconds = elapsed(earlier, now, interval).as_secs_f64();
             rates.gets.add(&earlier.gets, &now.gets, seconds);
             rates.puts.add(&earlier.puts, &now.puts, seconds);
             gets.add(&earlier.gets.times, &now.gets.times);
             puts.add(&earlier.puts.times, &now.puts.times);
             queued.add(&earlier.queued, &now.queued);
         }
-        let time = |buckets: &Buckets, percent| buckets.quantile(percent).map(Duration::from_nanos);
+        let time = |buckets: &LatencyHistogram, percent| buckets.quantile(percent).map(Duration::from_nanos);
         (rates.gets.p50, rates.gets.p99) = (time(&gets, 50), time(&gets, 99));
         (rates.puts.p50, rates.puts.p99) = (time(&puts, 50), time(&puts, 99));
         rates.queued = queued.quantile(99);
@@ -71,10 +72,10 @@ impl Rates {
     }
 }
 
-impl VerbRates {
-    fn add(&mut self, before: &VerbCounts, after: &VerbCounts, seconds: f64) {
+impl OperationRates {
+    fn add(&mut self, before: &OperationCounts, after: &OperationCounts, seconds: f64) {
         if seconds > 0.0 {
-            self.begun += after.begun.saturating_sub(before.begun) as f64 / seconds;
+            self.started += after.started.saturating_sub(before.started) as f64 / seconds;
             self.failed += after.failed.saturating_sub(before.failed) as f64 / seconds;
         }
     }
@@ -82,26 +83,26 @@ impl VerbRates {
 
 /// The time in which a shard did what is new in its second account. One that had been idle made its first account long
 /// ago: what is new happened since that was asked for, or a moment before.
-fn elapsed(before: &ShardCounts, after: &ShardCounts, apart: Duration) -> Duration {
-    Duration::from_nanos(after.at_ns.saturating_sub(before.at_ns)).min(apart + ACCOUNT_AGE_MAX)
+fn elapsed(before: &ShardStatsReply, after: &ShardStatsReply, interval: Duration) -> Duration {
+    Duration::from_nanos(after.at_ns.saturating_sub(before.at_ns)).min(interval + SNAPSHOT_AGE_MAX)
 }
 
 /// Values of all shards by rising upper bound.
 #[derive(Debug, Default)]
-struct Buckets(Vec<Bucket>);
+struct LatencyHistogram(Vec<HistogramBucket>);
 
-impl Buckets {
-    fn add(&mut self, before: &[Bucket], after: &[Bucket]) {
+impl LatencyHistogram {
+    fn add(&mut self, before: &[HistogramBucket], after: &[HistogramBucket]) {
         for bucket in after {
             let earlier = before.iter().find(|earlier| earlier.up_to == bucket.up_to).map_or(0, |bucket| bucket.count);
             let count = bucket.count.saturating_sub(earlier);
-            match self.0.binary_search_by_key(&bucket.up_to, |known| known.up_to) {
+            match self.0.binary_search_by_key(&bucket.up_to, |existing| existing.up_to) {
                 Ok(at) => {
-                    if let Some(known) = self.0.get_mut(at) {
-                        known.count += count;
+                    if let Some(existing) = self.0.get_mut(at) {
+                        existing.count += count;
                     }
                 }
-                Err(at) => self.0.insert(at, Bucket { up_to: bucket.up_to, count }),
+                Err(at) => self.0.insert(at, HistogramBucket { up_to: bucket.up_to, count }),
             }
         }
     }
@@ -113,18 +114,18 @@ impl Buckets {
         if total == 0 {
             return None;
         }
-        let wanted = (u128::from(total) * u128::from(percent)).div_ceil(100).max(1);
+        let rank = (u128::from(total) * u128::from(percent)).div_ceil(100).max(1);
         let (mut below, mut bound) = (0_u128, 0);
         for bucket in &self.0 {
-            let here = u128::from(bucket.count);
-            if below + here >= wanted {
+            let count = u128::from(bucket.count);
+            if below + count >= rank {
                 if bucket.up_to == u64::MAX {
                     return Some(bound);
                 }
-                let part = u128::from(bucket.up_to - bound) * (wanted - below) / here.max(1);
-                return Some(bound + u64::try_from(part).unwrap_or(0));
+                let offset = u128::from(bucket.up_to - bound) * (rank - below) / count.max(1);
+                return Some(bound + u64::try_from(offset).unwrap_or(0));
             }
-            below += here;
+            below += count;
             bound = bucket.up_to;
         }
         Some(bound)
@@ -137,26 +138,30 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn buckets(counts: [u64; 3]) -> Vec<Bucket> {
-        [1_000_000, 2_000_000, u64::MAX].into_iter().zip(counts).map(|(up_to, count)| Bucket { up_to, count }).collect()
+    fn buckets(counts: [u64; 3]) -> Vec<HistogramBucket> {
+        [1_000_000, 2_000_000, u64::MAX]
+            .into_iter()
+            .zip(counts)
+            .map(|(up_to, count)| HistogramBucket { up_to, count })
+            .collect()
     }
 
-    fn shard(shard: u16, at_ms: u64, begun: u64, times: [u64; 3]) -> ShardCounts {
-        let gets = VerbCounts { begun, succeeded: begun, failed: begun / 10, times: buckets(times) };
-        let puts = VerbCounts::default();
-        ShardCounts { shard, at_ns: at_ms * 1_000_000, gets, puts, in_flight: 3, queued: buckets([begun, 0, 0]) }
+    fn shard(shard: u16, at_ms: u64, started: u64, times: [u64; 3]) -> ShardStatsReply {
+        let gets = OperationCounts { started, succeeded: started, failed: started / 10, times: buckets(times) };
+        let puts = OperationCounts::default();
+        ShardStatsReply { shard, at_ns: at_ms * 1_000_000, gets, puts, in_flight: 3, queued: buckets([started, 0, 0]) }
     }
 
-    fn node(shards: Vec<ShardCounts>) -> NodeCounts {
-        NodeCounts { shards }
+    fn node(shards: Vec<ShardStatsReply>) -> NodeStatsReply {
+        NodeStatsReply { shards }
     }
 
     #[test]
     fn rates_are_those_of_all_shards_by_their_own_clocks() {
         let before = node(vec![shard(0, 1_000, 100, [100, 0, 0]), shard(1, 900, 0, [0, 0, 0])]);
         let after = node(vec![shard(0, 2_000, 600, [500, 100, 0]), shard(1, 1_400, 250, [250, 0, 0])]);
-        let rates = Rates::between(&before, &after, SECOND);
-        assert!((rates.gets.begun - 1_000.0).abs() < 1e-6, "500 in a second and 250 in half of one: {rates:?}");
+        let rates = NodeRates::between(&before, &after, SECOND);
+        assert!((rates.gets.started - 1_000.0).abs() < 1e-6, "500 in a second and 250 in half of one: {rates:?}");
         assert!((rates.failures() - 100.0).abs() < 1e-6, "{rates:?}");
         assert_eq!((rates.in_flight, rates.puts.p99), (6, None));
         assert!(rates.gets.p50.is_some_and(|p50| p50 < Duration::from_millis(1)), "{rates:?}");
@@ -169,28 +174,28 @@ mod tests {
     fn work_after_a_pause_is_not_spread_over_the_pause() {
         let before = node(vec![shard(0, 1_000, 0, [0, 0, 0])]);
         let after = node(vec![shard(0, 61_000, 125, [125, 0, 0])]);
-        let rates = Rates::between(&before, &after, SECOND);
-        assert!((rates.gets.begun - 100.0).abs() < 1e-6, "{rates:?}");
+        let rates = NodeRates::between(&before, &after, SECOND);
+        assert!((rates.gets.started - 100.0).abs() < 1e-6, "{rates:?}");
     }
 
     #[test]
     fn another_process_and_no_work_at_all_have_no_rates() {
         let idle = node(vec![shard(0, 1_000, 100, [100, 0, 0])]);
-        let rates = Rates::between(&idle, &idle, SECOND);
+        let rates = NodeRates::between(&idle, &idle, SECOND);
         assert_eq!((rates.requests(), rates.p99(), rates.queued), (0.0, None, None));
         let restarted = node(vec![shard(0, 500, 7, [7, 0, 0])]);
-        assert_eq!(Rates::between(&idle, &restarted, SECOND).gets, VerbRates::default());
+        assert_eq!(NodeRates::between(&idle, &restarted, SECOND).gets, OperationRates::default());
         let new = node(vec![shard(1, 2_000, 7, [7, 0, 0])]);
-        assert_eq!(Rates::between(&idle, &new, SECOND).gets, VerbRates::default());
+        assert_eq!(NodeRates::between(&idle, &new, SECOND).gets, OperationRates::default());
     }
 
     #[test]
     fn quantile_lies_in_its_bucket_and_the_last_one_is_told_by_its_lower_bound() {
-        let mut times = Buckets::default();
+        let mut times = LatencyHistogram::default();
         times.add(&[], &buckets([50, 50, 0]));
         assert_eq!((times.quantile(50), times.quantile(75)), (Some(1_000_000), Some(1_500_000)));
         times.add(&[], &buckets([0, 0, 900]));
         assert_eq!(times.quantile(99), Some(2_000_000), "above 2 ms, nobody knows how far");
-        assert_eq!(Buckets::default().quantile(99), None);
+        assert_eq!(LatencyHistogram::default().quantile(99), None);
     }
 }

@@ -18,7 +18,7 @@ use crossterm::{execute, queue};
 use tokio::sync::mpsc;
 
 /// Between two looks whether the thread that reads keys is to end.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Keys that wait at once; who holds one down loses the rest.
 const EVENTS_MAX: usize = 16;
 /// What a terminal that does not know its size is taken to have.
@@ -26,7 +26,7 @@ const SIZE_DEFAULT: (u16, u16) = (80, 24);
 
 /// Something that happened to the terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Event {
+pub(super) enum TerminalEvent {
     /// q, Escape or Ctrl-C.
     Quit,
     /// It has another size.
@@ -36,8 +36,8 @@ pub(super) enum Event {
 /// The terminal that standard output is.
 pub(super) struct Terminal {
     out: io::Stdout,
-    events: mpsc::Receiver<Event>,
-    leaving: Arc<AtomicBool>,
+    events: mpsc::Receiver<TerminalEvent>,
+    stop: Arc<AtomicBool>,
     reader: Option<JoinHandle<()>>,
 }
 
@@ -45,13 +45,13 @@ impl Terminal {
     /// Takes the terminal: raw mode, and a screen of its own.
     pub(super) fn enter() -> io::Result<Self> {
         enable_raw_mode()?;
-        let (tell, events) = mpsc::channel(EVENTS_MAX);
-        let leaving = Arc::new(AtomicBool::new(false));
-        let mut terminal = Self { out: io::stdout(), events, leaving: leaving.clone(), reader: None };
+        let (tx, events) = mpsc::channel(EVENTS_MAX);
+        let stop = Arc::new(AtomicBool::new(false));
+        let mut terminal = Self { out: io::stdout(), events, stop: stop.clone(), reader: None };
         execute!(terminal.out, EnterAlternateScreen, Hide)?;
         terminal.reader = Some(std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
             // Without keys to read, a signal ends the program.
-            if let Err(error) = read(&tell, &leaving) {
+            if let Err(error) = read_events(&tx, &stop) {
                 tracing::debug!(%error, "no keys can be read");
             }
         })?);
@@ -59,7 +59,7 @@ impl Terminal {
     }
 
     /// The next thing that happens; never returns when no keys can be read.
-    pub(super) async fn event(&mut self) -> Event {
+    pub(super) async fn next_event(&mut self) -> TerminalEvent {
         match self.events.recv().await {
             Some(event) => event,
             None => std::future::pending().await,
@@ -96,39 +96,39 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        self.leaving.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         if self.reader.take().is_some_and(|reader| reader.join().is_err()) {
             tracing::debug!("the thread that reads keys panicked");
         }
-        let left = execute!(self.out, Show, LeaveAlternateScreen).and(disable_raw_mode());
-        if let Err(error) = left {
+        let restored = execute!(self.out, Show, LeaveAlternateScreen).and(disable_raw_mode());
+        if let Err(error) = restored {
             tracing::error!(%error, "the terminal was not left as it was; `reset` mends it");
         }
     }
 }
 
 /// Reads keys until somebody leaves.
-fn read(tell: &mpsc::Sender<Event>, leaving: &AtomicBool) -> io::Result<()> {
-    while !leaving.load(Ordering::Relaxed) {
-        if !event::poll(LOOK_EVERY)? {
+fn read_events(tx: &mpsc::Sender<TerminalEvent>, stop: &AtomicBool) -> io::Result<()> {
+    while !stop.load(Ordering::Relaxed) {
+        if !event::poll(POLL_INTERVAL)? {
             continue;
         }
         // A full queue holds something that ends or redraws already.
-        if let Some(event) = meaning(&event::read()?) {
-            tell.try_send(event).unwrap_or_default();
+        if let Some(event) = translate_event(&event::read()?) {
+            tx.try_send(event).unwrap_or_default();
         }
     }
     Ok(())
 }
 
-fn meaning(event: &event::Event) -> Option<Event> {
+fn translate_event(event: &event::Event) -> Option<TerminalEvent> {
     match event {
-        event::Event::Resize(..) => Some(Event::Redraw),
+        event::Event::Resize(..) => Some(TerminalEvent::Redraw),
         event::Event::Key(key) if key.kind == KeyEventKind::Press => {
             let control = key.modifiers.contains(KeyModifiers::CONTROL);
             match key.code {
-                KeyCode::Char('c') if control => Some(Event::Quit),
-                KeyCode::Char('q' | 'Q') | KeyCode::Esc => Some(Event::Quit),
+                KeyCode::Char('c') if control => Some(TerminalEvent::Quit),
+                KeyCode::Char('q' | 'Q') | KeyCode::Esc => Some(TerminalEvent::Quit),
                 _ => None,
             }
         }

@@ -3,50 +3,50 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, ClientError, Control};
+use quorate_client::{AdminClient, Client, ClientError};
 use quorate_protocol::types::ClusterId;
-use quorate_protocol::wire::{NodeCounts, NodeStatus};
+use quorate_protocol::wire::{NodeStatsReply, NodeStatus};
 use tokio::task::JoinSet;
 
-use super::rates::Rates;
-use crate::cli::member_status::Member;
-use crate::cli::text_table::Cell;
+use super::rates::NodeRates;
+use crate::cli::member_status::MemberStatus;
+use crate::cli::text_table::TableCell;
 
 /// Samples that are kept: a minute of them, one a second.
 pub(super) const SAMPLES_MAX: usize = 60;
 
 /// The nodes of a cluster, and how they are asked.
-pub(super) struct Watch {
+pub(super) struct ClusterMonitor {
     client: Client,
-    pub(super) roll: Roll,
+    pub(super) cluster: ClusterSamples,
 }
 
 /// The nodes of a cluster.
-pub(super) struct Roll {
-    pub(super) cluster: ClusterId,
-    pub(super) nodes: Vec<Watched>,
+pub(super) struct ClusterSamples {
+    pub(super) id: ClusterId,
+    pub(super) nodes: Vec<NodeSamples>,
 }
 
-pub(super) struct Watched {
-    pub(super) member: Member,
+pub(super) struct NodeSamples {
+    pub(super) member: MemberStatus,
     /// What it did between the last two looks; none when it did not answer both.
-    pub(super) rates: Option<Rates>,
+    pub(super) rates: Option<NodeRates>,
     /// The looks before, the oldest first.
-    pub(super) history: VecDeque<Option<Rates>>,
-    session: Option<Control>,
-    counts: Option<(NodeCounts, Instant)>,
+    pub(super) history: VecDeque<Option<NodeRates>>,
+    session: Option<AdminClient>,
+    last_counts: Option<(NodeStatsReply, Instant)>,
 }
 
-type Answer = Result<(NodeStatus, NodeCounts), String>;
+type PollResult = Result<(NodeStatus, NodeStatsReply), String>;
 
-impl Watch {
+impl ClusterMonitor {
     /// The members of the client's cluster. Nobody was asked anything yet.
     pub(super) fn new(client: &Client) -> Self {
         let view = client.view();
         let mut members: Vec<_> = view.roster.members().to_vec();
         members.sort_by(|a, b| (&a.name, a.address).cmp(&(&b.name, b.address)));
-        let watched = |member: quorate_protocol::ring::Member| Watched {
-            member: Member {
+        let new_node = |member: quorate_protocol::ring::Member| NodeSamples {
+            member: MemberStatus {
                 name: Some(member.name),
                 node: Some(member.id),
                 address: member.address,
@@ -56,58 +56,58 @@ impl Watch {
             rates: None,
             history: VecDeque::new(),
             session: None,
-            counts: None,
+            last_counts: None,
         };
-        let roll = Roll { cluster: view.cluster, nodes: members.into_iter().map(watched).collect() };
-        Self { client: client.clone(), roll }
+        let cluster = ClusterSamples { id: view.cluster, nodes: members.into_iter().map(new_node).collect() };
+        Self { client: client.clone(), cluster }
     }
 
     /// Asks all of them at once; who does not answer in time has not.
-    pub(super) async fn look(&mut self, within: Duration) {
-        let mut asking = JoinSet::new();
-        for (place, node) in self.roll.nodes.iter_mut().enumerate() {
+    pub(super) async fn poll(&mut self, timeout: Duration) {
+        let mut tasks = JoinSet::new();
+        for (index, node) in self.cluster.nodes.iter_mut().enumerate() {
             let (client, address, session) = (self.client.clone(), node.member.address, node.session.take());
-            asking.spawn(async move {
-                let asked = tokio::time::timeout(within, async move {
+            tasks.spawn(async move {
+                let request = tokio::time::timeout(timeout, async move {
                     let session = match session {
                         Some(session) => session,
-                        None => client.control(address).await?,
+                        None => client.admin(address).await?,
                     };
-                    let (status, counts) = (session.status().await?, session.counts().await?);
+                    let (status, counts) = (session.status().await?, session.stats().await?);
                     Ok::<_, ClientError>((session, status, counts))
                 });
-                let told = match asked.await {
+                let result = match request.await {
                     Ok(Ok((session, status, counts))) => (Some(session), Ok((status, counts))),
                     Ok(Err(error)) => (None, Err(error.to_string())),
-                    Err(_) => (None, Err(format!("no answer within {} ms", within.as_millis()))),
+                    Err(_) => (None, Err(format!("no answer within {} ms", timeout.as_millis()))),
                 };
-                (place, told)
+                (index, result)
             });
         }
-        for (place, (session, answer)) in asking.join_all().await {
-            if let Some(node) = self.roll.nodes.get_mut(place) {
+        for (index, (session, response)) in tasks.join_all().await {
+            if let Some(node) = self.cluster.nodes.get_mut(index) {
                 node.session = session;
-                node.take(answer, Instant::now());
+                node.record(response, Instant::now());
             }
         }
     }
 }
 
-impl Roll {
+impl ClusterSamples {
     /// Nodes that answered the last look.
-    pub(super) fn answered(&self) -> usize {
+    pub(super) fn responding(&self) -> usize {
         self.nodes.iter().filter(|node| node.member.status.is_ok()).count()
     }
 
     /// In what state a node is, by its own account and by the others'.
-    pub(super) fn state_of(&self, node: &Watched) -> Cell {
+    pub(super) fn state_of(&self, node: &NodeSamples) -> TableCell {
         node.member.state(self.nodes.iter().map(|node| &node.member))
     }
 }
 
-impl Watched {
-    fn take(&mut self, answer: Answer, now: Instant) {
-        let counts = match answer {
+impl NodeSamples {
+    fn record(&mut self, response: PollResult, now: Instant) {
+        let counts = match response {
             Ok((status, counts)) => {
                 self.member.status = Ok(status);
                 Some((counts, now))
@@ -117,16 +117,16 @@ impl Watched {
                 None
             }
         };
-        let both = self.counts.as_ref().zip(counts.as_ref());
+        let both = self.last_counts.as_ref().zip(counts.as_ref());
         self.rates =
-            both.map(|((before, then), (after, now))| Rates::between(before, after, now.duration_since(*then)));
-        if self.counts.is_some() || !self.history.is_empty() {
+            both.map(|((before, then), (after, now))| NodeRates::between(before, after, now.duration_since(*then)));
+        if self.last_counts.is_some() || !self.history.is_empty() {
             self.history.push_back(self.rates.clone());
         }
         if self.history.len() > SAMPLES_MAX {
             self.history.pop_front();
         }
-        self.counts = counts;
+        self.last_counts = counts;
     }
 }
 
@@ -134,43 +134,44 @@ impl Watched {
 pub(super) mod tests {
     use super::*;
     use crate::cli::member_status::tests::{member, status};
-    use crate::cli::top::rates::VerbRates;
+    use crate::cli::top::rates::OperationRates;
 
-    pub(in crate::cli::top) fn rates(requests: u32, p99_ms: u64) -> Rates {
-        let (begun, p99) = (f64::from(requests), Some(Duration::from_millis(p99_ms)));
-        let gets = VerbRates { begun, failed: 0.0, p50: Some(Duration::from_micros(310)), p99 };
-        Rates { gets, puts: VerbRates::default(), in_flight: 2, queued: Some(4) }
+    pub(in crate::cli::top) fn rates(requests: u32, p99_ms: u64) -> NodeRates {
+        let (started, p99) = (f64::from(requests), Some(Duration::from_millis(p99_ms)));
+        let gets = OperationRates { started, failed: 0.0, p50: Some(Duration::from_micros(310)), p99 };
+        NodeRates { gets, puts: OperationRates::default(), in_flight: 2, queued: Some(4) }
     }
 
     /// A node that did this in the last looks; one that did nothing in any has not answered.
-    pub(in crate::cli::top) fn watched(number: u128, history: Vec<Option<Rates>>) -> Watched {
+    pub(in crate::cli::top) fn node_samples(number: u128, history: Vec<Option<NodeRates>>) -> NodeSamples {
         let status = history.iter().any(Option::is_some).then(status).ok_or_else(|| "timed out".to_owned());
         let rates = history.last().cloned().flatten();
         let member = member(number, status);
-        Watched { member, rates, history: history.into(), session: None, counts: None }
+        NodeSamples { member, rates, history: history.into(), session: None, last_counts: None }
     }
 
     #[test]
     fn look_without_an_answer_leaves_a_gap_and_the_next_two_make_rates_again() {
-        let mut node = watched(1, Vec::new());
-        let began = Instant::now();
-        let answers = |second: u64| (Ok((status(), NodeCounts::default())), began + Duration::from_secs(second));
-        let mut look = |answer: Answer, at| {
-            node.take(answer, at);
+        let mut node = node_samples(1, Vec::new());
+        let started = Instant::now();
+        let responses =
+            |second: u64| (Ok((status(), NodeStatsReply::default())), started + Duration::from_secs(second));
+        let mut record = |response: PollResult, at| {
+            node.record(response, at);
             node.history.iter().map(Option::is_some).collect::<Vec<_>>()
         };
-        let (answer, at) = answers(0);
-        assert_eq!(look(answer, at), [false; 0], "one account makes no rate");
-        let (answer, at) = answers(1);
-        assert_eq!(look(answer, at), [true]);
-        assert_eq!(look(Err("no".to_owned()), began + Duration::from_secs(2)), [true, false]);
-        let (answer, at) = answers(3);
-        assert_eq!(look(answer, at), [true, false, false]);
-        let (answer, at) = answers(4);
-        assert_eq!(look(answer, at), [true, false, false, true]);
+        let (response, at) = responses(0);
+        assert_eq!(record(response, at), [false; 0], "one account makes no rate");
+        let (response, at) = responses(1);
+        assert_eq!(record(response, at), [true]);
+        assert_eq!(record(Err("no".to_owned()), started + Duration::from_secs(2)), [true, false]);
+        let (response, at) = responses(3);
+        assert_eq!(record(response, at), [true, false, false]);
+        let (response, at) = responses(4);
+        assert_eq!(record(response, at), [true, false, false, true]);
         for second in 5..200 {
-            let (answer, at) = answers(second);
-            look(answer, at);
+            let (response, at) = responses(second);
+            record(response, at);
         }
         assert_eq!(node.history.len(), SAMPLES_MAX);
     }

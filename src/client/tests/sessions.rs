@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use quorate_pki::Role;
 use quorate_protocol::version::{TokenKey, TokenKeys};
-use quorate_protocol::wire::{Creation, FailureCode, Kind};
+use quorate_protocol::wire::{ClusterSpec, FailureCode, Kind};
 
 use crate::test_util::*;
 use crate::*;
 
 #[tokio::test]
 async fn first_node_that_answers_is_enough() {
-    let fake = Fake::start().await;
+    let cluster = FakeCluster::start().await;
     // A port where nobody answers, and a node that is down.
     let nobody = UdpSocket::bind("127.0.0.1:0").unwrap();
-    fake.nodes[0].stop();
-    let mut options = fake.options();
+    cluster.nodes[0].stop();
+    let mut options = cluster.options();
     options.nodes.insert(0, nobody.local_addr().unwrap());
     let client = within("a view", Client::connect(options)).await.unwrap();
     for n in 0..20 {
@@ -26,12 +26,12 @@ async fn first_node_that_answers_is_enough() {
 
 #[tokio::test]
 async fn every_node_that_was_tried_is_in_the_error() {
-    let fake = Fake::start().await;
-    let mut options = fake.options();
+    let cluster = FakeCluster::start().await;
+    let mut options = cluster.options();
     options.timeouts.connect = Duration::from_millis(400);
-    fake.nodes.iter().for_each(|node| node.stop());
+    cluster.nodes.iter().for_each(|node| node.stop());
     let error = within("an end", Client::connect(options.clone())).await.map(drop).unwrap_err().to_string();
-    for address in fake.addresses() {
+    for address in cluster.addresses() {
         assert!(error.contains(&address.to_string()), "{error}");
     }
     options.nodes.clear();
@@ -40,29 +40,29 @@ async fn every_node_that_was_tried_is_in_the_error() {
 
 #[tokio::test]
 async fn certificate_of_another_cluster_is_refused() {
-    let (fake, other) = (Fake::start().await, Fake::start().await);
-    let mut options = fake.options();
+    let (cluster, other) = (FakeCluster::start().await, FakeCluster::start().await);
+    let mut options = cluster.options();
     options.nodes = other.addresses();
-    assert!(matches!(Client::connect(options).await, Err(ClientError::NoAnswer { .. })));
+    assert!(matches!(Client::connect(options).await, Err(ClientError::Unreachable { .. })));
 }
 
 #[tokio::test]
 async fn node_that_comes_back_with_other_ports_is_used_again() {
-    let fake = Fake::start().await;
-    let client = fake.client().await;
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
     let item = address("item");
-    let first = fake.owners(&item)[0].clone();
+    let first = cluster.owners(&item)[0].clone();
     client.put(item.clone(), "x").send().await.unwrap();
     first.stop();
     client.put(item.clone(), "y").send().await.unwrap();
-    fake.run(&first, 3).await;
+    cluster.run(&first, 3).await;
     within("the first owner", async {
         loop {
-            fake.log.lock().unwrap().clear();
+            cluster.log.lock().unwrap().clear();
             client.get(item.clone()).send().await.unwrap();
-            let asked = fake.asked(Kind::Get);
-            if asked.iter().any(|asked| asked.node == first.id) {
-                return assert_eq!(asked[0].shard, partition(&item).as_index() % 3);
+            let requests = cluster.take_requests(Kind::Get);
+            if requests.iter().any(|requests| requests.node == first.id) {
+                return assert_eq!(requests[0].shard, partition(&item).as_index() % 3);
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -72,18 +72,18 @@ async fn node_that_comes_back_with_other_ports_is_used_again() {
 
 #[tokio::test]
 async fn status_is_asked_by_name_or_id() {
-    let fake = Fake::start().await;
-    let client = fake.client().await;
-    assert_eq!(client.status("n2").await.unwrap().node, fake.nodes[1].id);
-    assert_eq!(client.status(&fake.nodes[2].id.to_string()).await.unwrap().name, "n3");
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
+    assert_eq!(client.status("n2").await.unwrap().node, cluster.nodes[1].id);
+    assert_eq!(client.status(&cluster.nodes[2].id.to_string()).await.unwrap().name, "n3");
     assert!(matches!(client.status("n9").await, Err(ClientError::NoSuchNode(name)) if name == "n9"));
 }
 
 #[tokio::test]
 async fn only_administrators_create() {
-    let fake = Fake::start().await;
-    let view = fake.view.lock().unwrap().clone();
-    let creation = Creation {
+    let cluster = FakeCluster::start().await;
+    let view = cluster.view.lock().unwrap().clone();
+    let spec = ClusterSpec {
         cluster: view.cluster,
         roster: view.roster,
         parameters: view.parameters,
@@ -91,18 +91,19 @@ async fn only_administrators_create() {
         token_keys: TokenKeys { current: TokenKey::new(1, [9; 16]), previous: None },
         tables: Vec::new(),
     };
-    let dial =
-        async |role| Control::dial(&fake.credentials(role), fake.addresses()[0], Duration::from_secs(5)).await.unwrap();
+    let dial = async |role| {
+        AdminClient::connect(&cluster.credentials(role), cluster.addresses()[0], Duration::from_secs(5)).await.unwrap()
+    };
     let client = dial(Role::client("app").unwrap()).await;
     client.ping().await.unwrap();
-    assert_eq!(client.node(), Some(fake.nodes[0].id));
+    assert_eq!(client.node(), Some(cluster.nodes[0].id));
     let refused = client.state().await.unwrap_err();
     assert_eq!(refused.code(), Some(FailureCode::NotAllowed), "{refused}");
 
     let admin = dial(Role::admin("ops").unwrap()).await;
-    assert_eq!(admin.state().await.unwrap().creation, None);
-    assert_eq!(admin.create(&creation).await.unwrap().creation, Some(creation.clone()));
-    assert_eq!(admin.state().await.unwrap().creation, Some(creation));
+    assert_eq!(admin.state().await.unwrap().spec, None);
+    assert_eq!(admin.create(&spec).await.unwrap().spec, Some(spec.clone()));
+    assert_eq!(admin.state().await.unwrap().spec, Some(spec));
     admin.close().await;
 }
 
@@ -110,10 +111,10 @@ async fn only_administrators_create() {
 fn client_works_from_another_runtime_than_its_own() {
     let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let (home, away) = (runtime(), runtime());
-    let (_fake, client) = home.block_on(async {
-        let fake = Fake::start().await;
-        let client = fake.client().await;
-        (fake, client)
+    let (_cluster, client) = home.block_on(async {
+        let cluster = FakeCluster::start().await;
+        let client = cluster.client().await;
+        (cluster, client)
     });
     away.block_on(async { client.put(address("item"), "x").send().await.unwrap() });
     // Its own runtime is gone: nothing hangs.
@@ -121,5 +122,5 @@ fn client_works_from_another_runtime_than_its_own() {
     let error = away.block_on(async {
         client.get(address("item")).timeout(Duration::from_millis(200)).send().await.map(drop).unwrap_err()
     });
-    assert!(matches!(error, ClientError::Unanswered { .. }), "{error}");
+    assert!(matches!(error, ClientError::NoResponse { .. }), "{error}");
 }

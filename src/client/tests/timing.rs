@@ -21,8 +21,8 @@ fn cpu_time() -> Duration {
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn cost_of_a_get() {
-    let fake = Fake::start().await;
-    let client = fake.client().await;
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
     client.put(address("item"), vec![7; 100]).send().await.unwrap();
     println!("in flight | gets/s | us CPU of both sides");
     for in_flight in [1, 16, 64, 256] {
@@ -42,10 +42,10 @@ async fn cost_of_a_get() {
         }
         let count = tasks.join_all().await.into_iter().sum::<u64>();
         // What is counted here was asked there: nothing is measured that did not cross the wire.
-        let served = fake.asked(Kind::Get).len() as u64;
+        let served = cluster.take_requests(Kind::Get).len() as u64;
         assert_eq!(served, count, "gets that the nodes served");
         let count = count as f64;
-        let (wall, cpu) = (begun.elapsed().as_secs_f64(), cpu_time().as_secs_f64() - cpu.as_secs_f64());
-        println!("{in_flight:9} | {:6.0} | {:6.2}", count / wall, cpu * 1e6 / count);
+        let (elapsed, cpu) = (begun.elapsed().as_secs_f64(), cpu_time().as_secs_f64() - cpu.as_secs_f64());
+        println!("{in_flight:9} | {:6.0} | {:6.2}", count / elapsed, cpu * 1e6 / count);
     }
 }

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-const GOOD: &str = r#"
+const VALID: &str = r#"
 nodes = ["127.0.0.1:7400", "[::1]:7410"]
 certificate = "app.crt"
 key = "/secret/app.key"
@@ -14,7 +14,7 @@ ca = "ca.crt"
 "#;
 
 /// A directory with the text as its `.quorate/client.toml`.
-fn place(text: &str) -> (TempDir, PathBuf) {
+fn write_profile(text: &str) -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(PROFILE_PATH);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -23,15 +23,15 @@ fn place(text: &str) -> (TempDir, PathBuf) {
 }
 
 #[track_caller]
-fn refused(text: &str, expected: &str) {
-    let (_dir, path) = place(text);
+fn assert_rejected(text: &str, expected: &str) {
+    let (_dir, path) = write_profile(text);
     let error = Profile::load(&path).expect_err("the file was taken").to_string();
     assert_eq!(error, format!("{}{expected}", path.display()));
 }
 
 #[test]
 fn good_file_loads_with_its_defaults() {
-    let (dir, path) = place(GOOD);
+    let (dir, path) = write_profile(VALID);
     let profile = Profile::load(&path).unwrap();
     let expected = Profile {
         nodes: vec!["127.0.0.1:7400".parse().unwrap(), "[::1]:7410".parse().unwrap()],
@@ -78,11 +78,11 @@ fn profile_reads_back_as_it_was_written() {
 
 #[test]
 fn first_of_the_three_places_wins() {
-    let (dir, _) = place(GOOD);
+    let (dir, _) = write_profile(VALID);
     let other = dir.path().join("other.toml");
-    fs::write(&other, GOOD.replace("7400", "7500")).unwrap();
+    fs::write(&other, VALID.replace("7400", "7500")).unwrap();
     let third = dir.path().join("third.toml");
-    fs::write(&third, GOOD.replace("7400", "7600")).unwrap();
+    fs::write(&third, VALID.replace("7400", "7600")).unwrap();
     let port = |explicit: Option<&Path>, variable: Option<&Path>| {
         let variable = variable.map(|path| path.as_os_str().to_owned());
         Profile::discover_in(explicit, variable, dir.path()).unwrap().nodes[0].port()
@@ -107,55 +107,58 @@ fn no_profile_names_all_three_ways() {
 /// A command that was meant for one cluster must not reach another one.
 #[test]
 fn named_place_without_a_file_is_an_error_even_when_the_next_place_has_one() {
-    let (dir, _) = place(GOOD);
-    let gone = dir.path().join("gone.toml");
-    let error = Profile::discover_in(Some(&gone), None, dir.path()).unwrap_err().to_string();
-    assert_eq!(error, format!("--profile names {}, but there is no such file", gone.display()));
-    let error = Profile::discover_in(None, Some(gone.clone().into()), dir.path()).unwrap_err().to_string();
-    assert_eq!(error, format!("QUORATE_PROFILE names {}, but there is no such file", gone.display()));
+    let (dir, _) = write_profile(VALID);
+    let missing = dir.path().join("gone.toml");
+    let error = Profile::discover_in(Some(&missing), None, dir.path()).unwrap_err().to_string();
+    assert_eq!(error, format!("--profile names {}, but there is no such file", missing.display()));
+    let error = Profile::discover_in(None, Some(missing.clone().into()), dir.path()).unwrap_err().to_string();
+    assert_eq!(error, format!("QUORATE_PROFILE names {}, but there is no such file", missing.display()));
 }
 
 #[test]
 fn mistakes_are_shown_with_their_place() {
-    let with = |line: &str| format!("{line}{GOOD}");
-    refused(&with("node = []"), ":1: unknown field \"node\"; did you mean \"nodes\"?");
-    refused(&with("read_quorum = 8"), ":1: read_quorum = 8: use 1 to 7");
-    refused(&with("write_quorum = 0"), ":1: write_quorum = 0: use 1 to 7");
-    refused(&with("timeout = \"2h\""), ":1: timeout = \"2h\": use \"1ms\" to \"1m\"");
-    refused(
+    let with = |line: &str| format!("{line}{VALID}");
+    assert_rejected(&with("node = []"), ":1: unknown field \"node\"; did you mean \"nodes\"?");
+    assert_rejected(&with("read_quorum = 8"), ":1: read_quorum = 8: use 1 to 7");
+    assert_rejected(&with("write_quorum = 0"), ":1: write_quorum = 0: use 1 to 7");
+    assert_rejected(&with("timeout = \"2h\""), ":1: timeout = \"2h\": use \"1ms\" to \"1m\"");
+    assert_rejected(
         &with("timeout = \"soon\""),
         ":1: timeout = \"soon\": expected number at 0; write a time such as \"500ms\" or \"2s\"",
     );
-    refused(
+    assert_rejected(
         &with("http = [\"127.0.0.1:7480\"]"),
         ":1: http = \"127.0.0.1:7480\": write a base URL, such as \"http://127.0.0.1:7480\"",
     );
-    refused(
-        &GOOD.replace("[::1]:7410", "kv:7410"),
+    assert_rejected(
+        &VALID.replace("[::1]:7410", "kv:7410"),
         ":2: nodes = \"kv:7410\": \"kv:7410\" is no address to dial; write IP:PORT, such as \"127.0.0.1:7400\"",
     );
-    refused(
-        &GOOD.replace("\"127.0.0.1:7400\", \"[::1]:7410\"", ""),
+    assert_rejected(
+        &VALID.replace("\"127.0.0.1:7400\", \"[::1]:7410\"", ""),
         ":2: nodes = []: it has 0 addresses; write 1 to 64, such as [\"127.0.0.1:7400\"]",
     );
-    refused(&GOOD.replace("ca = \"ca.crt\"", ""), ": the field \"ca\" is missing; add the line ca = \"ca.crt\"");
-    refused("", ": the field \"nodes\" is missing; add the line nodes = [\"127.0.0.1:7400\"]");
+    assert_rejected(
+        &VALID.replace("ca = \"ca.crt\"", ""),
+        ": the field \"ca\" is missing; add the line ca = \"ca.crt\"",
+    );
+    assert_rejected("", ": the field \"nodes\" is missing; add the line nodes = [\"127.0.0.1:7400\"]");
 }
 
 /// Whoever runs a command in a directory of somebody else's would send his data to whom that one likes.
 #[test]
 fn profile_that_others_could_have_put_there_is_refused_unless_it_is_named() {
-    let (dir, path) = place(GOOD);
+    let (dir, path) = write_profile(VALID);
     assert!(Profile::discover_in(None, None, dir.path()).is_ok());
-    for (place, mode, usual) in [(path.as_path(), 0o646, 0o644), (path.parent().unwrap(), 0o775, 0o755)] {
-        fs::set_permissions(place, fs::Permissions::from_mode(mode)).unwrap();
+    for (target, mode, usual) in [(path.as_path(), 0o646, 0o644), (path.parent().unwrap(), 0o775, 0o755)] {
+        fs::set_permissions(target, fs::Permissions::from_mode(mode)).unwrap();
         let error = Profile::discover_in(None, None, dir.path()).unwrap_err().to_string();
         assert!(error.contains(&format!("{mode:04o}")) && error.contains("--profile"), "{error}");
         assert!(Profile::discover_in(Some(&path), None, dir.path()).is_ok());
-        fs::set_permissions(place, fs::Permissions::from_mode(usual)).unwrap();
+        fs::set_permissions(target, fs::Permissions::from_mode(usual)).unwrap();
     }
-    assert_eq!(distrust(1000, 0o100_644, 1000), None);
-    assert_eq!(distrust(0, 0o644, 1000), None);
-    assert!(distrust(1001, 0o600, 1000).unwrap().contains("user 1001"));
-    assert!(distrust(1001, 0o600, 0).is_some());
+    assert_eq!(untrusted_reason(1000, 0o100_644, 1000), None);
+    assert_eq!(untrusted_reason(0, 0o644, 1000), None);
+    assert!(untrusted_reason(1001, 0o600, 1000).unwrap().contains("user 1001"));
+    assert!(untrusted_reason(1001, 0o600, 0).is_some());
 }

@@ -15,7 +15,7 @@ use super::checked::{
     WRITE_BUFFERS_MIN, shard_port,
 };
 use super::raw::{self, Bytes, Text, Time};
-use crate::document::Document;
+use crate::document::ConfigDocument;
 use crate::error::ConfigError;
 use crate::suggest;
 use crate::units::ByteSize;
@@ -36,10 +36,10 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 /// Longest host name in DNS, bytes.
 const HOST_BYTES_MAX: usize = 253;
 
-pub(super) fn check(document: &Document) -> Result<ServerConfig, ConfigError> {
+pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigError> {
     let file = document.parse::<raw::Server>()?.overlay(document.parse_environment()?);
     let listen = document.require(file.listen, "listen", "listen = \"127.0.0.1:7400\"")?;
-    let shards = document.within(file.shards.as_ref(), 1, 1..=SHARDS_MAX)?;
+    let shards = document.int_in_range(file.shards.as_ref(), 1, 1..=SHARDS_MAX)?;
     let (listen, advertise) = addresses(document, &listen, file.advertise.as_ref(), shards)?;
     let name = label(document, &document.require(file.name, "name", "name = \"n1\"")?)?;
     let data_dir = path(document, &document.require(file.data_dir, "data_dir", "data_dir = \"data\"")?)?;
@@ -64,32 +64,32 @@ pub(super) fn check(document: &Document) -> Result<ServerConfig, ConfigError> {
     })
 }
 
-fn label(document: &Document, name: &Spanned<String>) -> Result<String, ConfigError> {
+fn label(document: &ConfigDocument, name: &Spanned<String>) -> Result<String, ConfigError> {
     let text = name.get_ref();
     let allowed = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-');
     if (1..=LABEL_BYTES_MAX).contains(&text.len()) && text.bytes().all(allowed) {
         return Ok(text.clone());
     }
-    Err(document.refuse(name.span(), format!("use 1 to {LABEL_BYTES_MAX} of a-z 0-9 -")))
+    Err(document.reject(name.span(), format!("use 1 to {LABEL_BYTES_MAX} of a-z 0-9 -")))
 }
 
-fn path(document: &Document, path: &Spanned<String>) -> Result<PathBuf, ConfigError> {
+fn path(document: &ConfigDocument, path: &Spanned<String>) -> Result<PathBuf, ConfigError> {
     if path.get_ref().is_empty() {
-        return Err(document.refuse(path.span(), "the path is empty; write one, relative to this file or from /"));
+        return Err(document.reject(path.span(), "the path is empty; write one, relative to this file or from /"));
     }
     Ok(document.resolve(path.get_ref()))
 }
 
-fn address(document: &Document, text: &Spanned<String>) -> Result<SocketAddr, ConfigError> {
+fn address(document: &ConfigDocument, text: &Spanned<String>) -> Result<SocketAddr, ConfigError> {
     text.get_ref().parse().map_err(|_| {
-        let form = "write IP:PORT, such as \"127.0.0.1:7400\" or \"[::1]:7400\"; host names are not looked up";
-        document.refuse(text.span(), form)
+        let reason = "write IP:PORT, such as \"127.0.0.1:7400\" or \"[::1]:7400\"; host names are not looked up";
+        document.reject(text.span(), reason)
     })
 }
 
 /// The control endpoint's two addresses: both with room for the shards' ports, the second one reachable.
 fn addresses(
-    document: &Document,
+    document: &ConfigDocument,
     listen_text: &Spanned<String>,
     advertise_text: Option<&Spanned<String>>,
     shards: u16,
@@ -100,7 +100,7 @@ fn addresses(
         if listen.ip().is_unspecified() {
             let reason =
                 "peers cannot dial this address; add advertise = \"IP:PORT\" with the address that they can reach";
-            return Err(document.refuse(listen_text.span(), reason));
+            return Err(document.reject(listen_text.span(), reason));
         }
         return Ok((listen, listen));
     };
@@ -108,103 +108,105 @@ fn addresses(
     check_ports(document, advertise_text, advertise, shards)?;
     if advertise.ip().is_unspecified() || advertise.ip().is_multicast() {
         let reason = "peers cannot dial this address; write the one address that they can reach";
-        return Err(document.refuse(advertise_text.span(), reason));
+        return Err(document.reject(advertise_text.span(), reason));
     }
     Ok((listen, advertise))
 }
 
 fn check_ports(
-    document: &Document,
+    document: &ConfigDocument,
     text: &Spanned<String>,
     address: SocketAddr,
     shards: u16,
 ) -> Result<(), ConfigError> {
     if address.port() == 0 {
         let reason = "port 0 would be another one after each start; write a fixed port, such as 7400";
-        return Err(document.refuse(text.span(), reason));
+        return Err(document.reject(text.span(), reason));
     }
     if shard_port(address, shards - 1).is_none() {
         let highest = u16::MAX - shards;
         let reason = format!("{shards} shards take the ports after it, up to 65535; use a port up to {highest}");
-        return Err(document.refuse(text.span(), reason));
+        return Err(document.reject(text.span(), reason));
     }
     Ok(())
 }
 
 fn durability(
-    document: &Document,
+    document: &ConfigDocument,
     durability: Option<&Spanned<String>>,
     interval: &Time,
 ) -> Result<(Durability, Duration), ConfigError> {
     let word = durability.map_or("sync", |word| word.get_ref().as_str());
     match (word, interval, durability) {
         ("interval", interval, _) => {
-            Ok((Durability::Interval, time(document, interval, INTERVAL_DEFAULT, INTERVAL_MAX)?))
+            Ok((Durability::Interval, duration_in_range(document, interval, INTERVAL_DEFAULT, INTERVAL_MAX)?))
         }
         ("sync" | "os", Some(interval), _) => {
             let reason =
                 format!("it has no effect with durability = \"{word}\"; write durability = \"interval\" or drop it");
-            Err(document.refuse(interval.span(), reason))
+            Err(document.reject(interval.span(), reason))
         }
         ("os", None, _) => Ok((Durability::Os, INTERVAL_DEFAULT)),
         ("sync", None, _) | (_, _, None) => Ok((Durability::Sync, INTERVAL_DEFAULT)),
-        (word, _, Some(text)) => Err(document.refuse(text.span(), suggest::refusal(word, &["sync", "interval", "os"]))),
+        (word, _, Some(text)) => {
+            Err(document.reject(text.span(), suggest::unknown_value_message(word, &["sync", "interval", "os"])))
+        }
     }
 }
 
 /// A time from a millisecond to its limit, or its default.
-pub(crate) fn time(
-    document: &Document,
+pub(crate) fn duration_in_range(
+    document: &ConfigDocument,
     value: &Time,
     default: Duration,
-    longest: Duration,
+    max: Duration,
 ) -> Result<Duration, ConfigError> {
     let Some(value) = value else { return Ok(default) };
-    let found = value.get_ref().0;
-    if (MILLISECOND..=longest).contains(&found) {
-        return Ok(found);
+    let duration = value.get_ref().0;
+    if (MILLISECOND..=max).contains(&duration) {
+        return Ok(duration);
     }
-    let longest = humantime::format_duration(longest);
-    Err(document.refuse(value.span(), format!("use \"1ms\" to \"{longest}\"")))
+    let max = humantime::format_duration(max);
+    Err(document.reject(value.span(), format!("use \"1ms\" to \"{max}\"")))
 }
 
 /// The time that a request may take, of a server or of a client.
-pub(crate) fn request_timeout(document: &Document, value: &Time) -> Result<Duration, ConfigError> {
-    time(document, value, REQUEST_TIMEOUT_DEFAULT, Duration::from_millis(u64::from(BUDGET_MS_MAX)))
+pub(crate) fn request_timeout(document: &ConfigDocument, value: &Time) -> Result<Duration, ConfigError> {
+    duration_in_range(document, value, REQUEST_TIMEOUT_DEFAULT, Duration::from_millis(u64::from(BUDGET_MS_MAX)))
 }
 
 /// The answers that a request needs when it does not say.
-fn quorum(document: &Document, value: Option<&Spanned<i64>>) -> Result<u8, ConfigError> {
-    document.within(value, QUORUM_DEFAULT, 1..=replicas_max())
+fn quorum(document: &ConfigDocument, value: Option<&Spanned<i64>>) -> Result<u8, ConfigError> {
+    document.int_in_range(value, QUORUM_DEFAULT, 1..=replicas_max())
 }
 
 pub(crate) fn replicas_max() -> u8 {
     u8::try_from(REPLICAS_MAX).unwrap_or(u8::MAX)
 }
 
-fn bytes(
-    document: &Document,
+fn bytes_in_range(
+    document: &ConfigDocument,
     value: &Bytes,
     default: ByteSize,
-    least: ByteSize,
-    most: ByteSize,
+    min: ByteSize,
+    max: ByteSize,
 ) -> Result<ByteSize, ConfigError> {
     let Some(value) = value else { return Ok(default) };
-    if (least..=most).contains(value.get_ref()) {
+    if (min..=max).contains(value.get_ref()) {
         return Ok(*value.get_ref());
     }
-    Err(document.refuse(value.span(), format!("use {least} to {most}")))
+    Err(document.reject(value.span(), format!("use {min} to {max}")))
 }
 
-fn value_bytes_max(document: &Document, value: &Bytes) -> Result<usize, ConfigError> {
+fn value_bytes_max(document: &ConfigDocument, value: &Bytes) -> Result<usize, ConfigError> {
     let Some(value) = value else { return Ok(VALUE_BYTES_MAX_DEFAULT) };
     match usize::try_from(value.get_ref().as_bytes()) {
         Ok(bytes) if (1..=VALUE_BYTES_MAX).contains(&bytes) => Ok(bytes),
-        _ => Err(document.refuse(value.span(), "use 1 B to 8 MiB; split larger values over several sort keys")),
+        _ => Err(document.reject(value.span(), "use 1 B to 8 MiB; split larger values over several sort keys")),
     }
 }
 
-fn tls(document: &Document, tls: raw::Tls) -> Result<CredentialFiles, ConfigError> {
+fn tls(document: &ConfigDocument, tls: raw::Tls) -> Result<CredentialFiles, ConfigError> {
     let file = |value: Text, field, example| path(document, &document.require(value, field, example)?);
     Ok(CredentialFiles {
         certificate: file(tls.certificate, "tls.certificate", "certificate = \"n1.crt\"")?,
@@ -214,7 +216,7 @@ fn tls(document: &Document, tls: raw::Tls) -> Result<CredentialFiles, ConfigErro
     })
 }
 
-fn http(document: &Document, http: &raw::Http) -> Result<HttpConfig, ConfigError> {
+fn http(document: &ConfigDocument, http: &raw::Http) -> Result<HttpConfig, ConfigError> {
     let listen = match &http.listen {
         Some(text) => address(document, text)?,
         None => SocketAddr::from((Ipv4Addr::LOCALHOST, HTTP_PORT_DEFAULT)),
@@ -226,97 +228,98 @@ fn http(document: &Document, http: &raw::Http) -> Result<HttpConfig, ConfigError
     {
         let reason = "this door asks nobody who they are, so it must be loopback, such as \"127.0.0.1:7480\"; \
                       to open it wider set mode = \"tls\" under [http.data]";
-        return Err(document.refuse(text.span(), reason));
+        return Err(document.reject(text.span(), reason));
     }
     let hosts = http.hosts.iter().flatten().map(|host| host_name(document, host)).collect::<Result<_, _>>()?;
     Ok(HttpConfig { listen, hosts, data })
 }
 
-fn host_name(document: &Document, host: &Spanned<String>) -> Result<String, ConfigError> {
+fn host_name(document: &ConfigDocument, host: &Spanned<String>) -> Result<String, ConfigError> {
     let name = host.get_ref().to_ascii_lowercase();
     let literal = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
-    let fine = match literal {
+    let is_valid = match literal {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         None => (1..=HOST_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed),
     };
-    if fine {
+    if is_valid {
         return Ok(name);
     }
     let reason = "write a bare host name without scheme and port, such as \"kv1.example.org\" or \"[fd00::1]\"";
-    Err(document.refuse(host.span(), reason))
+    Err(document.reject(host.span(), reason))
 }
 
-fn http_data(document: &Document, data: &raw::Data, http_listen: SocketAddr) -> Result<HttpData, ConfigError> {
+fn http_data(document: &ConfigDocument, data: &raw::Data, http_listen: SocketAddr) -> Result<HttpData, ConfigError> {
     let mode = data.mode.as_ref().map_or("off", |mode| mode.get_ref().as_str());
-    refuse_idle(document, data, mode)?;
+    reject_unused_fields(document, data, mode)?;
     match (mode, &data.mode) {
         ("off", _) | (_, None) => Ok(HttpData::Off),
-        ("loopback", Some(place)) => match &data.token_file {
+        ("loopback", Some(origin)) => match &data.token_file {
             Some(file) => Ok(HttpData::Loopback { token_file: path(document, file)? }),
-            None => Err(document.refuse(place.span(), "it needs a bearer token; add token_file = \"http.token\"")),
+            None => Err(document.reject(origin.span(), "it needs a bearer token; add token_file = \"http.token\"")),
         },
-        ("unix", Some(place)) => match &data.socket {
+        ("unix", Some(origin)) => match &data.socket {
             Some(socket) => Ok(HttpData::Unix { socket: path(document, socket)? }),
-            None => Err(document.refuse(place.span(), "it needs a path; add socket = \"/run/quorate/http.sock\"")),
+            None => Err(document.reject(origin.span(), "it needs a path; add socket = \"/run/quorate/http.sock\"")),
         },
-        ("tls", Some(place)) => match &data.listen {
+        ("tls", Some(origin)) => match &data.listen {
             Some(text) => data_listen(document, text, http_listen),
-            None => Err(document.refuse(place.span(), "it needs an address; add listen = \"10.0.0.1:7443\"")),
+            None => Err(document.reject(origin.span(), "it needs an address; add listen = \"10.0.0.1:7443\"")),
         },
-        (word, Some(place)) => {
-            Err(document.refuse(place.span(), suggest::refusal(word, &["off", "loopback", "unix", "tls"])))
+        (word, Some(origin)) => {
+            Err(document
+                .reject(origin.span(), suggest::unknown_value_message(word, &["off", "loopback", "unix", "tls"])))
         }
     }
 }
 
-fn data_listen(document: &Document, text: &Spanned<String>, taken: SocketAddr) -> Result<HttpData, ConfigError> {
+fn data_listen(document: &ConfigDocument, text: &Spanned<String>, taken: SocketAddr) -> Result<HttpData, ConfigError> {
     let listen = address(document, text)?;
     if listen == taken {
         let reason = "[http] listen has this address already; use another port";
-        return Err(document.refuse(text.span(), reason));
+        return Err(document.reject(text.span(), reason));
     }
     Ok(HttpData::Tls { listen })
 }
 
 /// Refuses a field of another mode: whoever wrote it believes that it protects something.
-fn refuse_idle(document: &Document, data: &raw::Data, mode: &str) -> Result<(), ConfigError> {
+fn reject_unused_fields(document: &ConfigDocument, data: &raw::Data, mode: &str) -> Result<(), ConfigError> {
     let fields = [("loopback", &data.token_file), ("unix", &data.socket), ("tls", &data.listen)];
-    for (owner, field) in fields {
+    for (field_mode, field) in fields {
         if let Some(field) = field
-            && owner != mode
+            && field_mode != mode
             && matches!(mode, "off" | "loopback" | "unix" | "tls")
         {
-            let reason = format!("it has no effect with mode = \"{mode}\"; set mode = \"{owner}\" or drop it");
-            return Err(document.refuse(field.span(), reason));
+            let reason = format!("it has no effect with mode = \"{mode}\"; set mode = \"{field_mode}\" or drop it");
+            return Err(document.reject(field.span(), reason));
         }
     }
     Ok(())
 }
 
-fn s3(document: &Document, s3: &raw::S3) -> Result<Option<S3Config>, ConfigError> {
+fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, ConfigError> {
     let Some(text) = &s3.listen else {
         // The default may be written out.
         let tls = s3.tls.as_ref().filter(|tls| tls.get_ref() != "node");
         return match tls.or(s3.certificate.as_ref()).or(s3.key.as_ref()) {
             None => Ok(None),
-            Some(idle) => Err(document.refuse(idle.span(), "it has no effect without listen; add one, or drop it")),
+            Some(unused) => Err(document.reject(unused.span(), "it has no effect without listen; add one, or drop it")),
         };
     };
     let listen = address(document, text)?;
     let word = s3.tls.as_ref().map_or("node", |tls| tls.get_ref().as_str());
-    let place = s3.tls.as_ref().unwrap_or(text);
+    let origin = s3.tls.as_ref().unwrap_or(text);
     if word != "files"
         && matches!(word, "node" | "off")
-        && let Some(idle) = s3.certificate.as_ref().or(s3.key.as_ref())
+        && let Some(unused) = s3.certificate.as_ref().or(s3.key.as_ref())
     {
         let reason = format!("it has no effect with tls = \"{word}\"; set tls = \"files\" or drop it");
-        return Err(document.refuse(idle.span(), reason));
+        return Err(document.reject(unused.span(), reason));
     }
     let tls = match (word, &s3.certificate, &s3.key) {
         ("off", ..) if !listen.ip().is_loopback() => {
             let reason = "others could read what is not encrypted, so without TLS the door must be loopback";
-            return Err(document.refuse(place.span(), reason));
+            return Err(document.reject(origin.span(), reason));
         }
         ("off", ..) => S3Tls::Off,
         ("node", ..) => S3Tls::Node,
@@ -325,28 +328,36 @@ fn s3(document: &Document, s3: &raw::S3) -> Result<Option<S3Config>, ConfigError
         }
         ("files", ..) => {
             let reason = "it needs two files; add certificate = \"s3.crt\" and key = \"s3.key\"";
-            return Err(document.refuse(place.span(), reason));
+            return Err(document.reject(origin.span(), reason));
         }
-        _ => return Err(document.refuse(place.span(), suggest::refusal(word, &["node", "files", "off"]))),
+        _ => {
+            return Err(document.reject(origin.span(), suggest::unknown_value_message(word, &["node", "files", "off"])));
+        }
     };
     Ok(Some(S3Config { listen, tls }))
 }
 
-fn storage(document: &Document, storage: &raw::Storage) -> Result<StorageConfig, ConfigError> {
+fn storage(document: &ConfigDocument, storage: &raw::Storage) -> Result<StorageConfig, ConfigError> {
     Ok(StorageConfig {
-        block_cache: bytes(document, &storage.block_cache, MEMORY_DEFAULT, BLOCK_CACHE_MIN, MEMORY_MAX)?,
-        item_cache: bytes(document, &storage.item_cache, ITEM_CACHE_DEFAULT, ITEM_CACHE_MIN, MEMORY_MAX)?,
-        write_buffers: bytes(document, &storage.write_buffers, MEMORY_DEFAULT, WRITE_BUFFERS_MIN, MEMORY_MAX)?,
-        read_threads: document.within(storage.read_threads.as_ref(), READ_THREADS_DEFAULT, 1..=READ_THREADS_MAX)?,
-        hint_bytes_max: bytes(document, &storage.hint_bytes_max, HINTS_DEFAULT, HINTS_MIN, MEMORY_MAX)?,
+        block_cache: bytes_in_range(document, &storage.block_cache, MEMORY_DEFAULT, BLOCK_CACHE_MIN, MEMORY_MAX)?,
+        item_cache: bytes_in_range(document, &storage.item_cache, ITEM_CACHE_DEFAULT, ITEM_CACHE_MIN, MEMORY_MAX)?,
+        write_buffers: bytes_in_range(document, &storage.write_buffers, MEMORY_DEFAULT, WRITE_BUFFERS_MIN, MEMORY_MAX)?,
+        read_threads: document.int_in_range(
+            storage.read_threads.as_ref(),
+            READ_THREADS_DEFAULT,
+            1..=READ_THREADS_MAX,
+        )?,
+        hint_bytes_max: bytes_in_range(document, &storage.hint_bytes_max, HINTS_DEFAULT, HINTS_MIN, MEMORY_MAX)?,
         disk_reserve: match storage.disk_reserve {
             None => None,
-            Some(_) => Some(bytes(document, &storage.disk_reserve, DISK_RESERVE_MIN, DISK_RESERVE_MIN, MEMORY_MAX)?),
+            Some(_) => {
+                Some(bytes_in_range(document, &storage.disk_reserve, DISK_RESERVE_MIN, DISK_RESERVE_MIN, MEMORY_MAX)?)
+            }
         },
     })
 }
 
-fn log(document: &Document, log: &raw::Log) -> Result<LogConfig, ConfigError> {
+fn log(document: &ConfigDocument, log: &raw::Log) -> Result<LogConfig, ConfigError> {
     let levels =
         [("error", LogLevel::Error), ("warn", LogLevel::Warn), ("info", LogLevel::Info), ("debug", LogLevel::Debug)];
     let formats = [LogFormat::Auto, LogFormat::Text, LogFormat::Json, LogFormat::Journal];
@@ -359,28 +370,28 @@ fn log(document: &Document, log: &raw::Log) -> Result<LogConfig, ConfigError> {
 }
 
 /// A time, or a word for none.
-fn slow_requests(document: &Document, value: Option<&Spanned<String>>) -> Result<Option<Duration>, ConfigError> {
+fn slow_requests(document: &ConfigDocument, value: Option<&Spanned<String>>) -> Result<Option<Duration>, ConfigError> {
     let Some(value) = value else { return Ok(Some(SLOW_REQUESTS_DEFAULT)) };
     if matches!(value.get_ref().as_str(), "off" | "0") {
         return Ok(None);
     }
-    let longest = Duration::from_millis(u64::from(BUDGET_MS_MAX));
+    let max = Duration::from_millis(u64::from(BUDGET_MS_MAX));
     match humantime::parse_duration(value.get_ref()) {
-        Ok(found) if (MILLISECOND..=longest).contains(&found) => Ok(Some(found)),
-        Ok(found) if found.is_zero() => Ok(None),
-        _ => Err(document.refuse(value.span(), "use \"1ms\" to \"1m\", such as \"500ms\", or \"off\"")),
+        Ok(duration) if (MILLISECOND..=max).contains(&duration) => Ok(Some(duration)),
+        Ok(duration) if duration.is_zero() => Ok(None),
+        _ => Err(document.reject(value.span(), "use \"1ms\" to \"1m\", such as \"500ms\", or \"off\"")),
     }
 }
 
 fn one_of<T: Copy>(
-    document: &Document,
+    document: &ConfigDocument,
     value: Option<&Spanned<String>>,
     default: T,
     known: &[(&str, T)],
 ) -> Result<T, ConfigError> {
     let Some(value) = value else { return Ok(default) };
     let word = value.get_ref();
-    let words: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
+    let names: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
     let found = known.iter().find(|(name, _)| name == word).map(|(_, choice)| *choice);
-    found.ok_or_else(|| document.refuse(value.span(), suggest::refusal(word, &words)))
+    found.ok_or_else(|| document.reject(value.span(), suggest::unknown_value_message(word, &names)))
 }

@@ -95,7 +95,7 @@ pub struct HttpConfig {
 }
 
 /// Host names that are always allowed.
-pub const HOSTS_ALWAYS: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
+pub const ALWAYS_ALLOWED_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 
 /// `[http.data] mode`: who may read and write items over HTTP. Default `"off"`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,12 +8,12 @@ use quorate_protocol::types::Durability;
 use super::checked::{HttpData, S3Tls, ServerConfig};
 
 /// A field with its sections, and its value as TOML.
-pub type Effective = (&'static str, String);
+pub type EffectiveField = (&'static str, String);
 
 impl ServerConfig {
     /// Every field that has a value, in the order of the reference.
     #[must_use]
-    pub fn effective(&self) -> Vec<Effective> {
+    pub fn effective(&self) -> Vec<EffectiveField> {
         let interval = (self.durability == Durability::Interval).then(|| time(self.interval));
         let (mode, token_file, socket, listen) = match &self.http.data {
             HttpData::Off => ("off", None, None, None),
@@ -69,14 +69,14 @@ impl ServerConfig {
 
     /// The fields in which two configurations differ, in the order of the reference.
     #[must_use]
-    pub fn differs_in(&self, other: &Self) -> Vec<&'static str> {
+    pub fn changed_fields(&self, other: &Self) -> Vec<&'static str> {
         let (ours, theirs) = (self.effective(), other.effective());
-        let only = |some: &[Effective], others: &[Effective]| -> Vec<&'static str> {
+        let only = |some: &[EffectiveField], others: &[EffectiveField]| -> Vec<&'static str> {
             some.iter().filter(|field| !others.contains(field)).map(|(field, _)| *field).collect()
         };
         let mut fields = only(&ours, &theirs);
-        let gone: Vec<_> = only(&theirs, &ours).into_iter().filter(|field| !fields.contains(field)).collect();
-        fields.extend(gone);
+        let removed: Vec<_> = only(&theirs, &ours).into_iter().filter(|field| !fields.contains(field)).collect();
+        fields.extend(removed);
         fields
     }
 }

@@ -7,13 +7,13 @@
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::field::{Field, Kind, Section, Shown};
-use crate::units::{ByteSize, Period};
+use crate::field::{FieldKind, FieldSpec, ReferenceStyle, SectionSpec};
+use crate::units::{ByteSize, ConfigDuration};
 
 pub(super) type Text = Option<Spanned<String>>;
 pub(super) type Number = Option<Spanned<i64>>;
 pub(super) type Bytes = Option<Spanned<ByteSize>>;
-pub(super) type Time = Option<Spanned<Period>>;
+pub(super) type Time = Option<Spanned<ConfigDuration>>;
 pub(super) type List = Option<Vec<Spanned<String>>>;
 
 /// `field: Kind = Shown "value as TOML"`, with its help as documentation; then the sections inside this one.
@@ -21,7 +21,7 @@ macro_rules! section {
     (
         $(#[doc = $head:literal])*
         $section:ident $path:literal {
-            $($(#[doc = $help:literal])* $field:ident: $kind:ident = $shown:ident $value:literal,)*
+            $($(#[doc = $help:literal])* $field:ident: $kind:ident = $style:ident $value:literal,)*
             $(+ $inner:ident: $Inner:ident,)*
         }
     ) => {
@@ -33,15 +33,15 @@ macro_rules! section {
         }
 
         impl $section {
-            pub(super) const SECTION: Section = Section {
+            pub(super) const SECTION: SectionSpec = SectionSpec {
                 path: $path,
-                head: &[$($head),*],
-                fields: &[$(Field {
+                help: &[$($head),*],
+                fields: &[$(FieldSpec {
                     section: $path,
                     name: stringify!($field),
-                    kind: Kind::$kind,
+                    kind: FieldKind::$kind,
                     help: &[$($help),*],
-                    shown: Shown::$shown,
+                    style: ReferenceStyle::$style,
                     value: $value,
                 }),*],
             };
@@ -219,5 +219,5 @@ section! {
 }
 
 /// All of them, in the order of the reference.
-pub(super) const SECTIONS: [Section; 7] =
+pub(super) const SECTIONS: [SectionSpec; 7] =
     [Server::SECTION, Tls::SECTION, Http::SECTION, Data::SECTION, S3::SECTION, Storage::SECTION, Log::SECTION];

@@ -24,154 +24,154 @@ use tokio::time::sleep;
 
 /// What a connection is doing.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct ConnectionActivity {
     /// When its last byte came or went: the count of all such moments of the listener, so that no two are the same.
-    last: AtomicU64,
-    moments: Arc<AtomicU64>,
+    last_active: AtomicU64,
+    clock: Arc<AtomicU64>,
     /// The node works for it.
-    is_served: AtomicBool,
+    is_busy: AtomicBool,
     /// It has asked for something once.
-    has_asked: AtomicBool,
-    /// Bytes of a request's head that have come, while it is not whole; [`WHOLE`] from then to the answer.
-    head: AtomicUsize,
+    has_request: AtomicBool,
+    /// Bytes of a request's head that have come, while it is not whole; [`HEADER_COMPLETE`] from then to the answer.
+    header_bytes: AtomicUsize,
     /// The connection ends with its next answer.
-    ends: AtomicBool,
-    /// How far the newest answer is: [`SILENT`], [`SAYING`] or [`SAID`].
-    answer: AtomicU8,
+    close_after_response: AtomicBool,
+    /// How far the newest answer is: [`RESPONSE_NONE`], [`RESPONSE_STREAMING`] or [`RESPONSE_BUFFERED`].
+    response_state: AtomicU8,
     /// It has to go.
-    dismissed: Notify,
+    evicted: Notify,
     /// Told when it becomes idle.
     changed: Arc<Notify>,
 }
 
 /// The head is whole: what comes is the body.
-const WHOLE: usize = usize::MAX;
+const HEADER_COMPLETE: usize = usize::MAX;
 
 /// Nothing is to be said; all that was has left.
-const SILENT: u8 = 0;
+const RESPONSE_NONE: u8 = 0;
 /// An answer is given to hyper piece by piece.
-const SAYING: u8 = 1;
+const RESPONSE_STREAMING: u8 = 1;
 /// hyper has all of it, the socket maybe not.
-const SAID: u8 = 2;
+const RESPONSE_BUFFERED: u8 = 2;
 
-impl Seat {
+impl ConnectionActivity {
     /// A connection begins. `changed` is told whenever it becomes idle.
-    pub(crate) fn new(moments: Arc<AtomicU64>, changed: Arc<Notify>) -> Self {
-        let seat = Self {
-            last: AtomicU64::new(0),
-            moments,
-            is_served: AtomicBool::new(false),
-            has_asked: AtomicBool::new(false),
-            head: AtomicUsize::new(0),
-            ends: AtomicBool::new(false),
-            answer: AtomicU8::new(SILENT),
-            dismissed: Notify::new(),
+    pub(crate) fn new(clock: Arc<AtomicU64>, changed: Arc<Notify>) -> Self {
+        let activity = Self {
+            last_active: AtomicU64::new(0),
+            clock,
+            is_busy: AtomicBool::new(false),
+            has_request: AtomicBool::new(false),
+            header_bytes: AtomicUsize::new(0),
+            close_after_response: AtomicBool::new(false),
+            response_state: AtomicU8::new(RESPONSE_NONE),
+            evicted: Notify::new(),
             changed,
         };
-        seat.touch();
-        seat
+        activity.touch();
+        activity
     }
 
     /// The moment of its last byte; none while the node works for it.
     pub(crate) fn idle_since(&self) -> Option<u64> {
-        (!self.is_served.load(Ordering::Relaxed)).then(|| self.last.load(Ordering::Relaxed))
+        (!self.is_busy.load(Ordering::Relaxed)).then(|| self.last_active.load(Ordering::Relaxed))
     }
 
     /// A byte has come or gone.
     pub(crate) fn touch(&self) {
-        self.last.store(self.moments.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
+        self.last_active.store(self.clock.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// So many bytes were read. Returns how many there are of a head that is not whole.
-    pub(crate) fn heard(&self, bytes: usize) -> usize {
-        let head = self.head.load(Ordering::Relaxed);
-        if head == WHOLE {
+    pub(crate) fn on_read(&self, bytes: usize) -> usize {
+        let header_bytes = self.header_bytes.load(Ordering::Relaxed);
+        if header_bytes == HEADER_COMPLETE {
             return 0;
         }
-        self.head.store(head + bytes, Ordering::Relaxed);
-        head + bytes
+        self.header_bytes.store(header_bytes + bytes, Ordering::Relaxed);
+        header_bytes + bytes
     }
 
     /// Has the connection end with its next answer.
-    pub(crate) fn end_with_answer(&self) {
-        self.ends.store(true, Ordering::Relaxed);
+    pub(crate) fn set_close_after_response(&self) {
+        self.close_after_response.store(true, Ordering::Relaxed);
     }
 
     /// Its place is somebody else's.
-    pub(crate) fn dismiss(&self) {
-        self.dismissed.notify_one();
+    pub(crate) fn evict(&self) {
+        self.evicted.notify_one();
     }
 
     /// Resolves when its place is somebody else's.
-    pub(crate) async fn dismissed(&self) {
-        self.dismissed.notified().await;
+    pub(crate) async fn evicted(&self) {
+        self.evicted.notified().await;
     }
 
     /// Resolves when so much time is over without a request's headers. Never, if there were some.
-    pub(crate) async fn asks_nothing_within(&self, time: Duration) {
-        sleep(time).await;
-        if self.has_asked.load(Ordering::Relaxed) {
+    pub(crate) async fn first_request_timeout(&self, timeout: Duration) {
+        sleep(timeout).await;
+        if self.has_request.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
     }
 
     /// The client has said all: now it waits for the node.
-    pub(crate) fn begin(&self) {
-        self.is_served.store(true, Ordering::Relaxed);
+    pub(crate) fn on_request_complete(&self) {
+        self.is_busy.store(true, Ordering::Relaxed);
     }
 
     /// The answer is there: now the node waits for the client.
-    pub(crate) fn finish(self: &Arc<Self>, mut answer: Response) -> Response {
-        self.head.store(0, Ordering::Relaxed);
-        if self.ends.load(Ordering::Relaxed) {
-            answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    pub(crate) fn on_response(self: &Arc<Self>, mut response: Response) -> Response {
+        self.header_bytes.store(0, Ordering::Relaxed);
+        if self.close_after_response.load(Ordering::Relaxed) {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        self.answer.store(SAYING, Ordering::Relaxed);
+        self.response_state.store(RESPONSE_STREAMING, Ordering::Relaxed);
         self.touch();
-        self.is_served.store(false, Ordering::Relaxed);
+        self.is_busy.store(false, Ordering::Relaxed);
         self.changed.notify_one();
-        answer.map(|body| Body::new(Said { body, seat: self.clone() }))
+        response.map(|body| Body::new(TrackedResponseBody { body, activity: self.clone() }))
     }
 
     /// Whatever was written has left.
-    pub(crate) fn flushed(&self) {
-        if self.answer.load(Ordering::Relaxed) == SAID {
-            self.answer.store(SILENT, Ordering::Relaxed);
+    pub(crate) fn on_flush(&self) {
+        if self.response_state.load(Ordering::Relaxed) == RESPONSE_BUFFERED {
+            self.response_state.store(RESPONSE_NONE, Ordering::Relaxed);
         }
     }
 
     /// Whether nothing that the router answered is on its way.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.answer.load(Ordering::Relaxed) == SILENT
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.response_state.load(Ordering::Relaxed) == RESPONSE_NONE
     }
 }
 
 /// A request's body, which tells the seat when it is complete.
 #[derive(Debug)]
-pub(crate) struct Heard<B> {
+pub(crate) struct TrackedRequestBody<B> {
     body: B,
-    seat: Arc<Seat>,
+    activity: Arc<ConnectionActivity>,
 }
 
-impl<B: HttpBody> Heard<B> {
-    pub(crate) fn new(body: B, seat: Arc<Seat>) -> Self {
-        seat.has_asked.store(true, Ordering::Relaxed);
-        seat.head.store(WHOLE, Ordering::Relaxed);
+impl<B: HttpBody> TrackedRequestBody<B> {
+    pub(crate) fn new(body: B, activity: Arc<ConnectionActivity>) -> Self {
+        activity.has_request.store(true, Ordering::Relaxed);
+        activity.header_bytes.store(HEADER_COMPLETE, Ordering::Relaxed);
         if body.is_end_stream() {
-            seat.begin();
+            activity.on_request_complete();
         }
-        Self { body, seat }
+        Self { body, activity }
     }
 }
 
-impl<B: HttpBody + Unpin> HttpBody for Heard<B> {
+impl<B: HttpBody + Unpin> HttpBody for TrackedRequestBody<B> {
     type Data = B::Data;
     type Error = B::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if frame.is_none() || self.body.is_end_stream() {
-            self.seat.begin();
+            self.activity.on_request_complete();
         }
         Poll::Ready(frame)
     }
@@ -187,12 +187,12 @@ impl<B: HttpBody + Unpin> HttpBody for Heard<B> {
 
 /// An answer's body, which tells the seat when hyper has all of it.
 #[derive(Debug)]
-struct Said {
+struct TrackedResponseBody {
     body: Body,
-    seat: Arc<Seat>,
+    activity: Arc<ConnectionActivity>,
 }
 
-impl HttpBody for Said {
+impl HttpBody for TrackedResponseBody {
     type Data = <Body as HttpBody>::Data;
     type Error = <Body as HttpBody>::Error;
 
@@ -212,8 +212,8 @@ impl HttpBody for Said {
     }
 }
 
-impl Drop for Said {
+impl Drop for TrackedResponseBody {
     fn drop(&mut self) {
-        self.seat.answer.store(SAID, Ordering::Relaxed);
+        self.activity.response_state.store(RESPONSE_BUFFERED, Ordering::Relaxed);
     }
 }

@@ -44,14 +44,14 @@ pub enum BindError {
          another path in [http.data] socket",
         path.display()
     )]
-    NoSocket { path: PathBuf },
+    NotASocket { path: PathBuf },
     /// A path that the system cannot take.
     #[error(
         "cannot open the HTTP door: the socket path {} has {bytes} bytes; the limit is {limit}; choose a shorter one \
          in [http.data] socket",
         path.display()
     )]
-    SocketPath { path: PathBuf, bytes: usize, limit: usize },
+    SocketPathTooLong { path: PathBuf, bytes: usize, limit: usize },
     /// Another reason of the system's.
     #[error(
         "cannot open the HTTP door: cannot make the socket {}: {source}; its directory must be there and be this \

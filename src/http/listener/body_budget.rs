@@ -23,150 +23,158 @@ use tokio::select;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::memory_budget::{Charge, Memory};
-use crate::error::{Code, Refusal};
-use crate::identity::Visitor;
+use super::memory_budget::{HttpMemoryBudget, MemoryCharge};
+use crate::error::{ApiError, ErrorCode};
+use crate::identity::ClientIdentity;
 
-/// Half of what the poorest lines carry upwards. 1 MiB may take 16 s, and [`crate::Deadlines::body`] more.
+/// Half of what the poorest lines carry upwards. 1 MiB may take 16 s, and [`crate::HttpTimeouts::body`] more.
 const BYTES_PER_SECOND_MIN: u32 = 64 * 1024;
 /// The same from this machine itself, where no line is poor. All programs that use a door on loopback are one visitor,
 /// so among them nothing but pace decides.
 const LOCAL_BYTES_PER_SECOND_MIN: u32 = 512 * 1024;
 /// Silence that is nobody's fault: a lost packet and its repetition.
-const SLACK: Duration = Duration::from_millis(500);
+const STALL_GRACE: Duration = Duration::from_millis(500);
 /// How long a body waits for memory: longer than another one takes to fall behind, and to go.
-const MEMORY_WITHIN: Duration = Duration::from_secs(2);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Between two looks who has fallen behind, and between two who go for it.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
-const _: () = assert!(SLACK.as_millis() * 2 < MEMORY_WITHIN.as_millis());
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const _: () = assert!(STALL_GRACE.as_millis() * 2 < ADMISSION_TIMEOUT.as_millis());
 
 /// The bodies on their way to one node, and their memory. Clones are the same ones.
 #[derive(Debug, Clone)]
-pub(crate) struct Uploads {
-    memory: Memory,
-    queue: Arc<Mutex<Queue>>,
-    patience: Duration,
+pub(crate) struct BodyBudget {
+    memory: HttpMemoryBudget,
+    queue: Arc<Mutex<UploadQueue>>,
+    timeout: Duration,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct UploadQueue {
     /// By visitor, and then by what they need: who needs least is gone first.
-    waiting: BTreeMap<Visitor, BTreeMap<(usize, u64), Arc<Bells>>>,
-    served: BTreeMap<u64, Served>,
-    next: u64,
+    waiting: BTreeMap<ClientIdentity, BTreeMap<(usize, u64), Arc<UploadSignals>>>,
+    active: BTreeMap<u64, ActiveUpload>,
+    next_id: u64,
     /// When the next one may be sent away: whoever was let in shall have the time to be quick.
-    patient_until: Option<Instant>,
+    next_eviction_at: Option<Instant>,
 }
 
 /// One that has its memory.
 #[derive(Debug)]
-struct Served {
-    who: Visitor,
-    charge: Charge,
+struct ActiveUpload {
+    client: ClientIdentity,
+    charge: MemoryCharge,
     /// When its next byte is owed; none once it is complete.
     due: Option<Instant>,
-    bells: Arc<Bells>,
+    signals: Arc<UploadSignals>,
 }
 
 /// How an upload is told that something has changed for it.
 #[derive(Debug, Default)]
-struct Bells {
+struct UploadSignals {
     admitted: Notify,
-    dismissed: Notify,
+    evicted: Notify,
 }
 
-impl Queue {
+impl UploadQueue {
     /// Gives memory to those who wait, as far as there is any.
-    fn settle(&mut self, memory: &Memory, now: Instant) {
+    fn admit_waiting(&mut self, memory: &HttpMemoryBudget, now: Instant) {
         let mut waiting = std::mem::take(&mut self.waiting);
-        for (who, own) in &mut waiting {
-            while let Some(((bytes, number), bells)) = own.pop_first() {
-                let Some(charge) = self.find(memory, who, bytes, now) else {
-                    own.insert((bytes, number), bells);
+        for (client, client_queue) in &mut waiting {
+            while let Some(((bytes, id), signals)) = client_queue.pop_first() {
+                let Some(charge) = self.charge_or_evict(memory, client, bytes, now) else {
+                    client_queue.insert((bytes, id), signals);
                     break;
                 };
-                bells.admitted.notify_one();
-                self.served.insert(number, Served { who: who.clone(), charge, due: Some(now + SLACK), bells });
+                signals.admitted.notify_one();
+                self.active
+                    .insert(id, ActiveUpload { client: client.clone(), charge, due: Some(now + STALL_GRACE), signals });
             }
         }
-        waiting.retain(|_, own| !own.is_empty());
+        waiting.retain(|_, client_queue| !client_queue.is_empty());
         self.waiting = waiting;
     }
 
     /// Memory for a body, if need be that of another one which is behind.
-    fn find(&mut self, memory: &Memory, who: &Visitor, bytes: usize, now: Instant) -> Option<Charge> {
-        let charge = memory.try_charge(who, bytes);
-        if charge.is_some() || self.patient_until.is_some_and(|until| now < until) {
+    fn charge_or_evict(
+        &mut self,
+        memory: &HttpMemoryBudget,
+        client: &ClientIdentity,
+        bytes: usize,
+        now: Instant,
+    ) -> Option<MemoryCharge> {
+        let charge = memory.try_charge(client, bytes);
+        if charge.is_some() || self.next_eviction_at.is_some_and(|until| now < until) {
             return charge;
         }
-        let own = memory.held_by(who);
-        let makes_way = |served: &Served| served.who == *who || served.charge.of_visitor() > own;
-        let behind = self.served.iter().filter(|(_, served)| makes_way(served));
-        let behind = behind.filter_map(|(number, served)| Some((served.due.filter(|due| *due < now)?, *number)));
-        let (_, number) = behind.min()?;
-        let served = self.served.remove(&number)?;
-        served.bells.dismissed.notify_one();
-        memory.count_refused();
-        self.patient_until = Some(now + LOOK_AGAIN);
-        drop(served);
-        memory.try_charge(who, bytes)
+        let client_used = memory.used_by(client);
+        let is_evictable =
+            |active: &ActiveUpload| active.client == *client || active.charge.client_usage() > client_used;
+        let overdue = self.active.iter().filter(|(_, active)| is_evictable(active));
+        let overdue = overdue.filter_map(|(id, active)| Some((active.due.filter(|due| *due < now)?, *id)));
+        let (_, id) = overdue.min()?;
+        let active = self.active.remove(&id)?;
+        active.signals.evicted.notify_one();
+        memory.record_rejected();
+        self.next_eviction_at = Some(now + POLL_INTERVAL);
+        drop(active);
+        memory.try_charge(client, bytes)
     }
 }
 
 /// One body, until it is complete or given up.
 #[derive(Debug)]
 pub(crate) struct Upload {
-    deposit: Deposit,
+    reservation: Reservation,
     /// When it has to be complete.
-    end: Instant,
+    deadline: Instant,
 }
 
 /// Its place among the others, and its memory, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Deposit {
-    number: u64,
-    who: Visitor,
+pub(crate) struct Reservation {
+    id: u64,
+    client: ClientIdentity,
     bytes: usize,
-    uploads: Uploads,
-    bells: Arc<Bells>,
+    budget: BodyBudget,
+    signals: Arc<UploadSignals>,
 }
 
-impl Uploads {
+impl BodyBudget {
     /// Bodies may hold `memory`, and take `patience` longer than the slowest pace.
-    pub(crate) fn new(memory: Memory, patience: Duration) -> Self {
-        Self { memory, queue: Arc::default(), patience }
+    pub(crate) fn new(memory: HttpMemoryBudget, body_timeout: Duration) -> Self {
+        Self { memory, queue: Arc::default(), timeout: body_timeout }
     }
 
     /// A body of so many bytes begins once there is memory for it.
-    pub(crate) async fn begin(&self, who: &Visitor, bytes: usize) -> Result<Upload, Refusal> {
-        let deposit = self.enter(who, bytes);
-        let last = Instant::now() + MEMORY_WITHIN;
-        while !self.look(deposit.number) {
-            if Instant::now() >= last {
-                return Err(self.memory.refuse(who));
+    pub(crate) async fn admit(&self, client: &ClientIdentity, bytes: usize) -> Result<Upload, ApiError> {
+        let reservation = self.enqueue(client, bytes);
+        let deadline = Instant::now() + ADMISSION_TIMEOUT;
+        while !self.try_admit(reservation.id) {
+            if Instant::now() >= deadline {
+                return Err(self.memory.reject(client));
             }
             // Called or not: it looks.
-            drop(timeout(LOOK_AGAIN, deposit.bells.admitted.notified()).await);
+            drop(timeout(POLL_INTERVAL, reservation.signals.admitted.notified()).await);
         }
-        Ok(Upload { deposit, end: Instant::now() + self.patience + time_for(bytes, BYTES_PER_SECOND_MIN) })
+        Ok(Upload { reservation, deadline: Instant::now() + self.timeout + transfer_time(bytes, BYTES_PER_SECOND_MIN) })
     }
 
-    fn enter(&self, who: &Visitor, bytes: usize) -> Deposit {
-        let (mut queue, bells) = (self.lock(), Arc::<Bells>::default());
-        let number = queue.next;
-        queue.next += 1;
-        queue.waiting.entry(who.clone()).or_default().insert((bytes, number), bells.clone());
-        Deposit { number, who: who.clone(), bytes, uploads: self.clone(), bells }
+    fn enqueue(&self, client: &ClientIdentity, bytes: usize) -> Reservation {
+        let (mut queue, signals) = (self.lock(), Arc::<UploadSignals>::default());
+        let id = queue.next_id;
+        queue.next_id += 1;
+        queue.waiting.entry(client.clone()).or_default().insert((bytes, id), signals.clone());
+        Reservation { id, client: client.clone(), bytes, budget: self.clone(), signals }
     }
 
     /// Whether it has its memory by now.
-    fn look(&self, number: u64) -> bool {
+    fn try_admit(&self, id: u64) -> bool {
         let mut queue = self.lock();
-        queue.settle(&self.memory, Instant::now());
-        queue.served.contains_key(&number)
+        queue.admit_waiting(&self.memory, Instant::now());
+        queue.active.contains_key(&id)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Queue> {
+    fn lock(&self) -> MutexGuard<'_, UploadQueue> {
         // Whoever holds it does nothing that panics.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -179,66 +187,66 @@ impl Uploads {
 }
 
 impl Upload {
-    /// What `coming` brings, unless the upload has to go before.
-    pub(crate) async fn bound<T>(&self, coming: impl Future<Output = T>) -> Result<T, Refusal> {
-        let refused = |what: String| {
+    /// What `future` brings, unless the upload has to go before.
+    pub(crate) async fn run<T>(&self, future: impl Future<Output = T>) -> Result<T, ApiError> {
+        let timed_out = |what: String| {
             let text = format!("the body {what}; nothing was written; send it again, faster");
-            Err(Refusal::new(Code::BodyTimedOut, text))
+            Err(ApiError::new(ErrorCode::BodyTimedOut, text))
         };
         select! {
             biased;
-            came = coming => Ok(came),
-            () = self.deposit.bells.dismissed.notified() => refused(format!(
+            output = future => Ok(output),
+            () = self.reservation.signals.evicted.notified() => timed_out(format!(
                 "came slower than {} bytes a second while others waited for the memory that it held",
-                self.deposit.pace()
+                self.reservation.min_rate()
             )),
-            () = sleep_until(self.end) => refused(format!(
+            () = sleep_until(self.deadline) => timed_out(format!(
                 "was not complete within {} and a second for each {BYTES_PER_SECOND_MIN} bytes",
-                humantime::format_duration(self.deposit.uploads.patience)
+                humantime::format_duration(self.reservation.budget.timeout)
             )),
         }
     }
 
     /// Bytes have come: they put the next ones off by what they are worth.
-    pub(crate) fn came(&self, bytes: usize) {
-        let (worth, latest) = (time_for(bytes, self.deposit.pace()), Instant::now() + SLACK);
-        if let Some(served) = self.deposit.uploads.lock().served.get_mut(&self.deposit.number) {
-            served.due = served.due.map(|due| (due + worth).min(latest));
+    pub(crate) fn on_received(&self, bytes: usize) {
+        let (credit, latest) = (transfer_time(bytes, self.reservation.min_rate()), Instant::now() + STALL_GRACE);
+        if let Some(active) = self.reservation.budget.lock().active.get_mut(&self.reservation.id) {
+            active.due = active.due.map(|due| (due + credit).min(latest));
         }
     }
 
     /// The body is complete: it owes nothing more, and keeps memory for so many bytes until it is written.
-    pub(crate) fn finish(self, bytes: usize) -> Deposit {
-        if let Some(served) = self.deposit.uploads.lock().served.get_mut(&self.deposit.number) {
-            served.due = None;
-            served.charge.shrink(bytes);
+    pub(crate) fn finish(self, bytes: usize) -> Reservation {
+        if let Some(active) = self.reservation.budget.lock().active.get_mut(&self.reservation.id) {
+            active.due = None;
+            active.charge.shrink(bytes);
         }
-        self.deposit
+        self.reservation
     }
 }
 
-impl Deposit {
+impl Reservation {
     /// What is owed while others wait, bytes a second.
-    fn pace(&self) -> u32 {
-        if self.who.is_local() { LOCAL_BYTES_PER_SECOND_MIN } else { BYTES_PER_SECOND_MIN }
+    fn min_rate(&self) -> u32 {
+        if self.client.is_local() { LOCAL_BYTES_PER_SECOND_MIN } else { BYTES_PER_SECOND_MIN }
     }
 }
 
-impl Drop for Deposit {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut queue = self.uploads.lock();
-        queue.served.remove(&self.number);
-        if let Some(own) = queue.waiting.get_mut(&self.who) {
-            own.remove(&(self.bytes, self.number));
+        let mut queue = self.budget.lock();
+        queue.active.remove(&self.id);
+        if let Some(client_queue) = queue.waiting.get_mut(&self.client) {
+            client_queue.remove(&(self.bytes, self.id));
         }
         if !queue.waiting.is_empty() {
-            queue.settle(&self.uploads.memory, Instant::now());
+            queue.admit_waiting(&self.budget.memory, Instant::now());
         }
     }
 }
 
-fn time_for(bytes: usize, pace: u32) -> Duration {
-    Duration::from_secs(u64::try_from(bytes).unwrap_or(u64::MAX)) / pace
+fn transfer_time(bytes: usize, rate: u32) -> Duration {
+    Duration::from_secs(u64::try_from(bytes).unwrap_or(u64::MAX)) / rate
 }
 
 #[cfg(test)]
@@ -248,85 +256,88 @@ mod tests {
     use super::*;
 
     const LONG: Duration = Duration::from_secs(60);
-    const ME: Visitor = Visitor::User(1);
-    const YOU: Visitor = Visitor::User(2);
+    const CLIENT_A: ClientIdentity = ClientIdentity::UnixUser(1);
+    const CLIENT_B: ClientIdentity = ClientIdentity::UnixUser(2);
 
-    fn uploads(bytes: usize) -> Uploads {
-        Uploads::new(Memory::new(bytes, Arc::default()), LONG)
+    fn body_budget(bytes: usize) -> BodyBudget {
+        BodyBudget::new(HttpMemoryBudget::new(bytes, Arc::default()), LONG)
     }
 
     #[tokio::test]
     async fn upload_that_stands_still_gives_its_memory_to_one_that_moves() {
-        let uploads = uploads(100);
-        let stopped = uploads.begin(&ME, 99).await.unwrap();
-        stopped.came(98);
-        let goes = tokio::spawn(async move { stopped.bound(std::future::pending::<()>()).await });
-        let other = uploads.begin(&ME, 50).await.unwrap();
-        let refusal = goes.await.unwrap().unwrap_err();
-        assert!(refusal.code == Code::BodyTimedOut && refusal.message.contains("others waited"), "{refusal:?}");
+        let body_budget = body_budget(100);
+        let stopped = body_budget.admit(&CLIENT_A, 99).await.unwrap();
+        stopped.on_received(98);
+        let task = tokio::spawn(async move { stopped.run(std::future::pending::<()>()).await });
+        let other = body_budget.admit(&CLIENT_A, 50).await.unwrap();
+        let error = task.await.unwrap().unwrap_err();
+        assert!(error.code == ErrorCode::BodyTimedOut && error.message.contains("others waited"), "{error:?}");
         drop(other.finish(50));
-        assert_eq!(uploads.free(), 100);
+        assert_eq!(body_budget.free(), 100);
     }
 
     #[tokio::test]
     async fn uploads_that_move_are_not_sent_away_and_the_newcomer_is_told_to_come_back_once() {
-        let uploads = uploads(2_000_000);
-        let moving = uploads.begin(&ME, 1_500_000).await.unwrap();
-        let moves: tokio::task::JoinHandle<()> = tokio::spawn(async move {
+        let body_budget = body_budget(2_000_000);
+        let moving = body_budget.admit(&CLIENT_A, 1_500_000).await.unwrap();
+        let task: tokio::task::JoinHandle<()> = tokio::spawn(async move {
             loop {
                 // More than it has to: the machine may be busy.
-                moving.came(200_000);
-                moving.bound(tokio::time::sleep(SLACK / 10)).await.unwrap();
+                moving.on_received(200_000);
+                moving.run(tokio::time::sleep(STALL_GRACE / 10)).await.unwrap();
             }
         });
-        let began = Instant::now();
-        let refusal = uploads.begin(&ME, 600_000).await.unwrap_err();
-        assert_eq!(refusal.code, Code::Failed(FailureCode::Overloaded));
-        assert!(began.elapsed() < MEMORY_WITHIN * 2, "{:?}", began.elapsed());
-        assert!(!moves.is_finished(), "it was sent away");
+        let started = Instant::now();
+        let error = body_budget.admit(&CLIENT_A, 600_000).await.unwrap_err();
+        assert_eq!(error.code, ErrorCode::Failed(FailureCode::Overloaded));
+        assert!(started.elapsed() < ADMISSION_TIMEOUT * 2, "{:?}", started.elapsed());
+        assert!(!task.is_finished(), "it was sent away");
         // Somebody else has room, and takes nothing from one that holds more and is on time.
-        drop(uploads.begin(&YOU, 400_000).await.unwrap());
-        assert!(!moves.is_finished(), "it was sent away");
-        moves.abort();
+        drop(body_budget.admit(&CLIENT_B, 400_000).await.unwrap());
+        assert!(!task.is_finished(), "it was sent away");
+        task.abort();
     }
 
     #[tokio::test]
     async fn trickle_is_given_up_though_nobody_needs_its_memory() {
-        let patience = SLACK / 5;
-        let slow = Uploads::new(Memory::new(100_000, Arc::default()), patience).begin(&ME, 1_000).await.unwrap();
-        let refusal = loop {
-            match slow.bound(tokio::time::sleep(patience / 10)).await {
-                Ok(()) => slow.came(1),
-                Err(refusal) => break refusal,
+        let body_timeout = STALL_GRACE / 5;
+        let slow = BodyBudget::new(HttpMemoryBudget::new(100_000, Arc::default()), body_timeout)
+            .admit(&CLIENT_A, 1_000)
+            .await
+            .unwrap();
+        let error = loop {
+            match slow.run(tokio::time::sleep(body_timeout / 10)).await {
+                Ok(()) => slow.on_received(1),
+                Err(error) => break error,
             }
         };
-        assert!(refusal.code == Code::BodyTimedOut && refusal.message.contains("within 100ms"), "{refusal:?}");
+        assert!(error.code == ErrorCode::BodyTimedOut && error.message.contains("within 100ms"), "{error:?}");
     }
 
     #[tokio::test]
     async fn who_needs_least_is_served_first_when_there_is_room_again() {
-        let uploads = uploads(100);
-        let held = uploads.begin(&ME, 60).await.unwrap().finish(60);
-        let begin = |bytes| {
-            let uploads = uploads.clone();
-            tokio::spawn(async move { uploads.begin(&ME, bytes).await })
+        let body_budget = body_budget(100);
+        let reservation = body_budget.admit(&CLIENT_A, 60).await.unwrap().finish(60);
+        let admit = |bytes| {
+            let body_budget = body_budget.clone();
+            tokio::spawn(async move { body_budget.admit(&CLIENT_A, bytes).await })
         };
-        let (large, small) = (begin(70), begin(60));
-        tokio::time::sleep(LOOK_AGAIN).await;
-        drop(held);
+        let (large, small) = (admit(70), admit(60));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        drop(reservation);
         let small = small.await.unwrap().unwrap().finish(60);
-        assert_eq!(large.await.unwrap().unwrap_err().code, Code::Failed(FailureCode::Overloaded));
+        assert_eq!(large.await.unwrap().unwrap_err().code, ErrorCode::Failed(FailureCode::Overloaded));
         drop(small);
-        assert_eq!((uploads.free(), uploads.lock().waiting.values().flatten().count()), (100, 0));
+        assert_eq!((body_budget.free(), body_budget.lock().waiting.values().flatten().count()), (100, 0));
     }
 
     #[tokio::test]
     async fn modest_visitor_keeps_a_slow_upload_whatever_a_greedy_one_wants() {
-        let uploads = uploads(100);
-        let _slow = uploads.begin(&YOU, 10).await.unwrap();
-        let held = uploads.begin(&ME, 60).await.unwrap().finish(60);
-        assert!(uploads.begin(&ME, 30).await.is_err(), "nobody went for it");
-        assert_eq!(uploads.free(), 30);
-        drop(held);
+        let body_budget = body_budget(100);
+        let _slow = body_budget.admit(&CLIENT_B, 10).await.unwrap();
+        let reservation = body_budget.admit(&CLIENT_A, 60).await.unwrap().finish(60);
+        assert!(body_budget.admit(&CLIENT_A, 30).await.is_err(), "nobody went for it");
+        assert_eq!(body_budget.free(), 30);
+        drop(reservation);
     }
 }

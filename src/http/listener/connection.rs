@@ -25,9 +25,9 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use quorate_pki::{Moment, Validity, chain_identity};
+use quorate_pki::{CertTime, Validity, chain_identity};
 use quorate_protocol::wire::FailureCode;
-use quorate_transport::session_lifetime::AGE_MAX;
+use quorate_transport::session_lifetime::SESSION_AGE_MAX;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener};
@@ -39,65 +39,82 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tower::ServiceExt;
 
-use super::activity::{Heard, Seat};
-use super::body_budget::Uploads;
-use super::connection_limit::Places;
-use super::header_budget::{Charged, HEAD_BYTES_TOTAL_MAX};
-use super::memory_budget::{Memory, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
+use super::activity::{ConnectionActivity, TrackedRequestBody};
+use super::body_budget::BodyBudget;
+use super::connection_limit::ConnectionLimit;
+use super::header_budget::{HEADER_BYTES_TOTAL_MAX, HeaderBudgetStream};
+use super::memory_budget::{HttpMemoryBudget, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
 use super::unix_socket::SocketFile;
-use super::write_timeout::Patient;
-use super::{GuardedListener, Listeners, Socket};
-use crate::bare::{Language, Worded, answer_of};
-use crate::error::Refusal;
+use super::write_timeout::WriteTimeoutStream;
+use super::{BoundListener, BoundSocket, Listeners};
+use crate::bare::{ErrorBodyStream, ErrorFormat, encode_error_response};
+use crate::error::ApiError;
 use crate::limits::{BUFFER_BYTES_MAX, CONNECTIONS_MAX, HEADERS_MAX};
-use crate::log_limit::Remark;
+use crate::log_limit::RateLimitedLog;
 use crate::router::router;
-use crate::state::Desk;
-use crate::{Deadlines, Door, TlsSource, Visitor};
+use crate::state::AppState;
+use crate::{Backend, ClientIdentity, HttpTimeouts, TlsSource};
 
 /// Pause after a failed accept: the process has no file descriptors left, and asking again at once would spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a closing connection's client may go on sending.
 const LINGER: Duration = Duration::from_secs(2);
 
 impl Listeners {
     /// Serves until `stop` says true (or its sender is gone), then lets the requests under way finish within
-    /// [`Deadlines::stop`]. Returns how many connections had to be cut off. Runs on the current tokio runtime.
+    /// [`HttpTimeouts::shutdown`]. Returns how many connections had to be cut off. Runs on the current tokio runtime.
     ///
     /// # Errors
     /// The runtime cannot take the listeners: it is not a tokio runtime with I/O and time.
-    pub async fn serve<D: Door>(self, door: D, stop: watch::Receiver<bool>) -> io::Result<usize> {
-        let refused = door.tally().refused();
-        let uploads = Uploads::new(Memory::new(VALUE_BYTES_TOTAL_MAX, refused.clone()), self.deadlines.body);
-        let reply_memory = Memory::new(REPLY_BYTES_TOTAL_MAX, refused.clone());
-        let head_memory = Memory::new(HEAD_BYTES_TOTAL_MAX, refused.clone());
-        let doors = self.entrances.len() + usize::from(self.objects.is_some());
-        let places = (self.connections_max / doors.max(1)).clamp(1, CONNECTIONS_MAX);
+    pub async fn serve<D: Backend>(self, backend: D, stop: watch::Receiver<bool>) -> io::Result<usize> {
+        let rejected = backend.counters().rejected();
+        let body_budget =
+            BodyBudget::new(HttpMemoryBudget::new(VALUE_BYTES_TOTAL_MAX, rejected.clone()), self.timeouts.body);
+        let reply_memory = HttpMemoryBudget::new(REPLY_BYTES_TOTAL_MAX, rejected.clone());
+        let header_memory = HttpMemoryBudget::new(HEADER_BYTES_TOTAL_MAX, rejected.clone());
+        let listener_count = self.http.len() + usize::from(self.s3.is_some());
+        let connections_max = (self.connections_max / listener_count.max(1)).clamp(1, CONNECTIONS_MAX);
         let mut loops = JoinSet::new();
-        for GuardedListener { socket, guard } in self.entrances {
-            let desk = Desk {
-                door: door.clone(),
-                guard,
+        for BoundListener { socket, auth } in self.http {
+            let state = AppState {
+                backend: backend.clone(),
+                auth,
                 request_timeout: self.request_timeout,
-                uploads: uploads.clone(),
+                body_budget: body_budget.clone(),
                 reply_memory: reply_memory.clone(),
             };
-            let acceptor = Acceptor::of(socket)?;
-            let (router, stop) = (router(Arc::new(desk)), stop.clone());
-            let (deadlines, head_memory) = (self.deadlines, head_memory.clone());
-            let language = Language::Json;
-            let host = Host { router, language, places, deadlines, head_memory, remarks: Arc::default(), stop };
-            loops.spawn(host.receive(acceptor));
+            let acceptor = Acceptor::from_socket(socket)?;
+            let (router, stop) = (router(Arc::new(state)), stop.clone());
+            let (timeouts, header_memory) = (self.timeouts, header_memory.clone());
+            let format = ErrorFormat::Json;
+            let cx = ListenerContext {
+                router,
+                format,
+                connections_max,
+                timeouts,
+                header_memory,
+                logs: Arc::default(),
+                stop,
+            };
+            loops.spawn(cx.accept_loop(acceptor));
         }
-        if let Some(socket) = self.objects {
-            let (acceptor, router, deadlines) = (Acceptor::of(socket)?, self.objects_router, self.deadlines);
-            let language = Language::S3;
-            let host = Host { router, language, places, deadlines, head_memory, remarks: Arc::default(), stop };
-            loops.spawn(host.receive(acceptor));
+        if let Some(socket) = self.s3 {
+            let (acceptor, router, timeouts) = (Acceptor::from_socket(socket)?, self.s3_router, self.timeouts);
+            let format = ErrorFormat::S3;
+            let cx = ListenerContext {
+                router,
+                format,
+                connections_max,
+                timeouts,
+                header_memory,
+                logs: Arc::default(),
+                stop,
+            };
+            loops.spawn(cx.accept_loop(acceptor));
         }
         let mut cut_off = 0;
-        while let Some(ended) = loops.join_next().await {
-            cut_off += ended.map_err(io::Error::other)?;
+        while let Some(result) = loops.join_next().await {
+            cut_off += result.map_err(io::Error::other)?;
         }
         Ok(cut_off)
     }
@@ -108,105 +125,111 @@ enum Acceptor {
     Tcp(TcpListener),
     Unix { listener: UnixListener, _file: SocketFile },
     Tls(TcpListener, TlsSource),
-    OpenTls(TcpListener, TlsSource),
+    ServerOnlyTls(TcpListener, TlsSource),
 }
 
 impl Acceptor {
-    fn of(socket: Socket) -> io::Result<Self> {
+    fn from_socket(socket: BoundSocket) -> io::Result<Self> {
         Ok(match socket {
-            Socket::Tcp(listener) => Self::Tcp(TcpListener::from_std(listener)?),
-            Socket::Unix(listener, file) => Self::Unix { listener: UnixListener::from_std(listener)?, _file: file },
-            Socket::Tls(listener, tls) => Self::Tls(TcpListener::from_std(listener)?, tls),
-            Socket::OpenTls(listener, tls) => Self::OpenTls(TcpListener::from_std(listener)?, tls),
+            BoundSocket::Tcp(listener) => Self::Tcp(TcpListener::from_std(listener)?),
+            BoundSocket::Unix(listener, file) => {
+                Self::Unix { listener: UnixListener::from_std(listener)?, _file: file }
+            }
+            BoundSocket::Tls(listener, tls) => Self::Tls(TcpListener::from_std(listener)?, tls),
+            BoundSocket::ServerOnlyTls(listener, tls) => Self::ServerOnlyTls(TcpListener::from_std(listener)?, tls),
         })
     }
 
-    async fn accept(&self) -> io::Result<Stream> {
+    async fn accept(&self) -> io::Result<AcceptedStream> {
         match self {
-            Self::Tcp(listener) => listener.accept().await.map(|(stream, from)| Stream::Tcp(stream, from.ip())),
-            Self::Unix { listener, .. } => listener.accept().await.map(|(stream, _)| Stream::Unix(stream)),
+            Self::Tcp(listener) => {
+                listener.accept().await.map(|(stream, remote)| AcceptedStream::Tcp(stream, remote.ip()))
+            }
+            Self::Unix { listener, .. } => listener.accept().await.map(|(stream, _)| AcceptedStream::Unix(stream)),
             Self::Tls(listener, tls) => {
                 let (stream, _) = listener.accept().await?;
                 // The newest certificate: a renewed one serves from the next connection on.
-                let mut renewals = tls.clone();
-                let acceptor = TlsAcceptor::from(renewals.borrow_and_update().clone());
-                Ok(Stream::Tls(stream, acceptor, renewals))
+                let mut reloads = tls.clone();
+                let acceptor = TlsAcceptor::from(reloads.borrow_and_update().clone());
+                Ok(AcceptedStream::Tls(stream, acceptor, reloads))
             }
-            Self::OpenTls(listener, tls) => {
-                let (stream, from) = listener.accept().await?;
-                Ok(Stream::OpenTls(stream, from.ip(), TlsAcceptor::from(tls.borrow().clone())))
+            Self::ServerOnlyTls(listener, tls) => {
+                let (stream, remote) = listener.accept().await?;
+                Ok(AcceptedStream::ServerOnlyTls(stream, remote.ip(), TlsAcceptor::from(tls.borrow().clone())))
             }
         }
     }
 }
 
 /// A connection that was accepted.
-enum Stream {
+enum AcceptedStream {
     Tcp(tokio::net::TcpStream, IpAddr),
     Unix(tokio::net::UnixStream),
     Tls(tokio::net::TcpStream, TlsAcceptor, TlsSource),
-    OpenTls(tokio::net::TcpStream, IpAddr, TlsAcceptor),
+    ServerOnlyTls(tokio::net::TcpStream, IpAddr, TlsAcceptor),
 }
 
 /// How long a connection may last at most.
-enum Tenure {
+enum ConnectionLifetime {
     /// Nobody is believed by a certificate.
     Unbounded,
     /// Until the certificate of its client ends, or that of the door is renewed: then whom the door believes may have
     /// changed, and a client that is believed connects again.
-    Certified { until: Instant, renewals: TlsSource },
+    ClientCert { expires_at: Instant, reloads: TlsSource },
 }
 
-impl Tenure {
-    async fn over(&mut self) {
+impl ConnectionLifetime {
+    async fn wait_expired(&mut self) {
         match self {
             Self::Unbounded => std::future::pending().await,
-            Self::Certified { until, renewals } => {
+            Self::ClientCert { expires_at, reloads } => {
                 // Elapsed or renewed: either way it is over.
-                drop(timeout_at(*until, renewals.changed()).await);
+                drop(timeout_at(*expires_at, reloads.changed()).await);
             }
         }
     }
 }
 
 /// When a connection that begins now has to end, by its client's certificate.
-fn ends(chain: Option<&[CertificateDer<'_>]>) -> Instant {
-    let not_after = chain.and_then(<[_]>::first).and_then(|leaf| Validity::of(leaf).ok()).map(|v| v.not_after);
-    let left = not_after.map_or(0, |not_after| (not_after.as_unix() + 1).saturating_sub(Moment::now().as_unix()));
-    Instant::now() + Duration::from_secs(left).min(AGE_MAX)
+fn connection_deadline(chain: Option<&[CertificateDer<'_>]>) -> Instant {
+    let not_after =
+        chain.and_then(<[_]>::first).and_then(|leaf| Validity::from_certificate(leaf).ok()).map(|v| v.not_after);
+    let remaining =
+        not_after.map_or(0, |not_after| (not_after.as_unix() + 1).saturating_sub(CertTime::now().as_unix()));
+    Instant::now() + Duration::from_secs(remaining).min(SESSION_AGE_MAX)
 }
 
 /// What every connection of a listener needs.
 #[derive(Clone)]
-struct Host {
+struct ListenerContext {
     router: Router,
-    language: Language,
+    format: ErrorFormat,
     /// Connections at once.
-    places: usize,
-    deadlines: Deadlines,
-    head_memory: Memory,
-    remarks: Arc<Remarks>,
+    connections_max: usize,
+    timeouts: HttpTimeouts,
+    header_memory: HttpMemoryBudget,
+    logs: Arc<ListenerLogs>,
     stop: watch::Receiver<bool>,
 }
 
 /// What strangers make a listener say.
 #[derive(Default)]
-struct Remarks {
-    unaccepted: Remark,
-    unshaken: Remark,
+struct ListenerLogs {
+    accept_failed: RateLimitedLog,
+    handshake_failed: RateLimitedLog,
 }
 
-impl Host {
+impl ListenerContext {
     /// Accepts until told to stop, then sees the connections out.
-    async fn receive(self, acceptor: Acceptor) -> usize {
-        let places = Places::new(self.places);
+    async fn accept_loop(self, acceptor: Acceptor) -> usize {
+        let limit = ConnectionLimit::new(self.connections_max);
         let mut stop = self.stop.clone();
         let mut connections = JoinSet::new();
         loop {
             let accepted = select! {
-                () = stopped(&mut stop) => break,
-                Some(ended) = connections.join_next(), if !connections.is_empty() => {
-                    report(ended);
+                () = wait_for_stop(&mut stop) => break,
+                Some(result) = connections.join_next(), if !connections.is_empty() => {
+                    log_task_panic(result);
                     continue;
                 }
                 accepted = acceptor.accept() => accepted,
@@ -214,36 +237,36 @@ impl Host {
             let stream = match accepted {
                 Ok(stream) => stream,
                 Err(error) => {
-                    if let Some(times) = self.remarks.unaccepted.due() {
+                    if let Some(times) = self.logs.accept_failed.record() {
                         tracing::warn!(%error, times, "the HTTP door could not accept a connection");
                     }
                     // Where descriptors ran out, whoever is idle here has one that others need more.
-                    places.dismiss_idlest();
-                    sleep(ACCEPT_PAUSE).await;
+                    limit.evict_idlest();
+                    sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
-            let place = select! {
-                () = stopped(&mut stop) => break,
-                place = places.find() => place,
+            let permit = select! {
+                () = wait_for_stop(&mut stop) => break,
+                permit = limit.acquire() => permit,
             };
-            let host = self.clone();
+            let cx = self.clone();
             connections.spawn(async move {
-                let seat = place.seat();
+                let activity = permit.activity();
                 select! {
-                    () = host.welcome(stream, seat.clone()) => {}
-                    () = seat.dismissed() => {}
+                    () = cx.handle_connection(stream, activity.clone()) => {}
+                    () = activity.evicted() => {}
                 }
-                drop(place);
+                drop(permit);
             });
         }
         drop(acceptor);
-        let seen_out = async {
-            while let Some(ended) = connections.join_next().await {
-                report(ended);
+        let drain = async {
+            while let Some(result) = connections.join_next().await {
+                log_task_panic(result);
             }
         };
-        if timeout(self.deadlines.stop, seen_out).await.is_ok() {
+        if timeout(self.timeouts.shutdown, drain).await.is_ok() {
             return 0;
         }
         let cut_off = connections.len();
@@ -252,39 +275,60 @@ impl Host {
         cut_off
     }
 
-    async fn welcome(self, stream: Stream, seat: Arc<Seat>) {
+    async fn handle_connection(self, stream: AcceptedStream, activity: Arc<ConnectionActivity>) {
         match stream {
-            Stream::Tcp(stream, from) => {
+            AcceptedStream::Tcp(stream, remote) => {
                 // Answers are written whole: waiting to fill a packet only delays them.
                 drop(stream.set_nodelay(true));
-                self.converse(stream, (Visitor::at(from), seat), Tenure::Unbounded).await;
+                self.serve_http(stream, (ClientIdentity::from_ip(remote), activity), ConnectionLifetime::Unbounded)
+                    .await;
             }
-            Stream::Unix(stream) => match stream.peer_cred() {
-                Ok(peer) => self.converse(stream, (Visitor::User(peer.uid()), seat), Tenure::Unbounded).await,
+            AcceptedStream::Unix(stream) => match stream.peer_cred() {
+                Ok(peer) => {
+                    self.serve_http(
+                        stream,
+                        (ClientIdentity::UnixUser(peer.uid()), activity),
+                        ConnectionLifetime::Unbounded,
+                    )
+                    .await
+                }
                 Err(error) => tracing::debug!(%error, "whoever connected to the unix socket is gone"),
             },
-            Stream::OpenTls(stream, from, acceptor) => {
+            AcceptedStream::ServerOnlyTls(stream, remote, acceptor) => {
                 drop(stream.set_nodelay(true));
-                match timeout(self.deadlines.opening, shake_hands(stream, &acceptor, self.language)).await {
-                    Ok(Ok(stream)) => self.converse(stream, (Visitor::at(from), seat), Tenure::Unbounded).await,
+                match timeout(self.timeouts.first_request, tls_handshake(stream, &acceptor, self.format)).await {
+                    Ok(Ok(stream)) => {
+                        self.serve_http(
+                            stream,
+                            (ClientIdentity::from_ip(remote), activity),
+                            ConnectionLifetime::Unbounded,
+                        )
+                        .await
+                    }
                     failed => tracing::debug!(in_time = failed.is_ok(), "a TLS handshake at the S3 door failed"),
                 }
             }
-            Stream::Tls(stream, acceptor, renewals) => {
+            AcceptedStream::Tls(stream, acceptor, reloads) => {
                 drop(stream.set_nodelay(true));
-                let shaken = timeout(self.deadlines.opening, shake_hands(stream, &acceptor, self.language)).await;
-                match shaken.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                let handshake =
+                    timeout(self.timeouts.first_request, tls_handshake(stream, &acceptor, self.format)).await;
+                match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                     Ok(stream) => match chain_identity(stream.get_ref().1.peer_certificates()) {
                         Ok(identity) => {
                             tracing::debug!(%identity, "HTTP client");
-                            let until = ends(stream.get_ref().1.peer_certificates());
-                            let who = Visitor::Certified(identity.role);
-                            self.converse(stream, (who, seat), Tenure::Certified { until, renewals }).await;
+                            let expires_at = connection_deadline(stream.get_ref().1.peer_certificates());
+                            let client = ClientIdentity::Certificate(identity.role);
+                            self.serve_http(
+                                stream,
+                                (client, activity),
+                                ConnectionLifetime::ClientCert { expires_at, reloads },
+                            )
+                            .await;
                         }
                         Err(error) => tracing::warn!(%error, "an HTTP client's certificate has no identity"),
                     },
                     Err(error) => {
-                        if let Some(times) = self.remarks.unshaken.due() {
+                        if let Some(times) = self.logs.handshake_failed.record() {
                             tracing::info!(%error, times, "a TLS handshake at the HTTP door failed");
                         }
                     }
@@ -294,77 +338,81 @@ impl Host {
     }
 
     /// Serves one request after the other until either side has had enough.
-    async fn converse<T>(mut self, stream: T, (who, seat): (Visitor, Arc<Seat>), mut tenure: Tenure)
-    where
+    async fn serve_http<T>(
+        mut self,
+        stream: T,
+        (client, activity): (ClientIdentity, Arc<ConnectionActivity>),
+        mut lifetime: ConnectionLifetime,
+    ) where
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let router = self.router;
-        let (asker, visitor) = (seat.clone(), who.clone());
+        let (service_activity, service_client) = (activity.clone(), client.clone());
         let service = service_fn(move |request: hyper::Request<Incoming>| {
-            let (router, seat) = (router.clone(), asker.clone());
-            let mut request = request.map(|body| Heard::new(body, seat.clone()));
-            request.extensions_mut().insert(visitor.clone());
-            Box::pin(async move { router.oneshot(request).await.map(|answer| seat.finish(answer)) })
+            let (router, activity) = (router.clone(), service_activity.clone());
+            let mut request = request.map(|body| TrackedRequestBody::new(body, activity.clone()));
+            request.extensions_mut().insert(service_client.clone());
+            Box::pin(async move { router.oneshot(request).await.map(|response| activity.on_response(response)) })
         });
-        let stream = Patient::new(stream, seat.clone(), self.deadlines.stall);
-        let stream = Charged::new(stream, (who, seat.clone()), self.head_memory);
-        let io = TokioIo::new(Worded::new(stream, seat.clone(), self.language));
+        let stream = WriteTimeoutStream::new(stream, activity.clone(), self.timeouts.write_stall);
+        let stream = HeaderBudgetStream::new(stream, (client, activity.clone()), self.header_memory);
+        let io = TokioIo::new(ErrorBodyStream::new(stream, activity.clone(), self.format));
         let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(self.deadlines.header)
+            .header_read_timeout(self.timeouts.header)
             .max_headers(HEADERS_MAX)
             .max_buf_size(BUFFER_BYTES_MAX)
             .serve_connection(io, service);
-        let ended = select! {
-            ended = poll_fn(|cx| connection.poll_without_shutdown(cx)) => Some(ended),
-            () = stopped(&mut self.stop) => None,
-            () = tenure.over() => None,
+        let result = select! {
+            result = poll_fn(|cx| connection.poll_without_shutdown(cx)) => Some(result),
+            () = wait_for_stop(&mut self.stop) => None,
+            () = lifetime.wait_expired() => None,
             // Nothing is lost with it, so nothing is said.
-            () = seat.asks_nothing_within(self.deadlines.opening) => return,
+            () = activity.first_request_timeout(self.timeouts.first_request) => return,
         };
-        let lingers = ended.is_some();
-        let ended = if let Some(ended) = ended {
-            ended
+        let linger = result.is_some();
+        let result = if let Some(result) = result {
+            result
         } else {
             Pin::new(&mut connection).graceful_shutdown();
             poll_fn(|cx| connection.poll_without_shutdown(cx)).await
         };
-        if let Err(error) = ended {
+        if let Err(error) = result {
             tracing::debug!(%error, "an HTTP connection ended early");
         }
-        let (stream, refusal) = connection.into_parts().io.into_inner().into_inner().into_parts();
-        take_leave(stream, refusal, self.language, lingers).await;
+        let (stream, rejection) = connection.into_parts().io.into_inner().into_inner().into_parts();
+        close_stream(stream, rejection, self.format, linger).await;
     }
 }
 
 /// TLS with whoever has connected. One who speaks HTTP without it is told so in words: an alert of TLS would say
 /// nothing to a person who forgot the `s` of `https`.
-async fn shake_hands(
+async fn tls_handshake(
     stream: tokio::net::TcpStream,
     acceptor: &TlsAcceptor,
-    language: Language,
+    format: ErrorFormat,
 ) -> io::Result<TlsStream<tokio::net::TcpStream>> {
     // A method of HTTP begins with a capital letter, TLS with the number of a record.
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0].is_ascii_uppercase() {
         let text = "TLS is spoken at this port: write https:// instead of http://; nothing was done";
-        take_leave(stream, Some(Refusal::failed(FailureCode::BadInput, text)), language, true).await;
+        close_stream(stream, Some(ApiError::failed(FailureCode::BadInput, text)), format, true).await;
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the client speaks HTTP without TLS"));
     }
     acceptor.accept(stream).await
 }
 
 /// Says the last word, if there is one, and closes the stream. Who lingers reads on until the other side has heard it.
-async fn take_leave<T>(mut stream: T, refusal: Option<Refusal>, language: Language, lingers: bool)
+async fn close_stream<T>(mut stream: T, rejection: Option<ApiError>, format: ErrorFormat, linger: bool)
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
     let closing = async {
-        if let Some(refusal) = refusal {
+        if let Some(rejection) = rejection {
             // If it does not arrive, neither does anything else.
-            drop(stream.write_all(&answer_of(refusal, language)).await);
+            drop(stream.write_all(&encode_error_response(rejection, format)).await);
         }
-        if stream.shutdown().await.is_ok() && lingers {
+        if stream.shutdown().await.is_ok() && linger {
             let mut dropped = [0; 8192];
             while stream.read(&mut dropped).await.is_ok_and(|count| count > 0) {}
         }
@@ -374,12 +422,12 @@ where
 }
 
 /// Resolves when the order to stop is there, or whoever could give it is gone.
-async fn stopped(stop: &mut watch::Receiver<bool>) {
+async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
     drop(stop.wait_for(|stop| *stop).await);
 }
 
-fn report(ended: Result<(), JoinError>) {
-    if let Err(error) = ended
+fn log_task_panic(result: Result<(), JoinError>) {
+    if let Err(error) = result
         && error.is_panic()
     {
         tracing::error!(%error, "serving an HTTP connection panicked; report this");

@@ -16,78 +16,84 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use super::activity::Seat;
-use crate::log_limit::Remark;
+use super::activity::ConnectionActivity;
+use crate::log_limit::RateLimitedLog;
 
 /// The places of one listener. Clones are the same ones.
 #[derive(Debug, Clone)]
-pub(crate) struct Places {
-    most: usize,
-    taken: Arc<Mutex<Taken>>,
+pub(crate) struct ConnectionLimit {
+    max: usize,
+    connections: Arc<Mutex<ConnectionTable>>,
     /// A place became free, or its connection idle.
     changed: Arc<Notify>,
-    full: Arc<Remark>,
-    moments: Arc<AtomicU64>,
+    full_log: Arc<RateLimitedLog>,
+    clock: Arc<AtomicU64>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
-    seats: BTreeMap<u64, Arc<Seat>>,
-    next: u64,
+struct ConnectionTable {
+    entries: BTreeMap<u64, Arc<ConnectionActivity>>,
+    next_id: u64,
 }
 
 /// A connection's place, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Place {
-    number: u64,
-    seat: Arc<Seat>,
-    places: Places,
+pub(crate) struct ConnectionPermit {
+    id: u64,
+    activity: Arc<ConnectionActivity>,
+    limit: ConnectionLimit,
 }
 
-impl Places {
-    pub(crate) fn new(most: usize) -> Self {
-        Self { most, taken: Arc::default(), changed: Arc::default(), full: Arc::default(), moments: Arc::default() }
+impl ConnectionLimit {
+    pub(crate) fn new(max: usize) -> Self {
+        Self {
+            max,
+            connections: Arc::default(),
+            changed: Arc::default(),
+            full_log: Arc::default(),
+            clock: Arc::default(),
+        }
     }
 
     /// A place for a newcomer.
-    pub(crate) async fn find(&self) -> Place {
-        if let Some(place) = self.take_free() {
-            return place;
+    pub(crate) async fn acquire(&self) -> ConnectionPermit {
+        if let Some(permit) = self.try_acquire() {
+            return permit;
         }
         // Whoever has spoken and was not heard yet is not idle: the runtime looks at all sockets first.
         tokio::task::yield_now().await;
         loop {
-            if let Some(place) = self.take_free() {
-                return place;
+            if let Some(permit) = self.try_acquire() {
+                return permit;
             }
-            if !self.dismiss_idlest() {
+            if !self.evict_idlest() {
                 self.changed.notified().await;
             }
         }
     }
 
-    fn take_free(&self) -> Option<Place> {
-        let mut taken = self.lock();
-        if taken.seats.len() >= self.most {
+    fn try_acquire(&self) -> Option<ConnectionPermit> {
+        let mut table = self.lock();
+        if table.entries.len() >= self.max {
             return None;
         }
-        let number = taken.next;
-        taken.next += 1;
-        let seat = Arc::new(Seat::new(self.moments.clone(), self.changed.clone()));
-        taken.seats.insert(number, seat.clone());
-        Some(Place { number, seat, places: self.clone() })
+        let id = table.next_id;
+        table.next_id += 1;
+        let activity = Arc::new(ConnectionActivity::new(self.clock.clone(), self.changed.clone()));
+        table.entries.insert(id, activity.clone());
+        Some(ConnectionPermit { id, activity, limit: self.clone() })
     }
 
     /// Has the connection end that was idle for the longest. Says whether there was one.
-    pub(crate) fn dismiss_idlest(&self) -> bool {
-        let mut taken = self.lock();
-        let idle = taken.seats.iter().filter_map(|(number, seat)| Some((seat.idle_since()?, *number)));
-        let Some((_, number)) = idle.min() else { return false };
-        if let Some(seat) = taken.seats.remove(&number) {
-            seat.dismiss();
+    pub(crate) fn evict_idlest(&self) -> bool {
+        let mut table = self.lock();
+        let idle = table.entries.iter().filter_map(|(id, activity)| Some((activity.idle_since()?, *id)));
+        let Some((_, id)) = idle.min() else { return false };
+        if let Some(activity) = table.entries.remove(&id) {
+            activity.evict();
         }
-        if let Some(times) = self.full.due() {
-            let places = self.most;
+        if let Some(times) = self.full_log.record() {
+            let places = self.max;
             tracing::warn!(
                 places,
                 times,
@@ -97,22 +103,22 @@ impl Places {
         true
     }
 
-    fn lock(&self) -> MutexGuard<'_, Taken> {
+    fn lock(&self) -> MutexGuard<'_, ConnectionTable> {
         // Every change is one insertion or removal, so the map is whole even if a holder panicked.
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Place {
-    pub(crate) fn seat(&self) -> Arc<Seat> {
-        self.seat.clone()
+impl ConnectionPermit {
+    pub(crate) fn activity(&self) -> Arc<ConnectionActivity> {
+        self.activity.clone()
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.places.lock().seats.remove(&self.number);
-        self.places.changed.notify_one();
+        self.limit.lock().entries.remove(&self.id);
+        self.limit.changed.notify_one();
     }
 }
 
@@ -127,38 +133,38 @@ mod tests {
 
     const SOON: Duration = Duration::from_millis(10);
 
-    async fn is_dismissed(place: &Place) -> bool {
-        timeout(Duration::ZERO, place.seat.dismissed()).await.is_ok()
+    async fn is_evicted(permit: &ConnectionPermit) -> bool {
+        timeout(Duration::ZERO, permit.activity.evicted()).await.is_ok()
     }
 
     #[tokio::test]
     async fn longest_idle_connection_goes_and_never_one_that_is_served() {
-        let places = Places::new(3);
-        let held = [places.find().await, places.find().await, places.find().await];
+        let limit = ConnectionLimit::new(3);
+        let permits = [limit.acquire().await, limit.acquire().await, limit.acquire().await];
         // The first is served, the second has just said something: the third is the idlest.
-        held[0].seat.begin();
-        held[1].seat.touch();
-        let newcomer = places.find().await;
-        assert!(is_dismissed(&held[2]).await);
-        assert!(!is_dismissed(&held[0]).await && !is_dismissed(&held[1]).await && !is_dismissed(&newcomer).await);
+        permits[0].activity.on_request_complete();
+        permits[1].activity.touch();
+        let new_permit = limit.acquire().await;
+        assert!(is_evicted(&permits[2]).await);
+        assert!(!is_evicted(&permits[0]).await && !is_evicted(&permits[1]).await && !is_evicted(&new_permit).await);
     }
 
     #[tokio::test]
     async fn newcomer_waits_while_the_node_works_for_all_and_has_the_first_place_that_is_idle() {
-        let places = Places::new(2);
-        let held = [places.find().await, places.find().await];
-        for place in &held {
-            place.seat.begin();
+        let limit = ConnectionLimit::new(2);
+        let permits = [limit.acquire().await, limit.acquire().await];
+        for permit in &permits {
+            permit.activity.on_request_complete();
         }
-        assert!(timeout(SOON, places.find()).await.is_err());
-        drop(held[1].seat.finish(Response::default()));
-        let newcomer = places.find().await;
-        assert!(is_dismissed(&held[1]).await && !is_dismissed(&held[0]).await);
+        assert!(timeout(SOON, limit.acquire()).await.is_err());
+        drop(permits[1].activity.on_response(Response::default()));
+        let new_permit = limit.acquire().await;
+        assert!(is_evicted(&permits[1]).await && !is_evicted(&permits[0]).await);
         // Whoever was dismissed gives nothing back a second time.
-        let [first, second] = held;
+        let [first, second] = permits;
         drop(second);
-        assert_eq!(places.lock().seats.len(), 2);
-        drop((first, newcomer));
-        assert_eq!(places.lock().seats.len(), 0);
+        assert_eq!(limit.lock().entries.len(), 2);
+        drop((first, new_permit));
+        assert_eq!(limit.lock().entries.len(), 0);
     }
 }

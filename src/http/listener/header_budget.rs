@@ -19,75 +19,79 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::activity::Seat;
-use super::memory_budget::{Charge, Memory};
-use crate::error::Refusal;
-use crate::identity::Visitor;
+use super::activity::ConnectionActivity;
+use super::memory_budget::{HttpMemoryBudget, MemoryCharge};
+use crate::error::ApiError;
+use crate::identity::ClientIdentity;
 use crate::limits::BUFFER_BYTES_MAX;
 
 /// Bytes of unfinished heads that are paid for, on all connections together: 128 of them at once.
-pub(crate) const HEAD_BYTES_TOTAL_MAX: usize = 32 * 1024 * 1024;
+pub(crate) const HEADER_BYTES_TOTAL_MAX: usize = 32 * 1024 * 1024;
 /// The beginning of a head that every connection may send.
-const FREE_BYTES: usize = 16 * 1024;
+const UNCHARGED_BYTES: usize = 16 * 1024;
 /// hyper's buffer doubles as it grows.
 const CHARGED_BYTES: usize = BUFFER_BYTES_MAX.next_power_of_two();
 /// Bytes that hyper is given at once.
 const READ_BYTES_MAX: usize = 32 * 1024;
-const _: () = assert!(CHARGED_BYTES * 2 <= HEAD_BYTES_TOTAL_MAX);
+const _: () = assert!(CHARGED_BYTES * 2 <= HEADER_BYTES_TOTAL_MAX);
 
 /// A stream whose unfinished heads are paid for.
 #[derive(Debug)]
-pub(crate) struct Charged<T> {
+pub(crate) struct HeaderBudgetStream<T> {
     stream: T,
-    seat: Arc<Seat>,
-    who: Visitor,
-    memory: Memory,
-    charge: Option<Charge>,
-    refusal: Option<Refusal>,
+    activity: Arc<ConnectionActivity>,
+    client: ClientIdentity,
+    memory: HttpMemoryBudget,
+    charge: Option<MemoryCharge>,
+    rejection: Option<ApiError>,
 }
 
-impl<T> Charged<T> {
-    pub(crate) fn new(stream: T, (who, seat): (Visitor, Arc<Seat>), memory: Memory) -> Self {
-        Self { stream, seat, who, memory, charge: None, refusal: None }
+impl<T> HeaderBudgetStream<T> {
+    pub(crate) fn new(
+        stream: T,
+        (client, activity): (ClientIdentity, Arc<ConnectionActivity>),
+        memory: HttpMemoryBudget,
+    ) -> Self {
+        Self { stream, activity, client, memory, charge: None, rejection: None }
     }
 
     /// Why nothing more was read, if that is so.
-    pub(crate) fn into_parts(self) -> (T, Option<Refusal>) {
-        (self.stream, self.refusal)
+    pub(crate) fn into_parts(self) -> (T, Option<ApiError>) {
+        (self.stream, self.rejection)
     }
 
     /// Pays for what the buffer holds by now.
-    fn pay(&mut self, unfinished: usize) -> io::Result<()> {
-        if unfinished <= FREE_BYTES || self.charge.is_some() {
+    fn charge_header(&mut self, header_bytes: usize) -> io::Result<()> {
+        if header_bytes <= UNCHARGED_BYTES || self.charge.is_some() {
             return Ok(());
         }
-        match self.memory.charge(&self.who, CHARGED_BYTES) {
+        match self.memory.charge(&self.client, CHARGED_BYTES) {
             Ok(charge) => {
                 self.charge = Some(charge);
-                self.seat.end_with_answer();
+                self.activity.set_close_after_response();
                 Ok(())
             }
-            Err(refusal) => {
-                self.refusal = Some(refusal);
+            Err(error) => {
+                self.rejection = Some(error);
                 Err(io::Error::new(io::ErrorKind::OutOfMemory, "no memory for the head of a request"))
             }
         }
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Charged<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for HeaderBudgetStream<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let most = buffer.remaining().min(READ_BYTES_MAX);
-        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(most));
+        let max = buffer.remaining().min(READ_BYTES_MAX);
+        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(max));
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut part))?;
         let read = part.filled().len();
         buffer.advance(read);
-        let unfinished = self.seat.heard(read);
-        Poll::Ready(self.pay(unfinished))
+        let header_bytes = self.activity.on_read(read);
+        Poll::Ready(self.charge_header(header_bytes))
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Charged<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for HeaderBudgetStream<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }

@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use bytes::Bytes;
 use quorate_protocol::types::limits::{FRAME_BYTES_MAX, VALUE_BYTES_MAX};
 use quorate_protocol::wire::FailureCode;
-use quorate_transport::client_quota::{Accounts, leaves_room};
+use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 
-use crate::error::Refusal;
-use crate::identity::Visitor;
+use crate::error::ApiError;
+use crate::identity::ClientIdentity;
 
 /// Bytes of request bodies at once (see `uploads`): 64 values of the default limit, 8 of the highest. Each is
 /// copied once more into the message to the shard.
@@ -26,131 +26,132 @@ pub const REPLY_BYTES_TOTAL_MAX: usize = 256 * 1024 * 1024;
 /// Values up to this size, as most are, may use a margin: whoever has large ones under way still writes small ones.
 const SMALL_BYTES: usize = 16 * 1024;
 /// The margin is this part of the purse.
-const MARGIN_PART: usize = 8;
+const MARGIN_DIVISOR: usize = 8;
 
 const _: () = assert!(VALUE_BYTES_MAX <= VALUE_BYTES_TOTAL_MAX);
 const _: () = assert!(FRAME_BYTES_MAX + FRAME_BYTES_MAX.div_ceil(3) * 4 <= REPLY_BYTES_TOTAL_MAX);
 
 /// A purse of bytes. Clones are the same one.
 #[derive(Debug, Clone)]
-pub struct Memory(Arc<State>);
+pub struct HttpMemoryBudget(Arc<BudgetState>);
 
 #[derive(Debug)]
-struct State {
+struct BudgetState {
     total: usize,
-    held: AtomicUsize,
-    visitors: Accounts<AtomicUsize, Visitor>,
-    refused: Arc<AtomicU64>,
+    used: AtomicUsize,
+    clients: ClientUsage<AtomicUsize, ClientIdentity>,
+    rejected: Arc<AtomicU64>,
 }
 
 /// Bytes taken from a purse, until it is dropped.
 #[derive(Debug)]
-pub struct Charge {
-    memory: Memory,
-    own: Arc<AtomicUsize>,
+pub struct MemoryCharge {
+    memory: HttpMemoryBudget,
+    client_used: Arc<AtomicUsize>,
     bytes: usize,
 }
 
-impl Memory {
-    /// A purse of `total` bytes. What it does not pay for is counted in `refused`.
-    pub fn new(total: usize, refused: Arc<AtomicU64>) -> Self {
-        Self(Arc::new(State { total, held: AtomicUsize::new(0), visitors: Accounts::default(), refused }))
+impl HttpMemoryBudget {
+    /// A purse of `total` bytes. What it does not pay for is counted in `rejected`.
+    pub fn new(total: usize, rejected: Arc<AtomicU64>) -> Self {
+        Self(Arc::new(BudgetState { total, used: AtomicUsize::new(0), clients: ClientUsage::default(), rejected }))
     }
 
     /// Takes so many bytes, or says at once that there are not enough.
-    pub(crate) fn charge(&self, who: &Visitor, bytes: usize) -> Result<Charge, Refusal> {
-        self.try_charge(who, bytes).ok_or_else(|| self.refuse(who))
+    pub(crate) fn charge(&self, client: &ClientIdentity, bytes: usize) -> Result<MemoryCharge, ApiError> {
+        self.try_charge(client, bytes).ok_or_else(|| self.reject(client))
     }
 
     /// The same for somebody who tries again.
-    pub fn try_charge(&self, who: &Visitor, bytes: usize) -> Option<Charge> {
-        let own = self.0.visitors.of(who);
-        let limit = if bytes <= SMALL_BYTES { self.0.total + self.0.total / MARGIN_PART } else { self.0.total };
-        let has_room = leaves_room(own.load(Ordering::Relaxed), self.0.held.load(Ordering::Relaxed), limit);
+    pub fn try_charge(&self, client: &ClientIdentity, bytes: usize) -> Option<MemoryCharge> {
+        let client_used = self.0.clients.get_or_create(client);
+        let limit = if bytes <= SMALL_BYTES { self.0.total + self.0.total / MARGIN_DIVISOR } else { self.0.total };
+        let has_room =
+            within_fair_share(client_used.load(Ordering::Relaxed), self.0.used.load(Ordering::Relaxed), limit);
         if !has_room && bytes > 0 {
             return None;
         }
-        own.fetch_add(bytes, Ordering::Relaxed);
-        self.0.held.fetch_add(bytes, Ordering::Relaxed);
-        Some(Charge { memory: self.clone(), own, bytes })
+        client_used.fetch_add(bytes, Ordering::Relaxed);
+        self.0.used.fetch_add(bytes, Ordering::Relaxed);
+        Some(MemoryCharge { memory: self.clone(), client_used, bytes })
     }
 
     /// What all visitors hold.
-    pub fn held(&self) -> usize {
-        self.0.held.load(Ordering::Relaxed)
+    pub fn used(&self) -> usize {
+        self.0.used.load(Ordering::Relaxed)
     }
 
     /// What a visitor holds.
-    pub(crate) fn held_by(&self, who: &Visitor) -> usize {
-        self.0.visitors.of(who).load(Ordering::Relaxed)
+    pub(crate) fn used_by(&self, client: &ClientIdentity) -> usize {
+        self.0.clients.get_or_create(client).load(Ordering::Relaxed)
     }
 
     /// What somebody is told who is not given any.
-    pub(crate) fn refuse(&self, who: &Visitor) -> Refusal {
-        self.count_refused();
-        let (own, held) = (self.held_by(who), self.0.held.load(Ordering::Relaxed));
+    pub(crate) fn reject(&self, client: &ClientIdentity) -> ApiError {
+        self.record_rejected();
+        let (client_used, used) = (self.used_by(client), self.0.used.load(Ordering::Relaxed));
         let text = format!(
-            "{held} of {} bytes for values in flight at this door are taken, {own} of them by {who}, and nobody may \
+            "{used} of {} bytes for values in flight at this door are taken, {client_used} of them by {client}, and nobody may \
              have more than is left; ask again, with fewer or smaller requests at once",
             self.0.total
         );
-        Refusal::failed(FailureCode::Overloaded, text)
+        ApiError::failed(FailureCode::Overloaded, text)
     }
 
     /// Somebody had to go for want of memory.
-    pub fn count_refused(&self) {
-        self.0.refused.fetch_add(1, Ordering::Relaxed);
+    pub fn record_rejected(&self) {
+        self.0.rejected.fetch_add(1, Ordering::Relaxed);
     }
 
     /// How many bytes are free.
     #[cfg(test)]
     pub(crate) fn free(&self) -> usize {
-        self.0.total.saturating_sub(self.0.held.load(Ordering::Relaxed))
+        self.0.total.saturating_sub(self.0.used.load(Ordering::Relaxed))
     }
 }
 
-impl Charge {
+impl MemoryCharge {
     /// What its visitor holds in all.
-    pub(crate) fn of_visitor(&self) -> usize {
-        self.own.load(Ordering::Relaxed)
+    pub(crate) fn client_usage(&self) -> usize {
+        self.client_used.load(Ordering::Relaxed)
     }
 
     /// Gives back what is more than so many bytes.
     pub(crate) fn shrink(&mut self, bytes: usize) {
-        let more = self.bytes.saturating_sub(bytes);
-        self.bytes -= more;
-        self.give(more);
+        let excess = self.bytes.saturating_sub(bytes);
+        self.bytes -= excess;
+        self.release(excess);
     }
 
     /// Takes over what another one of the same purse and visitor holds.
-    pub(crate) fn absorb(&mut self, mut other: Self) {
-        debug_assert!(Arc::ptr_eq(&self.own, &other.own), "each visitor pays for its own");
+    pub(crate) fn merge(&mut self, mut other: Self) {
+        debug_assert!(Arc::ptr_eq(&self.client_used, &other.client_used), "each visitor pays for its own");
         self.bytes += std::mem::take(&mut other.bytes);
     }
 
     /// The bytes, charged until the last reference to them is dropped.
-    pub(crate) fn hold(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(Charged { bytes, _charge: self })
+    pub(crate) fn attach(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(ChargedBytes { bytes, _charge: self })
     }
 
-    fn give(&self, bytes: usize) {
-        self.own.fetch_sub(bytes, Ordering::Relaxed);
-        self.memory.0.held.fetch_sub(bytes, Ordering::Relaxed);
+    fn release(&self, bytes: usize) {
+        self.client_used.fetch_sub(bytes, Ordering::Relaxed);
+        self.memory.0.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
-impl Drop for Charge {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
-        self.give(self.bytes);
+        self.release(self.bytes);
     }
 }
 
-struct Charged {
+struct ChargedBytes {
     bytes: Bytes,
-    _charge: Charge,
+    _charge: MemoryCharge,
 }
 
-impl AsRef<[u8]> for Charged {
+impl AsRef<[u8]> for ChargedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -162,12 +163,12 @@ mod tests {
 
     #[test]
     fn bytes_are_given_back_with_their_last_reference() {
-        let (memory, who) = (Memory::new(10, Arc::default()), Visitor::User(1));
-        let charge = memory.charge(&who, 7).unwrap();
-        assert_eq!(memory.charge(&who, 4).unwrap_err().code.as_str(), "overloaded");
-        let held = charge.hold(Bytes::from_static(b"seven.."));
-        let slice = held.slice(2..4);
-        drop(held);
+        let (memory, client) = (HttpMemoryBudget::new(10, Arc::default()), ClientIdentity::UnixUser(1));
+        let charge = memory.charge(&client, 7).unwrap();
+        assert_eq!(memory.charge(&client, 4).unwrap_err().code.as_str(), "overloaded");
+        let attached = charge.attach(Bytes::from_static(b"seven.."));
+        let slice = attached.slice(2..4);
+        drop(attached);
         assert_eq!(memory.free(), 3);
         drop(slice);
         assert_eq!(memory.free(), 10);
@@ -176,11 +177,11 @@ mod tests {
     #[test]
     fn visitor_that_takes_all_it_can_leaves_something_to_others_and_is_counted() {
         const MIB: usize = 1024 * 1024;
-        let refused = Arc::new(AtomicU64::new(0));
-        let memory = Memory::new(100 * MIB, refused.clone());
-        let (greedy, modest) = (Visitor::User(1), Visitor::User(2));
-        let held: Vec<Charge> = std::iter::from_fn(|| memory.charge(&greedy, 10 * MIB).ok()).collect();
-        assert_eq!((held.len(), refused.load(Ordering::Relaxed)), (5, 1));
+        let rejected = Arc::new(AtomicU64::new(0));
+        let memory = HttpMemoryBudget::new(100 * MIB, rejected.clone());
+        let (greedy, modest) = (ClientIdentity::UnixUser(1), ClientIdentity::UnixUser(2));
+        let charges: Vec<MemoryCharge> = std::iter::from_fn(|| memory.charge(&greedy, 10 * MIB).ok()).collect();
+        assert_eq!((charges.len(), rejected.load(Ordering::Relaxed)), (5, 1));
         let message = memory.charge(&greedy, 10 * MIB).unwrap_err().message;
         assert!(message.contains("52428800 of them by user 1"), "{message}");
         assert!(memory.charge(&modest, 40 * MIB).is_ok());

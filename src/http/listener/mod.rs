@@ -30,15 +30,15 @@ use std::time::Duration;
 
 use axum::Router;
 
-use crate::auth::{Access, Guard};
+use crate::auth::{AccessMode, Authorizer};
 use crate::listener::bind_error::BindError;
 use crate::listener::unix_socket::SocketFile;
-use crate::token::Token;
-use crate::{DataAccess, Deadlines, DoorConfig, TlsSource};
+use crate::token::BearerToken;
+use crate::{DataAccess, HttpTimeouts, ListenerConfig, TlsSource};
 
 /// A listener of one of three kinds.
 #[derive(Debug)]
-pub(crate) enum Socket {
+pub(crate) enum BoundSocket {
     /// Plain TCP, on loopback or for status only.
     Tcp(TcpListener),
     /// A unix socket, with its file.
@@ -46,106 +46,106 @@ pub(crate) enum Socket {
     /// TCP with TLS, for who has a certificate of the cluster.
     Tls(TcpListener, TlsSource),
     /// TCP with TLS, for everybody: what comes is signed.
-    OpenTls(TcpListener, TlsSource),
+    ServerOnlyTls(TcpListener, TlsSource),
 }
 
 /// A listener and its locks.
 #[derive(Debug)]
-pub(crate) struct GuardedListener {
-    pub(crate) socket: Socket,
-    pub(crate) guard: Guard,
+pub(crate) struct BoundListener {
+    pub(crate) socket: BoundSocket,
+    pub(crate) auth: Authorizer,
 }
 
 /// The door, bound and not yet served: connections queue in the system.
 #[derive(Debug)]
 pub struct Listeners {
-    pub(crate) entrances: Vec<GuardedListener>,
+    pub(crate) http: Vec<BoundListener>,
     /// The S3 door, and what stands behind it.
-    pub(crate) objects: Option<Socket>,
-    pub(crate) objects_router: Router,
+    pub(crate) s3: Option<BoundSocket>,
+    pub(crate) s3_router: Router,
     pub(crate) connections_max: usize,
     pub(crate) request_timeout: Duration,
-    pub(crate) deadlines: Deadlines,
+    pub(crate) timeouts: HttpTimeouts,
 }
 
 impl Listeners {
     /// The same, with what serves the S3 door.
     #[must_use]
-    pub fn with_objects(mut self, router: Router) -> Self {
-        self.objects_router = router;
+    pub fn with_s3_router(mut self, router: Router) -> Self {
+        self.s3_router = router;
         self
     }
 
     /// Where `[http] listen` is: the port is known here even when 0 was asked for.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
-        self.entrances.iter().find_map(|entrance| match &entrance.socket {
-            Socket::Tcp(listener) => listener.local_addr().ok(),
-            Socket::Unix(..) | Socket::Tls(..) | Socket::OpenTls(..) => None,
+        self.http.iter().find_map(|bound| match &bound.socket {
+            BoundSocket::Tcp(listener) => listener.local_addr().ok(),
+            BoundSocket::Unix(..) | BoundSocket::Tls(..) | BoundSocket::ServerOnlyTls(..) => None,
         })
     }
 
     /// Where data is served with TLS, when it is.
     #[must_use]
     pub fn tls_address(&self) -> Option<SocketAddr> {
-        self.entrances.iter().find_map(|entrance| match &entrance.socket {
-            Socket::Tls(listener, _) => listener.local_addr().ok(),
-            Socket::Tcp(_) | Socket::Unix(..) | Socket::OpenTls(..) => None,
+        self.http.iter().find_map(|bound| match &bound.socket {
+            BoundSocket::Tls(listener, _) => listener.local_addr().ok(),
+            BoundSocket::Tcp(_) | BoundSocket::Unix(..) | BoundSocket::ServerOnlyTls(..) => None,
         })
     }
 }
 
 const LISTEN_FIELD: &str = "[http] listen";
 const DATA_FIELD: &str = "[http.data] listen";
-const OBJECTS_FIELD: &str = "[s3] listen";
+const S3_FIELD: &str = "[s3] listen";
 
 /// Takes the ports, the socket and the token. Needs no runtime and starts nothing.
 ///
 /// # Errors
 /// Which of them cannot be had, why, and the way out.
-pub fn bind(config: &DoorConfig) -> Result<Listeners, BindError> {
+pub fn bind(config: &ListenerConfig) -> Result<Listeners, BindError> {
     let needs_loopback = !matches!(config.data, DataAccess::Tls { .. });
     if needs_loopback && !config.listen.ip().is_loopback() {
         return Err(BindError::NotLoopback(config.listen));
     }
     let (access, second) = match &config.data {
-        DataAccess::Off => (Access::Closed(closed_everywhere()), None),
-        DataAccess::OpenLoopback => (Access::Open, None),
-        DataAccess::Loopback { token_file } => (Access::Token(Token::read(token_file)?), None),
+        DataAccess::Off => (AccessMode::Closed(data_off_message()), None),
+        DataAccess::OpenLoopback => (AccessMode::Open, None),
+        DataAccess::Loopback { token_file } => (AccessMode::Token(BearerToken::read(token_file)?), None),
         DataAccess::Unix { socket } => {
-            (Access::Closed(closed_here(&at_socket(socket))), Some(unix_entrance(config, socket)?))
+            (AccessMode::Closed(data_elsewhere_message(&unix_location(socket))), Some(bind_unix(config, socket)?))
         }
         DataAccess::Tls { listen, tls } => {
-            (Access::Closed(closed_here(&at_tls(*listen))), Some(tls_entrance(config, *listen, tls)?))
+            (AccessMode::Closed(data_elsewhere_message(&tls_location(*listen))), Some(bind_tls(config, *listen, tls)?))
         }
     };
     let listener = listen_tcp(config.listen, LISTEN_FIELD)?;
-    let guard = Guard::new(&config.hosts, Some(config.listen.ip()), "http", access);
-    let first = GuardedListener { socket: Socket::Tcp(listener), guard };
-    let entrances = [first].into_iter().chain(second).collect();
-    let objects = match &config.objects {
+    let auth = Authorizer::new(&config.hosts, Some(config.listen.ip()), "http", access);
+    let first = BoundListener { socket: BoundSocket::Tcp(listener), auth };
+    let http = [first].into_iter().chain(second).collect();
+    let s3 = match &config.s3 {
         None => None,
-        Some((address, None)) => Some(Socket::Tcp(listen_tcp(*address, OBJECTS_FIELD)?)),
-        Some((address, Some(tls))) => Some(Socket::OpenTls(listen_tcp(*address, OBJECTS_FIELD)?, tls.clone())),
+        Some((address, None)) => Some(BoundSocket::Tcp(listen_tcp(*address, S3_FIELD)?)),
+        Some((address, Some(tls))) => Some(BoundSocket::ServerOnlyTls(listen_tcp(*address, S3_FIELD)?, tls.clone())),
     };
-    let DoorConfig { request_timeout, deadlines, connections_max, .. } = *config;
-    let objects_router = Router::new();
-    Ok(Listeners { entrances, objects, objects_router, connections_max, request_timeout, deadlines })
+    let ListenerConfig { request_timeout, timeouts, connections_max, .. } = *config;
+    let s3_router = Router::new();
+    Ok(Listeners { http, s3, s3_router, connections_max, request_timeout, timeouts })
 }
 
-fn unix_entrance(config: &DoorConfig, path: &Path) -> Result<GuardedListener, BindError> {
+fn bind_unix(config: &ListenerConfig, path: &Path) -> Result<BoundListener, BindError> {
     let (listener, file) = SocketFile::bind(path)?;
     let failed = |source| BindError::Socket { path: path.to_owned(), source };
     listener.set_nonblocking(true).map_err(failed)?;
-    let guard = Guard::new(&config.hosts, None, "http", Access::Open);
-    Ok(GuardedListener { socket: Socket::Unix(listener, file), guard })
+    let auth = Authorizer::new(&config.hosts, None, "http", AccessMode::Open);
+    Ok(BoundListener { socket: BoundSocket::Unix(listener, file), auth })
 }
 
-fn tls_entrance(config: &DoorConfig, listen: SocketAddr, tls: &TlsSource) -> Result<GuardedListener, BindError> {
+fn bind_tls(config: &ListenerConfig, listen: SocketAddr, tls: &TlsSource) -> Result<BoundListener, BindError> {
     let listener = listen_tcp(listen, DATA_FIELD)?;
     // The handshake lets nobody in without a certificate of this cluster; every role of it may use data.
-    let guard = Guard::new(&config.hosts, Some(listen.ip()), "https", Access::Open);
-    Ok(GuardedListener { socket: Socket::Tls(listener, tls.clone()), guard })
+    let auth = Authorizer::new(&config.hosts, Some(listen.ip()), "https", AccessMode::Open);
+    Ok(BoundListener { socket: BoundSocket::Tls(listener, tls.clone()), auth })
 }
 
 fn listen_tcp(address: SocketAddr, field: &'static str) -> Result<TcpListener, BindError> {
@@ -159,20 +159,20 @@ fn listen_tcp(address: SocketAddr, field: &'static str) -> Result<TcpListener, B
     })
 }
 
-fn closed_everywhere() -> String {
+fn data_off_message() -> String {
     "data over HTTP is off; to open it set mode under [http.data] of the node's configuration to \"loopback\" (with a \
      token_file), \"unix\" or \"tls\", or use the command line or the Rust client"
         .to_owned()
 }
 
-fn closed_here(place: &str) -> String {
-    format!("data is not served at this address, but {place}")
+fn data_elsewhere_message(location: &str) -> String {
+    format!("data is not served at this address, but {location}")
 }
 
-fn at_socket(path: &Path) -> String {
+fn unix_location(path: &Path) -> String {
     format!("at the unix socket {0}: curl --unix-socket {0} http://localhost/v1/kv/..", path.display())
 }
 
-fn at_tls(listen: SocketAddr) -> String {
+fn tls_location(listen: SocketAddr) -> String {
     format!("at https://{listen}, with a client certificate of the cluster")
 }

@@ -31,46 +31,46 @@ impl SocketFile {
         let failed = |source| BindError::Socket { path: path.to_owned(), source };
         let bytes = path.as_os_str().len();
         if bytes > PATH_BYTES_MAX {
-            return Err(BindError::SocketPath { path: path.to_owned(), bytes, limit: PATH_BYTES_MAX });
+            return Err(BindError::SocketPathTooLong { path: path.to_owned(), bytes, limit: PATH_BYTES_MAX });
         }
-        refuse_occupied(path)?;
-        let passing = passing_name(path);
+        check_unoccupied(path)?;
+        let temp_path = temp_path_for(path);
         // A process with this number died between the two names.
-        if passing.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
-            discard(&passing);
+        if temp_path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
+            remove_quietly(&temp_path);
         }
-        let listener = UnixListener::bind(&passing).map_err(failed)?;
-        let placed = place(&passing, path).inspect_err(|_| discard(&passing)).map_err(failed)?;
-        Ok((listener, Self { path: path.to_owned(), inode: placed }))
+        let listener = UnixListener::bind(&temp_path).map_err(failed)?;
+        let file_id = chmod_and_rename(&temp_path, path).inspect_err(|_| remove_quietly(&temp_path)).map_err(failed)?;
+        Ok((listener, Self { path: path.to_owned(), inode: file_id }))
     }
 }
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if self.path.symlink_metadata().is_ok_and(|found| (found.dev(), found.ino()) == self.inode) {
-            discard(&self.path);
+            remove_quietly(&self.path);
         }
     }
 }
 
 /// Gives the socket its mode, then its name.
-fn place(passing: &Path, path: &Path) -> io::Result<(u64, u64)> {
-    fs::set_permissions(passing, Permissions::from_mode(SOCKET_MODE))?;
-    let made = fs::symlink_metadata(passing)?;
-    fs::rename(passing, path)?;
-    Ok((made.dev(), made.ino()))
+fn chmod_and_rename(temp_path: &Path, path: &Path) -> io::Result<(u64, u64)> {
+    fs::set_permissions(temp_path, Permissions::from_mode(SOCKET_MODE))?;
+    let metadata = fs::symlink_metadata(temp_path)?;
+    fs::rename(temp_path, path)?;
+    Ok((metadata.dev(), metadata.ino()))
 }
 
 /// A name in the same directory that no other running process takes.
-fn passing_name(path: &Path) -> PathBuf {
+fn temp_path_for(path: &Path) -> PathBuf {
     path.with_file_name(format!(".{:x}", std::process::id()))
 }
 
 /// Whether something is there that must not be replaced.
-fn refuse_occupied(path: &Path) -> Result<(), BindError> {
+fn check_unoccupied(path: &Path) -> Result<(), BindError> {
     let Ok(found) = path.symlink_metadata() else { return Ok(()) };
     if !found.file_type().is_socket() {
-        return Err(BindError::NoSocket { path: path.to_owned() });
+        return Err(BindError::NotASocket { path: path.to_owned() });
     }
     match UnixStream::connect(path) {
         Ok(_) => Err(BindError::SocketInUse { path: path.to_owned() }),
@@ -81,6 +81,6 @@ fn refuse_occupied(path: &Path) -> Result<(), BindError> {
 }
 
 /// Removes a file if it is there. What happens next is told by what happens next.
-fn discard(path: &Path) {
+fn remove_quietly(path: &Path) {
     drop(fs::remove_file(path));
 }

@@ -12,52 +12,52 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-use super::activity::Seat;
+use super::activity::ConnectionActivity;
 
 /// A stream whose writes fail when none has made progress for a while.
 #[derive(Debug)]
-pub(crate) struct Patient<T> {
+pub(crate) struct WriteTimeoutStream<T> {
     stream: T,
-    seat: Arc<Seat>,
-    patience: Duration,
+    activity: Arc<ConnectionActivity>,
+    timeout: Duration,
     /// Runs while a write waits.
-    waiting: Option<Pin<Box<Sleep>>>,
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<T> Patient<T> {
-    pub(crate) const fn new(stream: T, seat: Arc<Seat>, patience: Duration) -> Self {
-        Self { stream, seat, patience, waiting: None }
+impl<T> WriteTimeoutStream<T> {
+    pub(crate) const fn new(stream: T, activity: Arc<ConnectionActivity>, timeout: Duration) -> Self {
+        Self { stream, activity, timeout, timer: None }
     }
 
     /// Passes an outcome on, unless it is "not yet" for too long.
-    fn bound<R>(&mut self, cx: &mut Context<'_>, outcome: Poll<io::Result<R>>) -> Poll<io::Result<R>> {
-        if outcome.is_ready() {
-            self.waiting = None;
-            self.seat.touch();
-            return outcome;
+    fn poll_timeout<R>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<R>>) -> Poll<io::Result<R>> {
+        if result.is_ready() {
+            self.timer = None;
+            self.activity.touch();
+            return result;
         }
-        let patience = self.patience;
-        let waiting = self.waiting.get_or_insert_with(|| Box::pin(sleep(patience)));
-        ready!(waiting.as_mut().poll(cx));
-        let text = format!("the client read nothing for {}", humantime::format_duration(patience));
+        let timeout = self.timeout;
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
+        ready!(timer.as_mut().poll(cx));
+        let text = format!("the client read nothing for {}", humantime::format_duration(timeout));
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, text)))
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Patient<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let outcome = Pin::new(&mut self.stream).poll_read(cx, buffer);
-        if outcome.is_ready() {
-            self.seat.touch();
+        let result = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        if result.is_ready() {
+            self.activity.touch();
         }
-        outcome
+        result
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Patient<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let outcome = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.bound(cx, outcome)
+        let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.poll_timeout(cx, result)
     }
 
     fn poll_write_vectored(
@@ -65,8 +65,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Patient<T> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let outcome = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.bound(cx, outcome)
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.poll_timeout(cx, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -74,12 +74,12 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Patient<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let outcome = Pin::new(&mut self.stream).poll_flush(cx);
-        self.bound(cx, outcome)
+        let result = Pin::new(&mut self.stream).poll_flush(cx);
+        self.poll_timeout(cx, result)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let outcome = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.bound(cx, outcome)
+        let result = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.poll_timeout(cx, result)
     }
 }

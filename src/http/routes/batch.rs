@@ -41,14 +41,14 @@ use serde::de::{Deserializer, Error as _, SeqAccess};
 use serde::{Deserialize, Serialize};
 
 use super::Route;
-use super::kv::{expiry_of, get, mint, put, visitor, want_of};
-use crate::error::{Code, ErrorJson, Refusal};
-use crate::listener::memory_budget::Charge;
+use super::kv::{client_identity, expiry_from_ttl, get, put, random_write_id, write_mode};
+use crate::error::{ApiError, ErrorCode, ErrorJson};
+use crate::listener::memory_budget::MemoryCharge;
 use crate::parameter_names::decode;
-use crate::parameters::{Verb, quorum_of, strictness_of, timeout_of, token_of};
-use crate::reply::{VersionsJson, WrittenJson, page, shown_bytes};
-use crate::state::Desk;
-use crate::{Door, Visitor, body, parameter_names, path};
+use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_token};
+use crate::reply::{VersionsJson, WriteResultJson, page_response, response_bytes};
+use crate::state::AppState;
+use crate::{Backend, ClientIdentity, body, parameter_names, path};
 
 /// Operations of one batch.
 const OPERATIONS_MAX: usize = 100;
@@ -61,18 +61,18 @@ const BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Operation<'a> {
     #[serde(borrow)]
-    Get(Fields<'a>),
+    Get(OperationFields<'a>),
     #[serde(borrow)]
-    Put(Fields<'a>),
+    Put(OperationFields<'a>),
     #[serde(borrow)]
-    Delete(Fields<'a>),
+    Delete(OperationFields<'a>),
 }
 
 /// Everything that operations may name; which of it belongs to which is judged for each by itself.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "OperationFields")]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Fields<'a> {
+pub(crate) struct OperationFields<'a> {
     #[serde(borrow)]
     table: Cow<'a, str>,
     #[serde(borrow, default)]
@@ -91,20 +91,20 @@ pub(crate) struct Fields<'a> {
     write_id: Option<Cow<'a, str>>,
     #[serde(borrow, default)]
     quorum: Option<Cow<'a, str>>,
-    #[serde(default, deserialize_with = "whole")]
+    #[serde(default, deserialize_with = "deserialize_integer")]
     r: Option<u8>,
-    #[serde(default, deserialize_with = "whole")]
+    #[serde(default, deserialize_with = "deserialize_integer")]
     w: Option<u8>,
     beside: Option<bool>,
-    #[serde(default, deserialize_with = "whole")]
+    #[serde(default, deserialize_with = "deserialize_integer")]
     ttl_ms: Option<u64>,
 }
 
 /// A whole number. To JSON `2.0` is one too, and some programs write all their numbers so.
-fn whole<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
+fn deserialize_integer<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
     let number = Option::<f64>::deserialize(deserializer)?.map(|number| number.to_string());
-    let whole = number.as_ref().map(|text| text.parse());
-    whole.transpose().map_err(|_| D::Error::custom(format!("{} is out of range", number.unwrap_or_default())))
+    let parsed = number.as_ref().map(|text| text.parse());
+    parsed.transpose().map_err(|_| D::Error::custom(format!("{} is out of range", number.unwrap_or_default())))
 }
 
 /// The operations of a body, which is read no further than it may go.
@@ -112,8 +112,8 @@ struct Operations<'a>(Vec<Operation<'a>>);
 
 impl<'de> Deserialize<'de> for Operations<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Reader;
-        impl<'de> serde::de::Visitor<'de> for Reader {
+        struct OperationsVisitor;
+        impl<'de> serde::de::Visitor<'de> for OperationsVisitor {
             type Value = Operations<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -131,72 +131,74 @@ impl<'de> Deserialize<'de> for Operations<'de> {
                 Ok(Operations(operations))
             }
         }
-        deserializer.deserialize_seq(Reader)
+        deserializer.deserialize_seq(OperationsVisitor)
     }
 }
 
 const TOO_MANY: &str = "it has more than 100 operations; send several batches";
 
 /// What became of an operation, and the memory that its answer takes.
-enum Done {
-    Read(GetReply, Charge),
-    Written(PutReply),
+enum OperationResult {
+    Read(GetReply, MemoryCharge),
+    Write(PutReply),
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Done")]
 #[serde(untagged)]
-pub(crate) enum DoneJson {
+pub(crate) enum BatchResultJson {
     Read(VersionsJson),
-    Written(WrittenJson),
+    Written(WriteResultJson),
     Failed { error: ErrorJson },
 }
 
 /// Serves `/v1/batch`.
-pub(crate) async fn serve<D: Door>(State(desk): State<Arc<Desk<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
-    let served = match (desk.guard.check_data(&parts.headers), &parts.method) {
-        (Err(refusal), _) => Err(refusal),
-        (Ok(()), &Method::POST) => carry_out(&desk, &parts, body).await,
-        (Ok(()), _) => Err(Refusal::no_such_method(Route::Batch, "a batch")),
+    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
+        (Err(error), _) => Err(error),
+        (Ok(()), &Method::POST) => run_batch(&state, &parts, body).await,
+        (Ok(()), _) => Err(ApiError::no_such_method(Route::Batch, "a batch")),
     };
-    served.unwrap_or_else(|refusal| refusal.into_response(desk.door.view().as_deref()))
+    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn carry_out<D: Door>(desk: &Desk<D>, parts: &Parts, body: Body) -> Result<Response, Refusal> {
-    let who = visitor(parts)?;
-    let budget = budget_of(parts.uri.query(), desk.request_timeout)?;
-    let held = body::read(body, BODY_BYTES_MAX, &desk.uploads, who).await.map_err(|refusal| match refusal.code {
-        Code::Failed(FailureCode::TooLarge) => {
-            let text = format!("the batch has more than {BODY_BYTES_MAX} bytes; send several");
-            Refusal::failed(FailureCode::TooLarge, text)
+async fn run_batch<D: Backend>(state: &AppState<D>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+    let client = client_identity(parts)?;
+    let timeout = parse_query_timeout(parts.uri.query(), state.request_timeout)?;
+    let buffered = body::read(body, BODY_BYTES_MAX, &state.body_budget, client).await.map_err(|api_error| {
+        match api_error.code {
+            ErrorCode::Failed(FailureCode::TooLarge) => {
+                let text = format!("the batch has more than {BODY_BYTES_MAX} bytes; send several");
+                ApiError::failed(FailureCode::TooLarge, text)
+            }
+            _ => api_error,
         }
-        _ => refusal,
     })?;
-    let Operations(operations) = operations_of(&held.value)?;
-    let done = join_all(operations.iter().map(|operation| operation.carry_out(desk, who, budget))).await;
-    let view = desk.door.view();
+    let Operations(operations) = parse_operations(&buffered.value)?;
+    let result = join_all(operations.iter().map(|operation| operation.execute(state, client, timeout))).await;
+    let view = state.backend.view();
     // Each answer is paid for as soon as it is there, and the page of them until the socket has taken it.
-    let mut charge = desk.reply_memory.charge(who, 0)?;
-    let told = done.into_iter().map(|done| match done {
-        Ok(Done::Read(answer, of_answer)) => {
-            charge.absorb(of_answer);
-            DoneJson::Read(VersionsJson::of(&answer.token, &answer.versions))
+    let mut charge = state.reply_memory.charge(client, 0)?;
+    let results = result.into_iter().map(|result| match result {
+        Ok(OperationResult::Read(reply, reply_charge)) => {
+            charge.merge(reply_charge);
+            BatchResultJson::Read(VersionsJson::new(&reply.token, &reply.versions))
         }
-        Ok(Done::Written(answer)) => DoneJson::Written(WrittenJson::of(&answer, view.as_deref())),
-        Err(refusal) => DoneJson::Failed { error: refusal.told(view.as_deref()) },
+        Ok(OperationResult::Write(reply)) => BatchResultJson::Written(WriteResultJson::new(&reply, view.as_deref())),
+        Err(api_error) => BatchResultJson::Failed { error: api_error.to_json(view.as_deref()) },
     });
-    let told: Vec<DoneJson> = told.collect();
-    Ok(page(&told, charge))
+    let results: Vec<BatchResultJson> = results.collect();
+    Ok(page_response(&results, charge))
 }
 
-fn operations_of(body: &[u8]) -> Result<Operations<'_>, Refusal> {
+fn parse_operations(body: &[u8]) -> Result<Operations<'_>, ApiError> {
     serde_json::from_slice(body).map_err(|error| {
         let text = error.to_string();
         if text.starts_with(TOO_MANY) {
-            return Refusal::failed(FailureCode::TooLarge, TOO_MANY);
+            return ApiError::failed(FailureCode::TooLarge, TOO_MANY);
         }
-        bad(format!(
+        bad_input(format!(
             "the batch cannot be read ({text}); nothing of it was done; write a list such as \
              [{{\"get\": {{\"table\": \"t\", \"key\": \"k\"}}}}]"
         ))
@@ -204,96 +206,103 @@ fn operations_of(body: &[u8]) -> Result<Operations<'_>, Refusal> {
 }
 
 /// The time that the query gives to all operations; all else belongs to them.
-fn budget_of(query: Option<&str>, budget: Duration) -> Result<Duration, Refusal> {
-    let named = parameter_names::BATCH.read(query)?;
-    let timeout = named.iter().find(|(name, _)| *name == "timeout_ms");
-    timeout.map_or(Ok(budget), |(_, value)| timeout_of(&decode(value)?))
+fn parse_query_timeout(query: Option<&str>, default_timeout: Duration) -> Result<Duration, ApiError> {
+    let params = parameter_names::BATCH.parse(query)?;
+    let timeout = params.iter().find(|(name, _)| *name == "timeout_ms");
+    timeout.map_or(Ok(default_timeout), |(_, value)| parse_timeout(&decode(value)?))
 }
 
 impl Operation<'_> {
-    async fn carry_out<D: Door>(&self, desk: &Desk<D>, who: &Visitor, budget: Duration) -> Result<Done, Refusal> {
-        let (fields, deletes) = match self {
+    async fn execute<D: Backend>(
+        &self,
+        state: &AppState<D>,
+        client: &ClientIdentity,
+        timeout: Duration,
+    ) -> Result<OperationResult, ApiError> {
+        let (fields, is_delete) = match self {
             Self::Get(fields) => {
                 let request = fields.to_get()?;
-                let answer = get(desk, who, &request, budget).await?;
-                let charge = desk.reply_memory.charge(who, shown_bytes(&answer, true))?;
-                return Ok(Done::Read(answer, charge));
+                let reply = get(state, client, &request, timeout).await?;
+                let charge = state.reply_memory.charge(client, response_bytes(&reply, true))?;
+                return Ok(OperationResult::Read(reply, charge));
             }
             Self::Put(fields) => (fields, false),
             Self::Delete(fields) => (fields, true),
         };
         let write_id = match &fields.write_id {
-            Some(text) => text.parse().map_err(|error| bad(format!("write_id is wrong: {error}")))?,
-            None => mint()?,
+            Some(text) => text.parse().map_err(|error| bad_input(format!("write_id is wrong: {error}")))?,
+            None => random_write_id()?,
         };
-        let request = fields.to_put(deletes, write_id, desk.door.value_bytes_max());
-        let written = match request {
-            Ok(request) => put(desk, who, &request, budget).await,
-            Err(refusal) => Err(refusal),
+        let request = fields.to_put(is_delete, write_id, state.backend.value_bytes_max());
+        let result = match request {
+            Ok(request) => put(state, client, &request, timeout).await,
+            Err(api_error) => Err(api_error),
         };
-        written.map(Done::Written).map_err(|refusal| refusal.of_write(write_id))
+        result.map(OperationResult::Write).map_err(|api_error| api_error.with_write_id(write_id))
     }
 }
 
-impl Fields<'_> {
-    fn to_get(&self) -> Result<GetRequest, Refusal> {
-        let of_writes =
+impl OperationFields<'_> {
+    fn to_get(&self) -> Result<GetRequest, ApiError> {
+        let has_write_fields =
             self.value.is_some() || self.context.is_some() || self.write_id.is_some() || self.beside.is_some();
-        if of_writes || self.w.is_some() || self.ttl_ms.is_some() {
-            return Err(bad(
+        if has_write_fields || self.w.is_some() || self.ttl_ms.is_some() {
+            return Err(bad_input(
                 "value, context, write_id, beside, ttl_ms and w are for writes; a get knows its item, r and quorum",
             ));
         }
-        let r = self.r.map_or(Ok(0), |r| quorum_of(Verb::Read, &r.to_string()))?;
+        let r = self.r.map_or(Ok(0), |r| parse_quorum(RequestKind::Read, &r.to_string()))?;
         Ok(GetRequest { address: self.address()?, r, strictness: self.strictness()? })
     }
 
-    fn to_put(&self, deletes: bool, write_id: WriteId, value_bytes_max: usize) -> Result<PutRequest, Refusal> {
+    fn to_put(&self, is_delete: bool, write_id: WriteId, value_bytes_max: usize) -> Result<PutRequest, ApiError> {
         if self.r.is_some() {
-            return Err(bad("r is for gets; a write knows w"));
+            return Err(bad_input("r is for gets; a write knows w"));
         }
-        let value = match (&self.value, deletes) {
-            (Some(_), true) => return Err(bad("a delete has no value; use put to write one")),
-            (None, false) => return Err(bad("a put needs a value, in base64; \"\" is an empty one")),
-            (text, _) => bytes_of("value", text.as_deref().unwrap_or_default())?,
+        let value = match (&self.value, is_delete) {
+            (Some(_), true) => return Err(bad_input("a delete has no value; use put to write one")),
+            (None, false) => return Err(bad_input("a put needs a value, in base64; \"\" is an empty one")),
+            (text, _) => decode_base64("value", text.as_deref().unwrap_or_default())?,
         };
         if value.len() > value_bytes_max {
             return Err(body::too_large(&format!("{} bytes", value.len()), value_bytes_max));
         }
-        let token = self.context.as_deref().map_or(Ok(Bytes::new()), |text| token_of("context", text))?;
-        let want = want_of(deletes, token.is_empty(), self.beside.unwrap_or(false))?;
-        let w = self.w.map_or(Ok(0), |w| quorum_of(Verb::Write, &w.to_string()))?;
+        let token = self.context.as_deref().map_or(Ok(Bytes::new()), |text| parse_token("context", text))?;
+        let want = write_mode(is_delete, token.is_empty(), self.beside.unwrap_or(false))?;
+        let w = self.w.map_or(Ok(0), |w| parse_quorum(RequestKind::Write, &w.to_string()))?;
         let (address, strictness) = (self.address()?, self.strictness()?);
-        let expires_at = expiry_of(deletes, self.ttl_ms.map(Duration::from_millis))?;
-        let checksum = checksum(&address, write_id, deletes, &value);
-        Ok(PutRequest { address, write_id, want, w, strictness, token, checksum, value, expires_at })
+        let expires_at = expiry_from_ttl(is_delete, self.ttl_ms.map(Duration::from_millis))?;
+        let checksum = checksum(&address, write_id, is_delete, &value);
+        Ok(PutRequest { address, write_id, mode: want, w, strictness, token, checksum, value, expires_at })
     }
 
-    fn address(&self) -> Result<Address, Refusal> {
-        let key = part("key", self.key.as_deref(), self.key_base64.as_deref())?;
-        let sort = part("sort", self.sort.as_deref(), self.sort_base64.as_deref())?;
+    fn address(&self) -> Result<Address, ApiError> {
+        let key = parse_key_part("key", self.key.as_deref(), self.key_base64.as_deref())?;
+        let sort = parse_key_part("sort", self.sort.as_deref(), self.sort_base64.as_deref())?;
         path::address(Bytes::copy_from_slice(self.table.as_bytes()), key, sort)
     }
 
-    fn strictness(&self) -> Result<Strictness, Refusal> {
-        self.quorum.as_deref().map_or(Ok(Strictness::Sloppy), strictness_of)
+    fn strictness(&self) -> Result<Strictness, ApiError> {
+        self.quorum.as_deref().map_or(Ok(Strictness::Sloppy), parse_strictness)
     }
 }
 
 /// A part of an address that is text, or bytes in base64, or nothing.
-fn part(name: &str, text: Option<&str>, base64: Option<&str>) -> Result<Bytes, Refusal> {
+fn parse_key_part(name: &str, text: Option<&str>, base64: Option<&str>) -> Result<Bytes, ApiError> {
     match (text, base64) {
-        (Some(_), Some(_)) => Err(bad(format!("{name} and {name}_base64 name one thing twice; leave out one of them"))),
-        (_, Some(base64)) => bytes_of(&format!("{name}_base64"), base64),
+        (Some(_), Some(_)) => {
+            Err(bad_input(format!("{name} and {name}_base64 name one thing twice; leave out one of them")))
+        }
+        (_, Some(base64)) => decode_base64(&format!("{name}_base64"), base64),
         (text, None) => Ok(Bytes::copy_from_slice(text.unwrap_or_default().as_bytes())),
     }
 }
 
-fn bytes_of(name: &str, base64: &str) -> Result<Bytes, Refusal> {
+fn decode_base64(name: &str, base64: &str) -> Result<Bytes, ApiError> {
     let decoded = STANDARD.decode(base64).map(Bytes::from);
-    decoded.map_err(|error| bad(format!("{name} is no base64 ({error}); \"x\" is \"eA==\"")))
+    decoded.map_err(|error| bad_input(format!("{name} is no base64 ({error}); \"x\" is \"eA==\"")))
 }
 
-fn bad(message: impl Into<String>) -> Refusal {
-    Refusal::failed(FailureCode::BadInput, message)
+fn bad_input(message: impl Into<String>) -> ApiError {
+    ApiError::failed(FailureCode::BadInput, message)
 }

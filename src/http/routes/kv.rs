@@ -24,203 +24,211 @@ use bytes::Bytes;
 use quorate_protocol::types::{Expiry, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
-    Body as _, Failure, FailureCode, Frame, GetReply, GetRequest, Kind, PutReply, PutRequest, Want, WireError,
+    Body as _, Failure, FailureCode, Frame, GetReply, GetRequest, Kind, PutReply, PutRequest, WireError, WriteMode,
     decode_control,
 };
 
 use super::Route;
-use crate::error::{Code, Refusal};
-use crate::parameters::{Parameters, Verb, context_of, wants_json, write_id_of};
-use crate::state::Desk;
-use crate::system::wall;
-use crate::{Door, Visitor, body, path, reply};
+use crate::error::{ApiError, ErrorCode};
+use crate::parameters::{QueryParams, RequestKind, context_header, wants_json, write_id_header};
+use crate::state::AppState;
+use crate::system::wall_clock;
+use crate::{Backend, ClientIdentity, body, path, reply};
 
 /// A node answers within the budget by itself; past this much more the door answers for it.
-const ANSWER_GRACE: Duration = Duration::from_secs(1);
+const REPLY_GRACE: Duration = Duration::from_secs(1);
 
 /// Serves `/v1/kv/..`.
-pub(crate) async fn serve<D: Door>(State(desk): State<Arc<Desk<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
-    let served = match desk.guard.check_data(&parts.headers) {
-        Err(refusal) => Err(refusal),
+    let result = match state.auth.check_data(&parts.headers) {
+        Err(error) => Err(error),
         Ok(()) => match parts.method {
-            Method::GET | Method::HEAD => read(&desk, &parts).await,
-            Method::PUT | Method::DELETE => write(&desk, &parts, body).await,
-            _ => Err(Refusal::no_such_method(Route::Items, "an item")),
+            Method::GET | Method::HEAD => read(&state, &parts).await,
+            Method::PUT | Method::DELETE => write(&state, &parts, body).await,
+            _ => Err(ApiError::no_such_method(Route::Items, "an item")),
         },
     };
-    served.unwrap_or_else(|refusal| refusal.into_response(desk.door.view().as_deref()))
+    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Door>(desk: &Desk<D>, parts: &Parts) -> Result<Response, Refusal> {
-    let address = path::address_of(parts.uri.path())?;
-    let parameters = Parameters::of(parts.uri.query(), Verb::Read, desk.request_timeout)?;
-    let who = visitor(parts)?;
+async fn read<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response, ApiError> {
+    let address = path::parse_address(parts.uri.path())?;
+    let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Read, state.request_timeout)?;
+    let client = client_identity(parts)?;
     let request = GetRequest { address, r: parameters.quorum, strictness: parameters.strictness };
-    let answer = get(desk, who, &request, parameters.budget).await?;
-    if answer.versions.is_empty() {
-        return Err(Refusal::not_found(answer.token));
+    let reply = get(state, client, &request, parameters.timeout).await?;
+    if reply.versions.is_empty() {
+        return Err(ApiError::not_found(reply.token));
     }
     let as_json = wants_json(&parts.headers);
-    let charge = desk.reply_memory.charge(who, reply::shown_bytes(&answer, as_json))?;
-    Ok(reply::shown(answer, as_json, charge))
+    let charge = state.reply_memory.charge(client, reply::response_bytes(&reply, as_json))?;
+    Ok(reply::read_response(reply, as_json, charge))
 }
 
 /// Reads an item, and shows no version whose checksum does not match.
-pub(crate) async fn get<D: Door>(
-    desk: &Desk<D>,
-    who: &Visitor,
+pub(crate) async fn get<D: Backend>(
+    state: &AppState<D>,
+    client: &ClientIdentity,
     request: &GetRequest,
-    budget: Duration,
-) -> Result<GetReply, Refusal> {
+    timeout: Duration,
+) -> Result<GetReply, ApiError> {
     let message = request.to_body();
-    let answer = ask(desk, who, (Kind::Get, Kind::GetReply), message, budget).await?;
-    let answer = GetReply::decode(answer).map_err(senseless)?;
+    let reply = call_backend(state, client, (Kind::Get, Kind::GetReply), message, timeout).await?;
+    let reply = GetReply::decode(reply).map_err(malformed_reply)?;
     let address = &request.address;
-    if let Some(damaged) = answer.versions.iter().find(|version| !version.is_intact(address)) {
-        let dot = damaged.dot;
+    if let Some(corrupt) = reply.versions.iter().find(|version| !version.has_valid_checksum(address)) {
+        let dot = corrupt.dot;
         tracing::error!(?address, %dot, "a version does not match its end-to-end checksum; it is not shown");
         let text = format!(
             "the version {dot} does not match its checksum: it was damaged on its way to this door, and is not shown; \
              ask again, or another node"
         );
-        return Err(Refusal::failed(FailureCode::Unreadable, text));
+        return Err(ApiError::failed(FailureCode::Unreadable, text));
     }
-    Ok(answer)
+    Ok(reply)
 }
 
-async fn write<D: Door>(desk: &Desk<D>, parts: &Parts, body: Body) -> Result<Response, Refusal> {
-    let write_id = name_of_write(&parts.headers)?;
-    let written = write_as(desk, parts, body, write_id).await;
-    written.map_err(|refusal| refusal.of_write(write_id))
+async fn write<D: Backend>(state: &AppState<D>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+    let write_id = write_id_or_random(&parts.headers)?;
+    let result = write_with_id(state, parts, body, write_id).await;
+    result.map_err(|error| error.with_write_id(write_id))
 }
 
-async fn write_as<D: Door>(desk: &Desk<D>, parts: &Parts, body: Body, write_id: WriteId) -> Result<Response, Refusal> {
-    let address = path::address_of(parts.uri.path())?;
-    let deletes = parts.method == Method::DELETE;
-    let verb = if deletes { Verb::Delete } else { Verb::Write };
-    let parameters = Parameters::of(parts.uri.query(), verb, desk.request_timeout)?;
-    let token = context_of(&parts.headers)?;
+async fn write_with_id<D: Backend>(
+    state: &AppState<D>,
+    parts: &Parts,
+    body: Body,
+    write_id: WriteId,
+) -> Result<Response, ApiError> {
+    let address = path::parse_address(parts.uri.path())?;
+    let is_delete = parts.method == Method::DELETE;
+    let kind = if is_delete { RequestKind::Delete } else { RequestKind::Write };
+    let parameters = QueryParams::parse(parts.uri.query(), kind, state.request_timeout)?;
+    let token = context_header(&parts.headers)?;
     if parts.headers.contains_key(CONTENT_RANGE) {
-        return Err(bad("a value is written whole; leave Content-Range out"));
+        return Err(bad_input("a value is written whole; leave Content-Range out"));
     }
-    let want = want_of(deletes, token.is_empty(), parameters.beside)?;
-    if deletes && body.size_hint().lower() > 0 {
-        return Err(bad("a delete has no body; use PUT to write a value"));
+    let want = write_mode(is_delete, token.is_empty(), parameters.sibling)?;
+    if is_delete && body.size_hint().lower() > 0 {
+        return Err(bad_input("a delete has no body; use PUT to write a value"));
     }
-    let expires_at = expiry_of(deletes, parameters.ttl)?;
-    let limit = if deletes { 0 } else { desk.door.value_bytes_max() };
-    let who = visitor(parts)?;
-    let held = body::read(body, limit, &desk.uploads, who).await?;
+    let expires_at = expiry_from_ttl(is_delete, parameters.ttl)?;
+    let limit = if is_delete { 0 } else { state.backend.value_bytes_max() };
+    let client = client_identity(parts)?;
+    let buffered = body::read(body, limit, &state.body_budget, client).await?;
     let request = PutRequest {
-        checksum: checksum(&address, write_id, deletes, &held.value),
+        checksum: checksum(&address, write_id, is_delete, &buffered.value),
         w: parameters.quorum,
         strictness: parameters.strictness,
-        value: held.value.clone(),
+        value: buffered.value.clone(),
         address,
         write_id,
-        want,
+        mode: want,
         token,
         expires_at,
     };
-    let answer = put(desk, who, &request, parameters.budget).await?;
-    Ok(reply::written(&answer, desk.door.view().as_deref()))
+    let reply = put(state, client, &request, parameters.timeout).await?;
+    Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
 /// When a value is over that is written now.
-pub(crate) fn expiry_of(deletes: bool, ttl: Option<Duration>) -> Result<Expiry, Refusal> {
+pub(crate) fn expiry_from_ttl(is_delete: bool, ttl: Option<Duration>) -> Result<Expiry, ApiError> {
     match ttl {
         None => Ok(Expiry::NEVER),
-        Some(_) if deletes => Err(bad("a delete leaves nothing that could live for a time; leave ttl_ms out")),
-        Some(ttl) => Ok(Expiry::after(ttl, wall())?),
+        Some(_) if is_delete => Err(bad_input("a delete leaves nothing that could live for a time; leave ttl_ms out")),
+        Some(ttl) => Ok(Expiry::after(ttl, wall_clock())?),
     }
 }
 
 /// What a write wants that has a context or none.
-pub(crate) fn want_of(deletes: bool, has_no_context: bool, beside: bool) -> Result<Want, Refusal> {
-    Ok(match (deletes, has_no_context, beside) {
-        (true, _, true) => return Err(bad("a delete has nothing beside it; leave beside out")),
+pub(crate) fn write_mode(is_delete: bool, has_no_context: bool, sibling: bool) -> Result<WriteMode, ApiError> {
+    Ok(match (is_delete, has_no_context, sibling) {
+        (true, _, true) => return Err(bad_input("a delete has nothing beside it; leave beside out")),
         (false, false, true) => {
-            return Err(bad("beside=true replaces nothing, Quorate-Context what was read; leave out one of them"));
+            return Err(bad_input(
+                "beside=true replaces nothing, Quorate-Context what was read; leave out one of them",
+            ));
         }
-        (false, true, false) => Want::Replace,
-        (false, ..) => Want::Value,
-        (true, false, _) => Want::Delete,
-        (true, true, _) => Want::DeleteSeen,
+        (false, true, false) => WriteMode::Replace,
+        (false, ..) => WriteMode::Put,
+        (true, false, _) => WriteMode::Delete,
+        (true, true, _) => WriteMode::DeleteCurrent,
     })
 }
 
 /// Writes or deletes an item.
-pub(crate) async fn put<D: Door>(
-    desk: &Desk<D>,
-    who: &Visitor,
+pub(crate) async fn put<D: Backend>(
+    state: &AppState<D>,
+    client: &ClientIdentity,
     request: &PutRequest,
-    budget: Duration,
-) -> Result<PutReply, Refusal> {
+    timeout: Duration,
+) -> Result<PutReply, ApiError> {
     let message = request.to_body();
-    let answer = ask(desk, who, (Kind::Put, Kind::PutReply), message, budget).await?;
-    PutReply::decode(answer).map_err(senseless)
+    let reply = call_backend(state, client, (Kind::Put, Kind::PutReply), message, timeout).await?;
+    PutReply::decode(reply).map_err(malformed_reply)
 }
 
 /// Whose request it is: its connection says so.
-pub(crate) fn visitor(parts: &Parts) -> Result<&Visitor, Refusal> {
-    let unknown = || Refusal::new(Code::Internal, "the request came without its visitor; report this");
+pub(crate) fn client_identity(parts: &Parts) -> Result<&ClientIdentity, ApiError> {
+    let unknown = || ApiError::new(ErrorCode::Internal, "the request came without its visitor; report this");
     parts.extensions.get().ok_or_else(unknown)
 }
 
 /// Asks the node, and insists on the kind of answer that belongs to the question.
-pub(crate) async fn ask<D: Door>(
-    desk: &Desk<D>,
-    who: &Visitor,
+pub(crate) async fn call_backend<D: Backend>(
+    state: &AppState<D>,
+    client: &ClientIdentity,
     (question, expected): (Kind, Kind),
     body: Bytes,
-    budget: Duration,
-) -> Result<Bytes, Refusal> {
-    let asked = tokio::time::timeout(budget + ANSWER_GRACE, desk.door.ask(who, (question, body), budget)).await;
-    let Ok(answer) = asked else {
+    timeout: Duration,
+) -> Result<Bytes, ApiError> {
+    let result =
+        tokio::time::timeout(timeout + REPLY_GRACE, state.backend.request(client, (question, body), timeout)).await;
+    let Ok(reply) = result else {
         let text = format!(
             "the node did not answer in {} ms; a write may still surface; retry it with the same write id",
-            budget.as_millis()
+            timeout.as_millis()
         );
-        return Err(Refusal::failed(FailureCode::TimedOut, text));
+        return Err(ApiError::failed(FailureCode::TimedOut, text));
     };
-    let answer: Frame = answer?;
-    match answer.kind() {
-        Some(kind) if kind == expected => Ok(answer.body),
+    let reply: Frame = reply?;
+    match reply.kind() {
+        Some(kind) if kind == expected => Ok(reply.body),
         Some(Kind::Error) => {
-            let failure: Failure = decode_control(&answer.body, "error").map_err(senseless)?;
+            let failure: Failure = decode_control(&reply.body, "error").map_err(malformed_reply)?;
             Err(failure.into())
         }
         _ => {
-            let kind = answer.header.kind;
+            let kind = reply.header.kind;
             tracing::error!(?question, kind, "the node answered the door with the wrong kind of frame");
-            Err(Refusal::new(Code::Internal, format!("the node answered with frame kind {kind}; report this")))
+            Err(ApiError::new(ErrorCode::Internal, format!("the node answered with frame kind {kind}; report this")))
         }
     }
 }
 
 /// The node's answer cannot be understood.
 #[expect(clippy::needless_pass_by_value, reason = "it is what map_err hands over")]
-pub(crate) fn senseless(error: WireError) -> Refusal {
+pub(crate) fn malformed_reply(error: WireError) -> ApiError {
     tracing::error!(%error, "the node's answer to the door is malformed");
-    Refusal::new(Code::Internal, format!("the node's answer is malformed ({error}); report this"))
+    ApiError::new(ErrorCode::Internal, format!("the node's answer is malformed ({error}); report this"))
 }
 
 /// What a write's client has named it, or a new name.
-pub(crate) fn name_of_write(headers: &HeaderMap) -> Result<WriteId, Refusal> {
-    write_id_of(headers)?.map_or_else(mint, Ok)
+pub(crate) fn write_id_or_random(headers: &HeaderMap) -> Result<WriteId, ApiError> {
+    write_id_header(headers)?.map_or_else(random_write_id, Ok)
 }
 
 /// A name for a write whose client gave it none.
-pub(crate) fn mint() -> Result<WriteId, Refusal> {
+pub(crate) fn random_write_id() -> Result<WriteId, ApiError> {
     let mut bytes = [0; 16];
-    let minted = getrandom::fill(&mut bytes).map(|()| WriteId::new(u128::from_be_bytes(bytes)));
-    minted.map_err(|error| {
+    let generated = getrandom::fill(&mut bytes).map(|()| WriteId::new(u128::from_be_bytes(bytes)));
+    generated.map_err(|error| {
         let text = format!("no random write id could be made ({error}); send one in Quorate-Write-Id");
-        Refusal::new(Code::Internal, text)
+        ApiError::new(ErrorCode::Internal, text)
     })
 }
 
-fn bad(message: &str) -> Refusal {
-    Refusal::failed(FailureCode::BadInput, message)
+fn bad_input(message: &str) -> ApiError {
+    ApiError::failed(FailureCode::BadInput, message)
 }

@@ -21,7 +21,7 @@ pub(crate) enum Route {
     Cell,
     Batch,
     Status,
-    Description,
+    OpenApi,
     Health,
     Readiness,
     Metrics,
@@ -39,7 +39,7 @@ impl Route {
         Self::Cell,
         Self::Batch,
         Self::Status,
-        Self::Description,
+        Self::OpenApi,
         Self::Health,
         Self::Readiness,
         Self::Metrics,
@@ -57,7 +57,7 @@ impl Route {
             Self::Cell => &["/v1/cell/{table}/{key}/{family}/{column}"],
             Self::Batch => &["/v1/batch"],
             Self::Status => &["/v1/cluster/status"],
-            Self::Description => &["/v1/openapi.json"],
+            Self::OpenApi => &["/v1/openapi.json"],
             Self::Health => &["/healthz"],
             Self::Readiness => &["/readyz"],
             Self::Metrics => &["/metrics"],
@@ -75,7 +75,7 @@ impl Route {
             Self::Range
             | Self::Keys
             | Self::Status
-            | Self::Description
+            | Self::OpenApi
             | Self::Health
             | Self::Readiness
             | Self::Metrics => "GET, HEAD",
@@ -88,7 +88,7 @@ impl Route {
         path.split_once("/{").map_or(path, |(name, _)| name)
     }
 
-    fn has_parts(self) -> bool {
+    fn has_params(self) -> bool {
         self.paths().iter().any(|path| path.contains('{'))
     }
 
@@ -96,24 +96,24 @@ impl Route {
     /// by the route itself.
     pub(crate) fn patterns(self) -> Vec<String> {
         let name = self.name();
-        match self.has_parts() {
+        match self.has_params() {
             false => vec![name.to_owned()],
             true => vec![name.to_owned(), format!("{name}/"), format!("{name}/{{*parts}}")],
         }
     }
 
     /// The route that a path leads to.
-    pub(crate) fn of(path: &str) -> Option<Self> {
-        let leads_to = |route: &Self| match path.strip_prefix(route.name()) {
+    pub(crate) fn from_path(path: &str) -> Option<Self> {
+        let matches = |route: &Self| match path.strip_prefix(route.name()) {
             Some("") => true,
-            Some(rest) => route.has_parts() && rest.starts_with('/'),
+            Some(rest) => route.has_params() && rest.starts_with('/'),
             None => false,
         };
-        Self::ALL.into_iter().find(leads_to)
+        Self::ALL.into_iter().find(matches)
     }
 
     /// All paths, for somebody who asked for another one.
-    pub(crate) fn every_path() -> String {
+    pub(crate) fn all_paths() -> String {
         Self::ALL.into_iter().flat_map(Self::paths).copied().collect::<Vec<_>>().join(", ")
     }
 }

@@ -27,14 +27,14 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Route;
-use super::kv::visitor;
-use crate::error::Refusal;
-use crate::item_store::DoorItems;
+use super::kv::client_identity;
+use crate::error::ApiError;
+use crate::item_store::HttpItemStore;
 use crate::parameter_names::decode;
-use crate::parameters::{quorum_of, strictness_of, timeout_of};
-use crate::reply::{VersionsJson, page, shown_bytes};
-use crate::state::Desk;
-use crate::{Door, parameter_names, parameters, path};
+use crate::parameters::{parse_quorum, parse_strictness, parse_timeout};
+use crate::reply::{VersionsJson, page_response, response_bytes};
+use crate::state::AppState;
+use crate::{Backend, parameter_names, parameters, path};
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "RangePage")]
@@ -57,57 +57,60 @@ struct ItemJson {
 }
 
 /// Serves `/v1/range/..`.
-pub(crate) async fn serve<D: Door>(State(desk): State<Arc<Desk<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, _) = request.into_parts();
-    let served = match (desk.guard.check_data(&parts.headers), &parts.method) {
-        (Err(refusal), _) => Err(refusal),
-        (Ok(()), &(Method::GET | Method::HEAD)) => read(&desk, &parts).await,
-        (Ok(()), _) => Err(Refusal::no_such_method(Route::Range, "a range")),
+    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
+        (Err(error), _) => Err(error),
+        (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts).await,
+        (Ok(()), _) => Err(ApiError::no_such_method(Route::Range, "a range")),
     };
-    served.unwrap_or_else(|refusal| refusal.into_response(desk.door.view().as_deref()))
+    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Door>(desk: &Arc<Desk<D>>, parts: &Parts) -> Result<Response, Refusal> {
-    let who = visitor(parts)?;
-    let (request, budget) =
-        request_of(&path::key_of(Route::Range.name(), parts.uri.path())?, parts.uri.query(), desk.request_timeout)?;
-    let ItemsPage { items, reach } = read_page(&DoorItems::new(desk, who, budget), request).await?;
-    let charge = desk.reply_memory.charge(who, items.iter().map(|(_, got)| shown_bytes(got, true)).sum())?;
-    let next = reach.map(|reach| Cursor::behind(reach).to_string());
-    Ok(page(&PageJson { items: items.into_iter().map(item).collect(), next }, charge))
+async fn read<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Response, ApiError> {
+    let client = client_identity(parts)?;
+    let (request, timeout) = parse_request(
+        &path::parse_key(Route::Range.name(), parts.uri.path())?,
+        parts.uri.query(),
+        state.request_timeout,
+    )?;
+    let ItemsPage { items, last_key } = read_page(&HttpItemStore::new(state, client, timeout), request).await?;
+    let charge = state.reply_memory.charge(client, items.iter().map(|(_, reply)| response_bytes(reply, true)).sum())?;
+    let next = last_key.map(|last_key| Cursor::after(last_key).to_string());
+    Ok(page_response(&PageJson { items: items.into_iter().map(item_json).collect(), next }, charge))
 }
 
-fn item((sort, got): (Bytes, GetReply)) -> ItemJson {
+fn item_json((sort, reply): (Bytes, GetReply)) -> ItemJson {
     let (sort, sort_base64) = match String::from_utf8(sort.to_vec()) {
         Ok(text) => (Some(text), None),
         Err(_) => (None, Some(STANDARD.encode(&sort))),
     };
-    ItemJson { sort, sort_base64, versions: VersionsJson::of(&got.token, &got.versions) }
+    ItemJson { sort, sort_base64, versions: VersionsJson::new(&reply.token, &reply.versions) }
 }
 
 /// What the path and the query ask for.
-fn request_of(key: &Address, query: Option<&str>, budget: Duration) -> Result<(RangeRequest, Duration), Refusal> {
+fn parse_request(key: &Address, query: Option<&str>, timeout: Duration) -> Result<(RangeRequest, Duration), ApiError> {
     let mut request = RangeRequest::from(key.clone());
-    let (mut budget, mut after, mut bounds) = (budget, None, (None, None, None));
-    for (name, value) in parameter_names::RANGE.read(query)? {
+    let (mut timeout, mut after, mut bounds) = (timeout, None, (None, None, None));
+    for (name, value) in parameter_names::RANGE.parse(query)? {
         match name {
             "prefix" => bounds.0 = Some(path::decode(value, "prefix")?),
             "from" => bounds.1 = Some(path::decode(value, "lower bound")?),
             "until" => bounds.2 = Some(path::decode(value, "upper bound")?),
-            "limit" => request.limit = parameters::limit_of(&decode(value)?, RANGE_ITEMS_MAX)?,
-            "reverse" => request.reverse = parameters::truth_of("reverse", &decode(value)?)?,
-            "values" => request.without_values = !parameters::truth_of("values", &decode(value)?)?,
-            "after" => after = Some(decode(value)?.parse::<Cursor>().map_err(|error| bad(error.to_string()))?),
-            "r" => request.r = quorum_of(parameters::Verb::Read, &decode(value)?)?,
-            "quorum" => request.strictness = strictness_of(&decode(value)?)?,
-            "timeout_ms" => budget = timeout_of(&decode(value)?)?,
-            unknown => return Err(parameter_names::RANGE.unknown(unknown)),
+            "limit" => request.limit = parameters::parse_limit(&decode(value)?, RANGE_ITEMS_MAX)?,
+            "reverse" => request.reverse = parameters::parse_bool("reverse", &decode(value)?)?,
+            "values" => request.without_values = !parameters::parse_bool("values", &decode(value)?)?,
+            "after" => after = Some(decode(value)?.parse::<Cursor>().map_err(|error| bad_input(error.to_string()))?),
+            "r" => request.r = parse_quorum(parameters::RequestKind::Read, &decode(value)?)?,
+            "quorum" => request.strictness = parse_strictness(&decode(value)?)?,
+            "timeout_ms" => timeout = parse_timeout(&decode(value)?)?,
+            unknown => return Err(parameter_names::RANGE.unknown_param(unknown)),
         }
     }
     let at = |sort: Bytes| path::address(key.table().as_bytes().clone(), key.key().clone(), sort);
     request = match bounds {
         (Some(_), Some(_), _) | (Some(_), _, Some(_)) => {
-            return Err(bad("prefix stands for both bounds; leave it out, or from and until".to_owned()));
+            return Err(bad_input("prefix stands for both bounds; leave it out, or from and until".to_owned()));
         }
         (Some(prefix), None, None) => RangeRequest { first: at(prefix)?, ..request }.within_prefix(),
         (None, from, until) => {
@@ -115,11 +118,11 @@ fn request_of(key: &Address, query: Option<&str>, budget: Duration) -> Result<(R
         }
     };
     if let Some(cursor) = after {
-        request = request.after(&cursor).map_err(|error| bad(error.to_string()))?;
+        request = request.after(&cursor).map_err(|error| bad_input(error.to_string()))?;
     }
-    Ok((request, budget))
+    Ok((request, timeout))
 }
 
-fn bad(message: String) -> Refusal {
-    Refusal::failed(FailureCode::BadInput, message)
+fn bad_input(message: String) -> ApiError {
+    ApiError::failed(FailureCode::BadInput, message)
 }

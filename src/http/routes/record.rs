@@ -17,9 +17,9 @@ use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{Method, Request};
 use axum::response::Response;
-use quorate_model::item_store::Terms;
+use quorate_model::item_store::QuorumOptions;
 use quorate_model::json;
-use quorate_model::records::{Attributes, Changes, RecordError};
+use quorate_model::records::{Attributes, RecordError, RecordUpdate};
 use quorate_protocol::types::WriteId;
 use quorate_protocol::wire::{FailureCode, GetRequest};
 use schemars::JsonSchema;
@@ -27,14 +27,14 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::Route;
-use super::kv::{get, name_of_write, visitor};
-use crate::error::Refusal;
-use crate::item_store::DoorItems;
-use crate::parameter_names::shorten;
-use crate::parameters::{Parameters, Verb};
+use super::kv::{client_identity, get, write_id_or_random};
+use crate::error::ApiError;
+use crate::item_store::HttpItemStore;
+use crate::parameter_names::truncate;
+use crate::parameters::{QueryParams, RequestKind};
 use crate::response::CONTEXT;
-use crate::state::Desk;
-use crate::{Door, body, path, reply};
+use crate::state::AppState;
+use crate::{Backend, body, path, reply};
 
 /// A record as it is shown.
 #[derive(Serialize, JsonSchema)]
@@ -48,93 +48,93 @@ pub(crate) struct RecordJson {
 }
 
 impl RecordJson {
-    fn of(attributes: &Attributes) -> Self {
-        Self { attributes: attributes.to_json(), expires_at: attributes.expires_at().map(json::time) }
+    fn new(attributes: &Attributes) -> Self {
+        Self { attributes: attributes.to_json(), expires_at: attributes.expires_at().map(json::format_time) }
     }
 }
 
 /// Serves `/v1/record/..`.
-pub(crate) async fn serve<D: Door>(State(desk): State<Arc<Desk<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
-    let served = match (desk.guard.check_data(&parts.headers), &parts.method) {
-        (Err(refusal), _) => Err(refusal),
-        (Ok(()), &(Method::GET | Method::HEAD)) => read(&desk, &parts).await,
-        (Ok(()), &(Method::PUT | Method::PATCH)) => write(&desk, &parts, body).await,
-        (Ok(()), _) => Err(Refusal::no_such_method(Route::Record, "a record")),
+    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
+        (Err(error), _) => Err(error),
+        (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts).await,
+        (Ok(()), &(Method::PUT | Method::PATCH)) => write(&state, &parts, body).await,
+        (Ok(()), _) => Err(ApiError::no_such_method(Route::Record, "a record")),
     };
-    served.unwrap_or_else(|refusal| refusal.into_response(desk.door.view().as_deref()))
+    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Door>(desk: &Desk<D>, parts: &Parts) -> Result<Response, Refusal> {
-    let address = path::address_below(path::RECORDS, parts.uri.path())?;
-    let parameters = Parameters::of(parts.uri.query(), Verb::Read, desk.request_timeout)?;
-    let who = visitor(parts)?;
+async fn read<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response, ApiError> {
+    let address = path::parse_address_under(path::RECORDS, parts.uri.path())?;
+    let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Read, state.request_timeout)?;
+    let client = client_identity(parts)?;
     let request = GetRequest { address, r: parameters.quorum, strictness: parameters.strictness };
-    let answer = get(desk, who, &request, parameters.budget).await?;
-    if answer.versions.is_empty() {
-        return Err(Refusal::not_found(answer.token));
+    let reply = get(state, client, &request, parameters.timeout).await?;
+    if reply.versions.is_empty() {
+        return Err(ApiError::not_found(reply.token));
     }
-    let charge = desk.reply_memory.charge(who, reply::shown_bytes(&answer, true))?;
-    Ok(reply::page(&RecordJson::of(&Attributes::read(&answer.versions)?), charge))
+    let charge = state.reply_memory.charge(client, reply::response_bytes(&reply, true))?;
+    Ok(reply::page_response(&RecordJson::new(&Attributes::read(&reply.versions)?), charge))
 }
 
-async fn write<D: Door>(desk: &Arc<Desk<D>>, parts: &Parts, body: Body) -> Result<Response, Refusal> {
-    let write_id = name_of_write(&parts.headers)?;
-    write_as(desk, parts, body, write_id).await.map_err(|refusal| refusal.of_write(write_id))
+async fn write<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+    let write_id = write_id_or_random(&parts.headers)?;
+    write_with_id(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
 }
 
-async fn write_as<D: Door>(
-    desk: &Arc<Desk<D>>,
+async fn write_with_id<D: Backend>(
+    state: &Arc<AppState<D>>,
     parts: &Parts,
     body: Body,
     write_id: WriteId,
-) -> Result<Response, Refusal> {
-    let address = path::address_below(path::RECORDS, parts.uri.path())?;
-    let parameters = Parameters::of(parts.uri.query(), Verb::Change, desk.request_timeout)?;
+) -> Result<Response, ApiError> {
+    let address = path::parse_address_under(path::RECORDS, parts.uri.path())?;
+    let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Update, state.request_timeout)?;
     if parts.headers.contains_key(CONTEXT) {
-        return Err(bad("a record knows by itself what a change replaces; leave out Quorate-Context"));
+        return Err(bad_input("a record knows by itself what a change replaces; leave out Quorate-Context"));
     }
-    let who = visitor(parts)?;
+    let client = client_identity(parts)?;
     // In base64 a value is a third longer.
-    let held = body::read(body, 2 * desk.door.value_bytes_max(), &desk.uploads, who).await?;
-    let changes = changes_of(&held.value, parts.method == Method::PUT)?;
-    let terms = Terms { r: 0, w: parameters.quorum, strictness: parameters.strictness };
-    let (ttl, time) = (parameters.ttl, parameters.budget);
-    let door = DoorItems::for_all(desk, who, time);
-    let answer = changes.write(&door, (address, write_id), terms, ttl, time).await?;
-    Ok(reply::written(&answer, desk.door.view().as_deref()))
+    let buffered = body::read(body, 2 * state.backend.value_bytes_max(), &state.body_budget, client).await?;
+    let changes = parse_changes(&buffered.value, parts.method == Method::PUT)?;
+    let options = QuorumOptions { r: 0, w: parameters.quorum, strictness: parameters.strictness };
+    let (ttl, timeout) = (parameters.ttl, parameters.timeout);
+    let store = HttpItemStore::with_total_timeout(state, client, timeout);
+    let reply = changes.write(&store, (address, write_id), options, ttl, timeout).await?;
+    Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
 /// What a body says.
-fn changes_of(body: &[u8], whole: bool) -> Result<Changes, Refusal> {
-    let named: Map<String, Value> = serde_json::from_slice(body).map_err(|error| {
-        bad(format!("the body is no object of attributes ({error}); write {{\"name\": \"value\"}}"))
+fn parse_changes(body: &[u8], replace_all: bool) -> Result<RecordUpdate, ApiError> {
+    let attributes: Map<String, Value> = serde_json::from_slice(body).map_err(|error| {
+        bad_input(format!("the body is no object of attributes ({error}); write {{\"name\": \"value\"}}"))
     })?;
-    let mut changes = Changes::default();
-    changes.whole = whole;
-    for (name, value) in named {
+    let mut changes = RecordUpdate::default();
+    changes.replace = replace_all;
+    for (name, value) in attributes {
         match value {
-            Value::Null if !whole => changes.remove(name),
+            Value::Null if !replace_all => changes.remove(name),
             value => match json::from_json(&value) {
                 Ok(value) => changes.set(name, value),
-                Err(error) => return Err(bad(format!("the attribute {:?}: {error}", shorten(&name)))),
+                Err(error) => return Err(bad_input(format!("the attribute {:?}: {error}", truncate(&name)))),
             },
         }
     }
     Ok(changes)
 }
 
-impl From<RecordError> for Refusal {
+impl From<RecordError> for ApiError {
     fn from(error: RecordError) -> Self {
         let code = match error {
-            RecordError::Name(0) => FailureCode::BadInput,
-            RecordError::Name(_) | RecordError::Many(_) => FailureCode::TooLarge,
-            RecordError::Foreign(_) => FailureCode::Conflict,
+            RecordError::InvalidName(0) => FailureCode::BadInput,
+            RecordError::InvalidName(_) | RecordError::TooManyAttributes(_) => FailureCode::TooLarge,
+            RecordError::NotARecord(_) => FailureCode::Conflict,
         };
         Self::failed(code, error.to_string())
     }
 }
 
-fn bad(message: impl Into<String>) -> Refusal {
-    Refusal::failed(FailureCode::BadInput, message)
+fn bad_input(message: impl Into<String>) -> ApiError {
+    ApiError::failed(FailureCode::BadInput, message)
 }

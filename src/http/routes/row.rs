@@ -19,8 +19,8 @@ use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{Method, Request, StatusCode};
 use axum::response::Response;
-use quorate_model::item_store::Terms;
-use quorate_model::row::{Cell, CellError, Cells, Column, Family, Row, Selection, Timestamp};
+use quorate_model::item_store::QuorumOptions;
+use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, RowBuilder, RowStore, Timestamp};
 use quorate_protocol::types::{Address, Strictness, WriteId};
 use quorate_protocol::wire::{Cursor, FailureCode, RANGE_ITEMS_MAX};
 use schemars::JsonSchema;
@@ -28,16 +28,16 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Route;
-use super::kv::{name_of_write, visitor};
-use crate::error::Refusal;
-use crate::item_store::DoorItems;
-use crate::parameter_names::{decode, shorten};
-use crate::parameters::{Verb, quorum_of, strictness_of, timeout_of, ttl_of};
-use crate::state::Desk;
-use crate::{Door, body, parameter_names, path, reply, response};
+use super::kv::{client_identity, write_id_or_random};
+use crate::error::ApiError;
+use crate::item_store::HttpItemStore;
+use crate::parameter_names::{decode, truncate};
+use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_ttl};
+use crate::state::AppState;
+use crate::{Backend, body, parameter_names, path, reply, response};
 
 /// Columns of a page when nothing is said.
-const COLUMNS: u16 = 1_000;
+const COLUMNS_DEFAULT: u16 = 1_000;
 
 /// Some cells of a row.
 #[derive(Serialize, JsonSchema)]
@@ -59,162 +59,164 @@ pub(crate) struct DeletedJson {
 }
 
 /// What a request is about, and how it is to be done.
-struct Asked {
+struct RowParams {
     /// The row's key, with an empty sort key.
     row: Address,
-    selection: Selection,
+    selection: CellSelection,
     versions: Option<u16>,
     time: Option<Timestamp>,
     ttl: Option<Duration>,
     limit: u16,
     after: Option<Cursor>,
-    terms: Terms,
-    budget: Duration,
+    options: QuorumOptions,
+    timeout: Duration,
 }
 
 /// Serves `/v1/row/..`.
-pub(crate) async fn serve<D: Door>(State(desk): State<Arc<Desk<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, _) = request.into_parts();
-    let served = match (desk.guard.check_data(&parts.headers), &parts.method) {
-        (Err(refusal), _) => Err(refusal),
-        (Ok(()), &(Method::GET | Method::HEAD)) => read(&desk, &parts, &parameter_names::FAMILY).await,
-        (Ok(()), &Method::DELETE) => delete(&desk, &parts).await,
-        (Ok(()), _) => Err(Refusal::no_such_method(Route::Row, "a row")),
+    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
+        (Err(error), _) => Err(error),
+        (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts, &parameter_names::FAMILY).await,
+        (Ok(()), &Method::DELETE) => delete(&state, &parts).await,
+        (Ok(()), _) => Err(ApiError::no_such_method(Route::Row, "a row")),
     };
-    served.unwrap_or_else(|refusal| refusal.into_response(desk.door.view().as_deref()))
+    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
 /// Serves `/v1/cell/..`.
-pub(crate) async fn serve_cell<D: Door>(State(desk): State<Arc<Desk<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve_cell<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
-    let served = match (desk.guard.check_data(&parts.headers), &parts.method) {
-        (Err(refusal), _) => Err(refusal),
-        (Ok(()), &(Method::GET | Method::HEAD)) => read(&desk, &parts, &parameter_names::CELL).await,
-        (Ok(()), &Method::PUT) => write(&desk, &parts, body).await,
-        (Ok(()), &Method::DELETE) => delete(&desk, &parts).await,
-        (Ok(()), _) => Err(Refusal::no_such_method(Route::Cell, "a cell")),
+    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
+        (Err(error), _) => Err(error),
+        (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts, &parameter_names::CELL).await,
+        (Ok(()), &Method::PUT) => write(&state, &parts, body).await,
+        (Ok(()), &Method::DELETE) => delete(&state, &parts).await,
+        (Ok(()), _) => Err(ApiError::no_such_method(Route::Cell, "a cell")),
     };
-    served.unwrap_or_else(|refusal| refusal.into_response(desk.door.view().as_deref()))
+    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Door>(
-    desk: &Arc<Desk<D>>,
+async fn read<D: Backend>(
+    state: &Arc<AppState<D>>,
     parts: &Parts,
-    query: &parameter_names::Query,
-) -> Result<Response, Refusal> {
-    let asked = Asked::of(parts, query, desk.request_timeout)?;
-    let cells = asked.cells(DoorItems::charged(desk, visitor(parts)?, asked.budget));
-    let page = Row::new(asked.versions.unwrap_or(1), asked.limit.into());
-    let (found, next) = cells.read(&asked.selection, page, asked.after.as_ref()).await?;
-    let shown = CellsJson { cells: found.iter().map(Cell::to_json).collect(), next: next.map(|next| next.to_string()) };
-    Ok(reply::page(&shown, cells.items.charge()?))
+    query: &parameter_names::QuerySpec,
+) -> Result<Response, ApiError> {
+    let params = RowParams::parse(parts, query, state.request_timeout)?;
+    let cells = params.cells(HttpItemStore::with_memory_accounting(state, client_identity(parts)?, params.timeout));
+    let page = RowBuilder::new(params.versions.unwrap_or(1), params.limit.into());
+    let (found, next) = cells.read(&params.selection, page, params.after.as_ref()).await?;
+    let json = CellsJson { cells: found.iter().map(Cell::to_json).collect(), next: next.map(|next| next.to_string()) };
+    Ok(reply::page_response(&json, cells.items.take_charge()?))
 }
 
-async fn write<D: Door>(desk: &Arc<Desk<D>>, parts: &Parts, body: Body) -> Result<Response, Refusal> {
-    let write_id = name_of_write(&parts.headers)?;
-    write_as(desk, parts, body, write_id).await.map_err(|refusal| refusal.of_write(write_id))
+async fn write<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+    let write_id = write_id_or_random(&parts.headers)?;
+    write_with_id(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
 }
 
-async fn write_as<D: Door>(
-    desk: &Arc<Desk<D>>,
+async fn write_with_id<D: Backend>(
+    state: &Arc<AppState<D>>,
     parts: &Parts,
     body: Body,
     write_id: WriteId,
-) -> Result<Response, Refusal> {
-    let (who, asked) = (visitor(parts)?, Asked::of(parts, &parameter_names::CELL_WRITE, desk.request_timeout)?);
-    let Selection::Column(Column { family, name }) = &asked.selection else {
-        return Err(bad("a cell is written to a column; write /v1/cell/{table}/{key}/{family}/{column}"));
+) -> Result<Response, ApiError> {
+    let (client, params) =
+        (client_identity(parts)?, RowParams::parse(parts, &parameter_names::CELL_WRITE, state.request_timeout)?);
+    let CellSelection::Column(Column { family, name }) = &params.selection else {
+        return Err(bad_input("a cell is written to a column; write /v1/cell/{table}/{key}/{family}/{column}"));
     };
-    let versions = match asked.versions {
+    let versions = match params.versions {
         Some(versions) => versions,
-        None => desk.door.view().and_then(|view| view.settings(asked.row.table()).versions).unwrap_or(1),
+        None => state.backend.view().and_then(|view| view.settings(params.row.table()).versions).unwrap_or(1),
     };
-    let family = Family::new(family, versions)?;
-    let family = if let Some(ttl) = asked.ttl { family.ttl(ttl) } else { family };
-    let held = body::read(body, desk.door.value_bytes_max(), &desk.uploads, who).await?;
-    let (times, value) = ((asked.time, SystemTime::now().into()), held.value.clone());
-    let answer = asked
-        .cells(DoorItems::new(desk, who, asked.budget))
+    let family = ColumnFamily::new(family, versions)?;
+    let family = if let Some(ttl) = params.ttl { family.with_ttl(ttl) } else { family };
+    let buffered = body::read(body, state.backend.value_bytes_max(), &state.body_budget, client).await?;
+    let (times, value) = ((params.time, SystemTime::now().into()), buffered.value.clone());
+    let reply = params
+        .cells(HttpItemStore::new(state, client, params.timeout))
         .put((&family, name.clone()), times, value, write_id)
         .await?;
-    Ok(reply::written(&answer, desk.door.view().as_deref()))
+    Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
-async fn delete<D: Door>(desk: &Arc<Desk<D>>, parts: &Parts) -> Result<Response, Refusal> {
-    let asked = Asked::of(parts, &parameter_names::DELETE, desk.request_timeout)?;
-    let cells = asked.cells(DoorItems::new(desk, visitor(parts)?, asked.budget));
-    let deleted = cells.delete(&asked.selection).await?;
+async fn delete<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Response, ApiError> {
+    let params = RowParams::parse(parts, &parameter_names::DELETE, state.request_timeout)?;
+    let cells = params.cells(HttpItemStore::new(state, client_identity(parts)?, params.timeout));
+    let deleted = cells.delete(&params.selection).await?;
     Ok(response::json(StatusCode::OK, &DeletedJson { deleted }))
 }
 
-impl Asked {
-    fn of(parts: &Parts, query: &parameter_names::Query, budget: Duration) -> Result<Self, Refusal> {
-        let (row, family, column) = path::row_of(parts.uri.path())?;
-        let mut asked = Self {
+impl RowParams {
+    fn parse(parts: &Parts, query: &parameter_names::QuerySpec, timeout: Duration) -> Result<Self, ApiError> {
+        let (row, family, column) = path::parse_row(parts.uri.path())?;
+        let mut params = Self {
             row,
-            selection: Selection::Row,
+            selection: CellSelection::Row,
             versions: None,
             time: None,
             ttl: None,
-            limit: COLUMNS,
+            limit: COLUMNS_DEFAULT,
             after: None,
-            terms: Terms { r: 0, w: 0, strictness: Strictness::Sloppy },
-            budget,
+            options: QuorumOptions { r: 0, w: 0, strictness: Strictness::Sloppy },
+            timeout,
         };
         let mut columns = None;
-        for (name, value) in query.read(parts.uri.query())? {
+        for (name, value) in query.parse(parts.uri.query())? {
             match name {
                 "columns" => columns = Some(path::decode(value, "columns")?),
-                "versions" => asked.versions = Some(number_of(name, &decode(value)?)?),
-                "time" => asked.time = Some(decode(value)?.parse()?),
-                "ttl_ms" => asked.ttl = Some(ttl_of(&decode(value)?)?),
-                "limit" => asked.limit = number_of(name, &decode(value)?)?,
+                "versions" => params.versions = Some(parse_count(name, &decode(value)?)?),
+                "time" => params.time = Some(decode(value)?.parse()?),
+                "ttl_ms" => params.ttl = Some(parse_ttl(&decode(value)?)?),
+                "limit" => params.limit = parse_count(name, &decode(value)?)?,
                 "after" => {
-                    asked.after = Some(decode(value)?.parse()?);
+                    params.after = Some(decode(value)?.parse()?);
                 }
-                "r" => asked.terms.r = quorum_of(Verb::Read, &decode(value)?)?,
-                "w" => asked.terms.w = quorum_of(Verb::Write, &decode(value)?)?,
-                "quorum" => asked.terms.strictness = strictness_of(&decode(value)?)?,
-                "timeout_ms" => asked.budget = timeout_of(&decode(value)?)?,
-                unknown => return Err(query.unknown(unknown)),
+                "r" => params.options.r = parse_quorum(RequestKind::Read, &decode(value)?)?,
+                "w" => params.options.w = parse_quorum(RequestKind::Write, &decode(value)?)?,
+                "quorum" => params.options.strictness = parse_strictness(&decode(value)?)?,
+                "timeout_ms" => params.timeout = parse_timeout(&decode(value)?)?,
+                unknown => return Err(query.unknown_param(unknown)),
             }
         }
-        asked.selection = match (family, column, columns) {
-            (Some(family), Some(name), _) => Selection::Column(Column { family, name }),
-            (Some(family), None, Some(name)) => Selection::Columns(Column { family, name }),
-            (Some(family), None, None) => Selection::Family(family),
-            (None, _, None) => Selection::Row,
+        params.selection = match (family, column, columns) {
+            (Some(family), Some(name), _) => CellSelection::Column(Column { family, name }),
+            (Some(family), None, Some(name)) => CellSelection::Columns(Column { family, name }),
+            (Some(family), None, None) => CellSelection::Family(family),
+            (None, _, None) => CellSelection::Row,
             (None, _, Some(_)) => {
-                return Err(bad("columns belong to a family; write /v1/row/{table}/{key}/{family}?columns=.."));
+                return Err(bad_input("columns belong to a family; write /v1/row/{table}/{key}/{family}?columns=.."));
             }
         };
-        Ok(asked)
+        Ok(params)
     }
 
-    fn cells<D>(&self, items: DoorItems<D>) -> Cells<DoorItems<D>> {
-        Cells { items, row: self.row.clone(), terms: self.terms }
+    fn cells<D>(&self, items: HttpItemStore<D>) -> RowStore<HttpItemStore<D>> {
+        RowStore { items, row: self.row.clone(), quorum: self.options }
     }
 }
 
-fn number_of(name: &str, value: &str) -> Result<u16, Refusal> {
+fn parse_count(name: &str, value: &str) -> Result<u16, ApiError> {
     match value.parse::<u16>() {
         Ok(number) if (1..=RANGE_ITEMS_MAX).contains(&number) => Ok(number),
-        _ => Err(bad(format!("{name} = {:?} is out of range; use 1 to {RANGE_ITEMS_MAX}", shorten(value)))),
+        _ => Err(bad_input(format!("{name} = {:?} is out of range; use 1 to {RANGE_ITEMS_MAX}", truncate(value)))),
     }
 }
 
-impl From<CellError> for Refusal {
+impl From<CellError> for ApiError {
     fn from(error: CellError) -> Self {
         let code = match error {
-            CellError::Long(_) => FailureCode::TooLarge,
-            CellError::Family(_) | CellError::Versions(_) | CellError::Time | CellError::Timestamp(_) => {
-                FailureCode::BadInput
-            }
+            CellError::KeyTooLong(_) => FailureCode::TooLarge,
+            CellError::InvalidFamily(_)
+            | CellError::InvalidVersions(_)
+            | CellError::TimestampNotAllowed
+            | CellError::InvalidTimestamp(_) => FailureCode::BadInput,
         };
         Self::failed(code, error.to_string())
     }
 }
 
-fn bad(message: impl Into<String>) -> Refusal {
-    Refusal::failed(FailureCode::BadInput, message)
+fn bad_input(message: impl Into<String>) -> ApiError {
+    ApiError::failed(FailureCode::BadInput, message)
 }

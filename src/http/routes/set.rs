@@ -18,25 +18,25 @@ use axum::http::request::Parts;
 use axum::http::{Method, Request};
 use axum::response::Response;
 use bytes::Bytes;
-use quorate_model::item_store::Terms;
+use quorate_model::item_store::QuorumOptions;
 use quorate_model::{json, set};
 use quorate_protocol::types::{Address, Expiry, Strictness, WriteId};
-use quorate_protocol::wire::{Cursor, RANGE_ITEMS_MAX, Want};
+use quorate_protocol::wire::{Cursor, RANGE_ITEMS_MAX, WriteMode};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::Route;
-use super::kv::{name_of_write, put, visitor};
-use crate::error::Refusal;
-use crate::item_store::DoorItems;
-use crate::parameter_names::{Query, decode};
-use crate::parameters::{Verb, limit_of, quorum_of, strictness_of, timeout_of, truth_of};
-use crate::state::Desk;
-use crate::{Door, body, parameter_names, path, reply};
+use super::kv::{client_identity, put, write_id_or_random};
+use crate::error::ApiError;
+use crate::item_store::HttpItemStore;
+use crate::parameter_names::{QuerySpec, decode};
+use crate::parameters::{RequestKind, parse_bool, parse_limit, parse_quorum, parse_strictness, parse_timeout};
+use crate::state::AppState;
+use crate::{Backend, body, parameter_names, path, reply};
 
 /// Values of a page when nothing is said.
-const VALUES: u16 = 100;
+const VALUES_DEFAULT: u16 = 100;
 
 /// Some values of a key.
 #[derive(Serialize, JsonSchema)]
@@ -49,65 +49,72 @@ pub(crate) struct ValuesJson {
 }
 
 /// What a request is about, and how it is to be done.
-struct Asked {
+struct SetParams {
     key: Address,
-    removes: bool,
+    remove: bool,
     limit: u16,
     after: Option<Cursor>,
-    terms: Terms,
-    budget: Duration,
+    options: QuorumOptions,
+    timeout: Duration,
 }
 
 /// Serves `/v1/values/..`.
-pub(crate) async fn serve<D: Door>(State(desk): State<Arc<Desk<D>>>, request: Request<Body>) -> Response {
+pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
-    let served = match (desk.guard.check_data(&parts.headers), &parts.method) {
-        (Err(refusal), _) => Err(refusal),
-        (Ok(()), &(Method::GET | Method::HEAD)) => read(&desk, &parts).await,
-        (Ok(()), &Method::POST) => match name_of_write(&parts.headers) {
-            Ok(write_id) => write(&desk, &parts, body, write_id).await.map_err(|refusal| refusal.of_write(write_id)),
-            Err(refusal) => Err(refusal),
+    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
+        (Err(error), _) => Err(error),
+        (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts).await,
+        (Ok(()), &Method::POST) => match write_id_or_random(&parts.headers) {
+            Ok(write_id) => write(&state, &parts, body, write_id).await.map_err(|error| error.with_write_id(write_id)),
+            Err(error) => Err(error),
         },
-        (Ok(()), _) => Err(Refusal::no_such_method(Route::Values, "a set of values")),
+        (Ok(()), _) => Err(ApiError::no_such_method(Route::Values, "a set of values")),
     };
-    served.unwrap_or_else(|refusal| refusal.into_response(desk.door.view().as_deref()))
+    result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Door>(desk: &Arc<Desk<D>>, parts: &Parts) -> Result<Response, Refusal> {
-    let asked = Asked::of(parts, &parameter_names::VALUES, desk.request_timeout)?;
-    let items = DoorItems::charged(desk, visitor(parts)?, asked.budget);
-    let (found, next) = set::read(&items, &asked.key, asked.terms, asked.limit, asked.after.as_ref()).await?;
+async fn read<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Response, ApiError> {
+    let params = SetParams::parse(parts, &parameter_names::VALUES, state.request_timeout)?;
+    let items = HttpItemStore::with_memory_accounting(state, client_identity(parts)?, params.timeout);
+    let (found, next) = set::read(&items, &params.key, params.options, params.limit, params.after.as_ref()).await?;
     let values = found.iter().map(|(value, _)| json::to_json(value)).collect();
-    Ok(reply::page(&ValuesJson { values, next: next.map(|next| next.to_string()) }, items.charge()?))
+    Ok(reply::page_response(&ValuesJson { values, next: next.map(|next| next.to_string()) }, items.take_charge()?))
 }
 
-async fn write<D: Door>(desk: &Desk<D>, parts: &Parts, body: Body, write_id: WriteId) -> Result<Response, Refusal> {
-    let (who, asked) = (visitor(parts)?, Asked::of(parts, &parameter_names::VALUE_WRITE, desk.request_timeout)?);
-    let held = body::read(body, desk.door.value_bytes_max(), &desk.uploads, who).await?;
-    let (address, content) = set::item(&asked.key, held.value.clone());
-    let (want, content) = if asked.removes { (Want::DeleteSeen, Bytes::new()) } else { (Want::Replace, content) };
-    let request = asked.terms.put((address, write_id), want, (content, Expiry::NEVER), Bytes::new());
-    Ok(reply::written(&put(desk, who, &request, asked.budget).await?, desk.door.view().as_deref()))
+async fn write<D: Backend>(
+    state: &AppState<D>,
+    parts: &Parts,
+    body: Body,
+    write_id: WriteId,
+) -> Result<Response, ApiError> {
+    let (client, params) =
+        (client_identity(parts)?, SetParams::parse(parts, &parameter_names::VALUE_WRITE, state.request_timeout)?);
+    let buffered = body::read(body, state.backend.value_bytes_max(), &state.body_budget, client).await?;
+    let (address, content) = set::item(&params.key, buffered.value.clone());
+    let (want, content) =
+        if params.remove { (WriteMode::DeleteCurrent, Bytes::new()) } else { (WriteMode::Replace, content) };
+    let request = params.options.put((address, write_id), want, (content, Expiry::NEVER), Bytes::new());
+    Ok(reply::write_response(&put(state, client, &request, params.timeout).await?, state.backend.view().as_deref()))
 }
 
-impl Asked {
-    fn of(parts: &Parts, query: &Query, budget: Duration) -> Result<Self, Refusal> {
-        let key = path::key_of(Route::Values.name(), parts.uri.path())?;
-        let terms = Terms { r: 0, w: 0, strictness: Strictness::Sloppy };
-        let mut asked = Self { key, removes: false, limit: VALUES, after: None, terms, budget };
-        for (name, value) in query.read(parts.uri.query())? {
+impl SetParams {
+    fn parse(parts: &Parts, query: &QuerySpec, timeout: Duration) -> Result<Self, ApiError> {
+        let key = path::parse_key(Route::Values.name(), parts.uri.path())?;
+        let options = QuorumOptions { r: 0, w: 0, strictness: Strictness::Sloppy };
+        let mut params = Self { key, remove: false, limit: VALUES_DEFAULT, after: None, options, timeout };
+        for (name, value) in query.parse(parts.uri.query())? {
             let value = decode(value)?;
             match name {
-                "remove" => asked.removes = truth_of(name, &value)?,
-                "limit" => asked.limit = limit_of(&value, RANGE_ITEMS_MAX)?,
-                "after" => asked.after = Some(value.parse()?),
-                "r" => asked.terms.r = quorum_of(Verb::Read, &value)?,
-                "w" => asked.terms.w = quorum_of(Verb::Write, &value)?,
-                "quorum" => asked.terms.strictness = strictness_of(&value)?,
-                "timeout_ms" => asked.budget = timeout_of(&value)?,
-                unknown => return Err(query.unknown(unknown)),
+                "remove" => params.remove = parse_bool(name, &value)?,
+                "limit" => params.limit = parse_limit(&value, RANGE_ITEMS_MAX)?,
+                "after" => params.after = Some(value.parse()?),
+                "r" => params.options.r = parse_quorum(RequestKind::Read, &value)?,
+                "w" => params.options.w = parse_quorum(RequestKind::Write, &value)?,
+                "quorum" => params.options.strictness = parse_strictness(&value)?,
+                "timeout_ms" => params.timeout = parse_timeout(&value)?,
+                unknown => return Err(query.unknown_param(unknown)),
             }
         }
-        Ok(asked)
+        Ok(params)
     }
 }

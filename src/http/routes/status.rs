@@ -68,7 +68,7 @@ impl From<NodeStatus> for NodeCondition {
             shards: status.shards,
             durability: status.durability,
             unverified: status.unverified,
-            disk: status.room,
+            disk: status.disk_level,
             disk_free_bytes: status.disk_free,
             disk_reserve_bytes: status.disk_reserve,
             stored_bytes: status.stored_bytes,
@@ -105,9 +105,9 @@ struct MemberJson {
 }
 
 impl StatusJson {
-    pub(crate) fn of(status: NodeStatus, view: Option<&View>) -> Self {
+    pub(crate) fn new(status: NodeStatus, view: Option<&View>) -> Self {
         let members = view.map(|view| view.roster.members()).unwrap_or_default();
-        let nodes = members.iter().map(|member| member_of(member, &status, view)).collect();
+        let nodes = members.iter().map(|member| member_json(member, &status, view)).collect();
         Self {
             cluster: status.cluster.map(|id| id.to_string()),
             layout: status.layout.map(|id| id.to_string()),
@@ -121,7 +121,7 @@ impl StatusJson {
     }
 }
 
-fn member_of(member: &Member, status: &NodeStatus, view: Option<&View>) -> MemberJson {
+fn member_json(member: &Member, status: &NodeStatus, view: Option<&View>) -> MemberJson {
     let peer: Option<&PeerStatus> = status.peers.iter().find(|peer| peer.node == member.id);
     let layout = view.map(|view| &view.layout);
     let first = layout.map_or(0, |layout| {
@@ -139,7 +139,7 @@ fn member_of(member: &Member, status: &NodeStatus, view: Option<&View>) -> Membe
         error: peer.and_then(|peer| peer.error.clone()),
         standing: match member.id == status.node {
             true => "alive".to_owned(),
-            false => peer.map(|peer| peer.standing.clone()).unwrap_or_default(),
+            false => peer.map(|peer| peer.liveness.clone()).unwrap_or_default(),
         },
     }
 }

@@ -9,30 +9,30 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 
 /// A request, with `Host: localhost` and `Connection: close` unless other ones are given.
 #[derive(Debug, Clone)]
-pub(super) struct Call {
+pub(super) struct TestRequest {
     pub(super) method: &'static str,
     pub(super) target: String,
     pub(super) headers: Vec<(String, String)>,
     body: Option<Vec<u8>>,
 }
 
-pub(super) fn call(method: &'static str, target: impl Into<String>) -> Call {
-    Call { method, target: target.into(), headers: Vec::new(), body: None }
+pub(super) fn call(method: &'static str, target: impl Into<String>) -> TestRequest {
+    TestRequest { method, target: target.into(), headers: Vec::new(), body: None }
 }
 
-pub(super) fn get(target: impl Into<String>) -> Call {
+pub(super) fn get(target: impl Into<String>) -> TestRequest {
     call("GET", target)
 }
 
-pub(super) fn put(target: impl Into<String>, value: impl AsRef<[u8]>) -> Call {
+pub(super) fn put(target: impl Into<String>, value: impl AsRef<[u8]>) -> TestRequest {
     call("PUT", target).body(value)
 }
 
-pub(super) fn delete(target: impl Into<String>) -> Call {
+pub(super) fn delete(target: impl Into<String>) -> TestRequest {
     call("DELETE", target)
 }
 
-impl Call {
+impl TestRequest {
     pub(super) fn header(mut self, name: &str, value: impl Into<String>) -> Self {
         self.headers.push((name.to_owned(), value.into()));
         self
@@ -59,7 +59,7 @@ impl Call {
         [text.as_bytes(), body].concat()
     }
 
-    pub(super) fn at(&self, address: SocketAddr) -> Reply {
+    pub(super) fn send_to(&self, address: SocketAddr) -> TestResponse {
         exchange(connect(address), &self.to_bytes())
     }
 }
@@ -72,27 +72,27 @@ pub(super) fn connect(address: SocketAddr) -> TcpStream {
 }
 
 /// Sends, and reads to the end. A peer that answers before it has read everything may refuse the rest.
-pub(super) fn exchange(mut stream: impl Read + Write, request: &[u8]) -> Reply {
+pub(super) fn exchange(mut stream: impl Read + Write, request: &[u8]) -> TestResponse {
     drop(stream.write_all(request).and_then(|()| stream.flush()));
     read_reply(&mut stream)
 }
 
-pub(super) fn read_reply(stream: &mut impl Read) -> Reply {
+pub(super) fn read_reply(stream: &mut impl Read) -> TestResponse {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).unwrap_or_else(|error| {
         panic!("{error} after {:?}", String::from_utf8_lossy(&bytes));
     });
-    Reply::parse(&bytes)
+    TestResponse::parse(&bytes)
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Reply {
+pub(super) struct TestResponse {
     pub(super) status: u16,
     pub(super) headers: Vec<(String, String)>,
     pub(super) body: Vec<u8>,
 }
 
-impl Reply {
+impl TestResponse {
     pub(super) fn parse(bytes: &[u8]) -> Self {
         let end = bytes.windows(4).position(|four| four == b"\r\n\r\n").unwrap_or_else(|| {
             panic!("no answer in {:?}", String::from_utf8_lossy(bytes));
@@ -119,20 +119,20 @@ impl Reply {
     }
 
     #[track_caller]
-    pub(super) fn is(&self, status: u16) -> &Self {
+    pub(super) fn assert_status(&self, status: u16) -> &Self {
         assert_eq!(self.status, status, "{}", self.text());
         self
     }
 
     /// An error of this status and code whose text has all these words.
     #[track_caller]
-    pub(super) fn refuses(&self, status: u16, code: &str, words: &[&str]) -> &Self {
-        self.is(status);
+    pub(super) fn assert_error(&self, status: u16, code: &str, expected: &[&str]) -> &Self {
+        self.assert_status(status);
         let error = &self.json()["error"];
         assert_eq!(error["code"], code, "{error}");
         assert!(error["retryable"].is_boolean());
         let message = error["message"].as_str().unwrap();
-        for word in words {
+        for word in expected {
             assert!(message.contains(word), "{word:?} is not in {message:?}");
         }
         self

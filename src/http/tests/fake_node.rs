@@ -6,56 +6,56 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::ring::{Member, Parameters, Roster};
+use quorate_protocol::ring::{Member, RingParameters, Roster};
 use quorate_protocol::types::{ActorId, Address, BootGeneration, ClusterId, Hlc, NodeId, Quorum, Strictness, WallTime};
-use quorate_protocol::version::{ConflictPolicy, Context, Dot, Siblings, Version, checksum};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    Body, Creation, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind, NodeStatus, PeerStatus, PutReply,
-    PutRequest, Stored, StoredCopy, Want, encode_control,
+    Body, ClusterSpec, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind, NodeStatus, PeerStatus,
+    PutReply, PutRequest, StoredCopies, StoredCopy, WriteMode, encode_control,
 };
 
-use crate::system::wall;
-use crate::{Door, HttpTally, Visitor};
+use crate::system::wall_clock;
+use crate::{Backend, ClientIdentity, HttpCounters};
 
 /// What the node says next, instead of what it would.
 #[derive(Debug, Clone)]
-pub(super) enum Script {
+pub(super) enum ScriptedReply {
     /// This answer.
-    Say(Result<Frame, Failure>),
+    Reply(Result<Frame, Failure>),
     /// It never answers.
-    Silence,
+    Hang,
     /// What it would, after this long.
-    Later(Duration),
+    Delay(Duration),
     /// What it would, with a bit of the first value flipped.
-    Damage,
+    Corrupt,
 }
 
 /// What the node was asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Asked {
+pub(super) struct RecordedRequest {
     pub(super) quorum: u8,
     pub(super) strictness: Strictness,
-    pub(super) want: Option<Want>,
-    pub(super) budget: Duration,
+    pub(super) want: Option<WriteMode>,
+    pub(super) timeout: Duration,
 }
 
 #[derive(Debug, Default)]
 struct State {
     items: BTreeMap<Address, Siblings>,
-    script: Option<Script>,
-    asked: Vec<Asked>,
-    visitors: Vec<Visitor>,
+    script: Option<ScriptedReply>,
+    requests: Vec<RecordedRequest>,
+    clients: Vec<ClientIdentity>,
     minted: u64,
     not_ready: Option<String>,
 }
 
 /// The node. Clones are the same node.
 #[derive(Debug, Clone)]
-pub(super) struct FakeDoor {
+pub(super) struct FakeBackend {
     view: Option<Arc<View>>,
     state: Arc<Mutex<State>>,
-    tally: Arc<HttpTally>,
+    counters: Arc<HttpCounters>,
 }
 
 pub(super) const VALUE_BYTES_MAX: usize = 64 * 1024;
@@ -76,28 +76,28 @@ fn view() -> View {
         address: SocketAddr::from(([127, 0, 0, 1], 7400 + number)),
     };
     let roster = Roster::new((1..=3).map(member).collect()).unwrap();
-    let parameters = Parameters { partitions: 8, replicas: 3, hash_seed: 7 };
-    let creation = Creation::first(ClusterId::new(9), roster, parameters, [5; 16]).unwrap();
-    View::of(node(1), &creation, 2, 2).unwrap()
+    let parameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 7 };
+    let creation = ClusterSpec::initial(ClusterId::new(9), roster, parameters, [5; 16]).unwrap();
+    View::from_spec(node(1), &creation, 2, 2).unwrap()
 }
 
-impl FakeDoor {
+impl FakeBackend {
     pub(super) fn new() -> Self {
-        Self { view: Some(Arc::new(view())), state: Arc::default(), tally: Arc::default() }
+        Self { view: Some(Arc::new(view())), state: Arc::default(), counters: Arc::default() }
     }
 
-    pub(super) fn uninitialised() -> Self {
-        Self { view: None, state: Arc::default(), tally: Arc::default() }
+    pub(super) fn uninitialized() -> Self {
+        Self { view: None, state: Arc::default(), counters: Arc::default() }
     }
 
-    pub(super) fn script(&self, script: Script) {
+    pub(super) fn script(&self, script: ScriptedReply) {
         self.state.lock().unwrap().script = Some(script);
     }
 
     pub(super) fn fail(&self, code: FailureCode, text: &str, stored: Vec<StoredCopy>) {
         let failure = Failure { stored, ..Failure::new(code, text) };
         let header = Header::new(Kind::Error, 0, 0, self.view.as_ref().unwrap().layout.id());
-        self.script(Script::Say(Ok(Frame::new(header, encode_control(&failure)))));
+        self.script(ScriptedReply::Reply(Ok(Frame::new(header, encode_control(&failure)))));
     }
 
     /// Whether the script is still to come.
@@ -105,52 +105,56 @@ impl FakeDoor {
         self.state.lock().unwrap().script.is_some()
     }
 
-    pub(super) fn asked(&self) -> Asked {
-        self.state.lock().unwrap().asked.last().expect("nothing was asked").clone()
+    pub(super) fn last_request(&self) -> RecordedRequest {
+        self.state.lock().unwrap().requests.last().expect("nothing was asked").clone()
     }
 
     /// Who asked last.
-    pub(super) fn visitor(&self) -> Visitor {
-        self.state.lock().unwrap().visitors.last().expect("nothing was asked").clone()
+    pub(super) fn last_client(&self) -> ClientIdentity {
+        self.state.lock().unwrap().clients.last().expect("nothing was asked").clone()
     }
 
-    pub(super) fn asked_count(&self) -> usize {
-        self.state.lock().unwrap().asked.len()
+    pub(super) fn request_count(&self) -> usize {
+        self.state.lock().unwrap().requests.len()
     }
 
-    pub(super) fn be_unready(&self, why: &str) {
-        self.state.lock().unwrap().not_ready = Some(why.to_owned());
+    pub(super) fn set_not_ready(&self, reason: &str) {
+        self.state.lock().unwrap().not_ready = Some(reason.to_owned());
     }
 
     /// The value of the one version at an address.
     pub(super) fn value(&self, address: &Address) -> Option<Bytes> {
         let state = self.state.lock().unwrap();
-        state.items.get(address).and_then(|item| item.show(wall()).live.first().map(|version| version.value.clone()))
+        state
+            .items
+            .get(address)
+            .and_then(|item| item.visible(wall_clock()).live.first().map(|version| version.value.clone()))
     }
 
-    fn carry_out(&self, kind: Kind, body: Bytes, budget: Duration) -> Result<Frame, Failure> {
+    fn execute(&self, kind: Kind, body: Bytes, timeout: Duration) -> Result<Frame, Failure> {
         let Some(view) = &self.view else {
             return Err(Failure::new(FailureCode::Uninitialised, "this node waits for `quorate cluster create`"));
         };
         let mut state = self.state.lock().unwrap();
         let bad = |text: String| Failure::new(FailureCode::BadInput, text);
-        let or = |asked: u8| if asked == 0 { 2 } else { asked };
+        let or = |recorded: u8| if recorded == 0 { 2 } else { recorded };
         let mut out = Vec::new();
         let reply = match kind {
             Kind::Get => {
                 let request = GetRequest::decode(body).map_err(|error| bad(error.to_string()))?;
-                let asked = Asked { quorum: request.r, strictness: request.strictness, want: None, budget };
-                state.asked.push(asked);
+                let recorded =
+                    RecordedRequest { quorum: request.r, strictness: request.strictness, want: None, timeout };
+                state.requests.push(recorded);
                 Quorum::new(3, or(request.r), 2).map_err(|error| bad(error.to_string()))?;
                 let item = state.items.get(&request.address).cloned().unwrap_or_default();
-                let shown = item.show(wall());
-                let token = shown.context.to_token(&request.address, &view.token_keys);
-                GetReply { token, versions: shown.live }.encode(&mut out);
+                let visible = item.visible(wall_clock());
+                let token = visible.context.to_token(&request.address, &view.token_keys);
+                GetReply { token, versions: visible.live }.encode(&mut out);
                 Kind::GetReply
             }
             Kind::Put => {
                 let request = PutRequest::decode(body).map_err(|error| bad(error.to_string()))?;
-                put(&mut state, view, &request, budget)?.encode(&mut out);
+                put(&mut state, view, &request, timeout)?.encode(&mut out);
                 Kind::PutReply
             }
             other => return Err(Failure::new(FailureCode::Unsupported, format!("{other:?}"))),
@@ -159,21 +163,21 @@ impl FakeDoor {
     }
 }
 
-fn put(state: &mut State, view: &View, request: &PutRequest, budget: Duration) -> Result<PutReply, Failure> {
+fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) -> Result<PutReply, Failure> {
     let bad = |text: String| Failure::new(FailureCode::BadInput, text);
-    let (quorum, strictness, want) = (request.w, request.strictness, Some(request.want));
-    state.asked.push(Asked { quorum, strictness, want, budget });
+    let (quorum, strictness, want) = (request.w, request.strictness, Some(request.mode));
+    state.requests.push(RecordedRequest { quorum, strictness, want, timeout });
     let w = if request.w == 0 { 2 } else { request.w };
     Quorum::new(3, 2, w).map_err(|error| bad(error.to_string()))?;
-    let tombstone = request.want.is_delete();
+    let tombstone = request.mode.is_delete();
     assert_eq!(request.checksum, checksum(&request.address, request.write_id, tombstone, &request.value));
     state.minted += 1;
     let dot = Dot::new(ACTOR, state.minted);
     let item = state.items.entry(request.address.clone()).or_default();
-    let seen = match (request.want, request.token.is_empty()) {
-        (Want::DeleteSeen | Want::Replace, _) => Context::of(item),
-        (_, true) => Context::default(),
-        (_, false) => Context::from_token(&request.token, &request.address, &view.token_keys)
+    let seen = match (request.mode, request.token.is_empty()) {
+        (WriteMode::DeleteCurrent | WriteMode::Replace, _) => CausalContext::of(item),
+        (_, true) => CausalContext::default(),
+        (_, false) => CausalContext::from_token(&request.token, &request.address, &view.token_keys)
             .map_err(|error| bad(error.to_string()))?,
     };
     let version = Version {
@@ -182,8 +186,8 @@ fn put(state: &mut State, view: &View, request: &PutRequest, budget: Duration) -
         write_id: request.write_id,
         tombstone,
         expires_at: request.expires_at,
-        seen: 0,
-        turned: false,
+        context_hash: 0,
+        policy_flipped: false,
         checksum: request.checksum,
         value: request.value.clone(),
     };
@@ -192,26 +196,31 @@ fn put(state: &mut State, view: &View, request: &PutRequest, budget: Duration) -
     Ok(PutReply {
         dot,
         write_id: request.write_id,
-        versions: u16::try_from(item.show(wall()).live.len()).unwrap(),
+        versions: u16::try_from(item.visible(wall_clock()).live.len()).unwrap(),
         token: seen.after_write(dot, item).to_token(&request.address, &view.token_keys),
-        stored: Stored { copies: (1..=w).map(copy).collect() },
+        stored: StoredCopies { copies: (1..=w).map(copy).collect() },
     })
 }
 
-impl Door for FakeDoor {
-    async fn ask(&self, who: &Visitor, (kind, body): (Kind, Bytes), budget: Duration) -> Result<Frame, Failure> {
-        self.state.lock().unwrap().visitors.push(who.clone());
+impl Backend for FakeBackend {
+    async fn request(
+        &self,
+        client: &ClientIdentity,
+        (kind, body): (Kind, Bytes),
+        timeout: Duration,
+    ) -> Result<Frame, Failure> {
+        self.state.lock().unwrap().clients.push(client.clone());
         let script = self.state.lock().unwrap().script.take();
         match script {
-            None => self.carry_out(kind, body, budget),
-            Some(Script::Say(said)) => said,
-            Some(Script::Silence) => std::future::pending().await,
-            Some(Script::Later(delay)) => {
+            None => self.execute(kind, body, timeout),
+            Some(ScriptedReply::Reply(result)) => result,
+            Some(ScriptedReply::Hang) => std::future::pending().await,
+            Some(ScriptedReply::Delay(delay)) => {
                 tokio::time::sleep(delay).await;
-                self.carry_out(kind, body, budget)
+                self.execute(kind, body, timeout)
             }
-            Some(Script::Damage) => {
-                let frame = self.carry_out(kind, body, budget)?;
+            Some(ScriptedReply::Corrupt) => {
+                let frame = self.execute(kind, body, timeout)?;
                 let mut body = frame.body.to_vec();
                 *body.last_mut().unwrap() ^= 1;
                 Ok(Frame::new(frame.header, body.into()))
@@ -221,7 +230,7 @@ impl Door for FakeDoor {
 
     fn status(&self) -> NodeStatus {
         let peer = |number: u16, error: Option<&str>| PeerStatus {
-            standing: "alive".to_owned(),
+            liveness: "alive".to_owned(),
             node: node(u128::from(number)),
             name: format!("n{number}"),
             address: SocketAddr::from(([127, 0, 0, 1], 7400 + number)),
@@ -240,7 +249,7 @@ impl Door for FakeDoor {
             shards: 1,
             durability: "sync".to_owned(),
             unverified: false,
-            room: "plenty".to_owned(),
+            disk_level: "plenty".to_owned(),
             disk_free: 1 << 40,
             disk_reserve: 1 << 30,
             stored_bytes: 3 << 20,
@@ -267,8 +276,8 @@ impl Door for FakeDoor {
         Bytes::from_static(b"# TYPE quorate_puts_total counter\nquorate_puts_total 1\n")
     }
 
-    fn tally(&self) -> &HttpTally {
-        &self.tally
+    fn counters(&self) -> &HttpCounters {
+        &self.counters
     }
 
     fn value_bytes_max(&self) -> usize {

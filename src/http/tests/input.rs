@@ -2,12 +2,12 @@
 
 use quorate_protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
 
-use super::Served;
+use super::TestServer;
 use super::client::{call, delete, get, put};
 
 #[test]
 fn path_that_is_no_address_is_refused() {
-    let served = Served::open();
+    let server = TestServer::open();
     let long = |bytes: usize| "k".repeat(bytes);
     let cases = [
         ("/v1/kv".to_owned(), 400, "bad_input", "no key"),
@@ -28,21 +28,21 @@ fn path_that_is_no_address_is_refused() {
         (format!("/v1/kv/t/{}", long(KEY_BYTES_MAX + 1)), 413, "too_large", "1025 bytes; the limit is 1024"),
         (format!("/v1/kv/t/k/{}", long(SORT_KEY_BYTES_MAX + 1)), 413, "too_large", "1025 bytes; the limit is 1024"),
     ];
-    for (target, status, code, words) in cases {
+    for (target, status, code, expected) in cases {
         for call in [get(&target), put(&target, "x"), delete(&target)] {
-            served.ask(&call).refuses(status, code, &[words]);
+            server.send(&call).assert_error(status, code, &[expected]);
         }
     }
-    assert_eq!(served.door.asked_count(), 0);
+    assert_eq!(server.backend.request_count(), 0);
     let longest =
         format!("/v1/kv/{}/{}/{}", long(TABLE_BYTES_MAX), "%00".repeat(KEY_BYTES_MAX), long(SORT_KEY_BYTES_MAX));
-    served.ask(&put(longest, "x")).is(200);
+    server.send(&put(longest, "x")).assert_status(200);
 }
 
 #[test]
 fn query_that_is_not_understood_is_refused() {
-    let served = Served::open();
-    for (query, words) in [
+    let server = TestServer::open();
+    for (query, expected) in [
         ("x=1", &["unknown name \"x\"", "knows r, quorum and timeout_ms"][..]),
         ("w=1", &["unknown name \"w\"", "a read knows r"]),
         ("timeout=1", &["timeout_ms"]),
@@ -61,40 +61,40 @@ fn query_that_is_not_understood_is_refused() {
         ("r=%3", &["invalid percent-encoding"]),
         ("r=%ff", &["not UTF-8"]),
     ] {
-        served.ask(&get(format!("/v1/kv/t/k?{query}"))).refuses(400, "bad_input", words);
+        server.send(&get(format!("/v1/kv/t/k?{query}"))).assert_error(400, "bad_input", expected);
     }
     for query in ["r=1", "w=0", "w=8", "w=2&w=2"] {
         for call in [put(format!("/v1/kv/t/k?{query}"), "x"), delete(format!("/v1/kv/t/k?{query}"))] {
-            served.ask(&call).refuses(400, "bad_input", &["w"]);
+            server.send(&call).assert_error(400, "bad_input", &["w"]);
         }
     }
-    assert_eq!(served.door.asked_count(), 0);
+    assert_eq!(server.backend.request_count(), 0);
 }
 
 #[test]
 fn write_id_that_is_none_is_refused() {
-    let served = Served::open();
+    let server = TestServer::open();
     for id in ["", "12", "000102030405060708090a0b0c0d0e0g", "000102030405060708090a0b0c0d0e0f0"] {
-        let reply = served.ask(&put("/v1/kv/t/k", "x").header("Quorate-Write-Id", id));
-        reply.refuses(400, "bad_input", &["Quorate-Write-Id", "32 hexadecimal digits"]);
+        let reply = server.send(&put("/v1/kv/t/k", "x").header("Quorate-Write-Id", id));
+        reply.assert_error(400, "bad_input", &["Quorate-Write-Id", "32 hexadecimal digits"]);
     }
     let twice = put("/v1/kv/t/k", "x").header("Quorate-Write-Id", "0").header("Quorate-Write-Id", "0");
-    served.ask(&twice).refuses(400, "bad_input", &["more than once"]);
-    assert_eq!(served.door.asked_count(), 0);
+    server.send(&twice).assert_error(400, "bad_input", &["more than once"]);
+    assert_eq!(server.backend.request_count(), 0);
 }
 
 #[test]
 fn context_that_is_garbage_truncated_forged_foreign_or_old_is_refused() {
-    let served = Served::open();
-    let context = served.ask(&put("/v1/kv/t/k", "x")).context();
-    let other = served.ask(&put("/v1/kv/t/other", "x")).context();
+    let server = TestServer::open();
+    let context = server.send(&put("/v1/kv/t/k", "x")).context();
+    let other = server.send(&put("/v1/kv/t/other", "x")).context();
     let changed = |at: usize, character: &str| {
         let mut text = context.clone();
         text.replace_range(at..=at, if &text[at..=at] == character { "B" } else { character });
         text
     };
     let cut = &context[..context.len() - 4];
-    for (text, words) in [
+    for (text, expected) in [
         ("", "empty"),
         ("!!!", "not base64url"),
         ("a b", "not base64url"),
@@ -106,27 +106,27 @@ fn context_that_is_garbage_truncated_forged_foreign_or_old_is_refused() {
         (&"A".repeat(90_000), "cut short or padded"),
     ] {
         for call in [put("/v1/kv/t/k", "y"), delete("/v1/kv/t/k")] {
-            let reply = served.ask(&call.header("Quorate-Context", text));
-            reply.refuses(400, "bad_input", &[words]);
+            let reply = server.send(&call.header("Quorate-Context", text));
+            reply.assert_error(400, "bad_input", &[expected]);
         }
     }
     let twice = put("/v1/kv/t/k", "y").header("Quorate-Context", &context).header("Quorate-Context", &context);
-    served.ask(&twice).refuses(400, "bad_input", &["more than once"]);
-    assert_eq!(served.ask(&get("/v1/kv/t/k")).text(), "x", "nothing changed");
+    server.send(&twice).assert_error(400, "bad_input", &["more than once"]);
+    assert_eq!(server.send(&get("/v1/kv/t/k")).text(), "x", "nothing changed");
 }
 
 #[test]
 fn value_over_the_limit_is_refused_announced_or_not() {
-    let served = Served::open();
+    let server = TestServer::open();
     let limit = super::fake_node::VALUE_BYTES_MAX;
-    let words: &[&str] = &["the limit here is 65536", "value_bytes_max"];
-    served.ask(&put("/v1/kv/t/k", vec![7; limit])).is(200);
-    served.ask(&put("/v1/kv/t/k", vec![7; limit + 1])).refuses(413, "too_large", words);
-    served.ask(&put("/v1/kv/t/k", vec![7; 4 << 20])).refuses(413, "too_large", words);
+    let expected: &[&str] = &["the limit here is 65536", "value_bytes_max"];
+    server.send(&put("/v1/kv/t/k", vec![7; limit])).assert_status(200);
+    server.send(&put("/v1/kv/t/k", vec![7; limit + 1])).assert_error(413, "too_large", expected);
+    server.send(&put("/v1/kv/t/k", vec![7; 4 << 20])).assert_error(413, "too_large", expected);
     let announced = call("PUT", "/v1/kv/t/k").header("Content-Length", "18446744073709551000");
-    served.ask(&announced).refuses(413, "too_large", words);
+    server.send(&announced).assert_error(413, "too_large", expected);
     let expecting = call("PUT", "/v1/kv/t/k").header("Content-Length", "99999999").header("Expect", "100-continue");
-    served.ask(&expecting).refuses(413, "too_large", words);
+    server.send(&expecting).assert_error(413, "too_large", expected);
     let mut chunks = Vec::new();
     for _ in 0..40 {
         chunks.extend_from_slice(b"10000\r\n");
@@ -134,34 +134,34 @@ fn value_over_the_limit_is_refused_announced_or_not() {
         chunks.extend_from_slice(b"\r\n");
     }
     let chunked = call("PUT", "/v1/kv/t/k").header("Transfer-Encoding", "chunked");
-    served.ask(&chunked.body(chunks)).refuses(413, "too_large", words);
-    assert_eq!(served.door.asked_count(), 1);
+    server.send(&chunked.body(chunks)).assert_error(413, "too_large", expected);
+    assert_eq!(server.backend.request_count(), 1);
 }
 
 #[test]
 fn body_that_ends_early_or_belongs_to_nothing_is_refused() {
-    let served = Served::open();
+    let server = TestServer::open();
     let chunked = call("PUT", "/v1/kv/t/k").header("Transfer-Encoding", "chunked");
-    served.ask(&chunked.body("zz\r\n")).refuses(400, "bad_input", &["malformed", "nothing was written"]);
-    served.ask(&delete("/v1/kv/t/k").body("x")).refuses(400, "bad_input", &["a delete has no body"]);
+    server.send(&chunked.body("zz\r\n")).assert_error(400, "bad_input", &["malformed", "nothing was written"]);
+    server.send(&delete("/v1/kv/t/k").body("x")).assert_error(400, "bad_input", &["a delete has no body"]);
     let part = put("/v1/kv/t/k", "x").header("Content-Range", "bytes 0-0/2");
-    served.ask(&part).refuses(400, "bad_input", &["written whole"]);
-    assert_eq!(served.door.asked_count(), 0);
+    server.send(&part).assert_error(400, "bad_input", &["written whole"]);
+    assert_eq!(server.backend.request_count(), 0);
 }
 
 #[test]
 fn method_that_a_place_does_not_have_is_refused() {
-    let served = Served::open();
+    let server = TestServer::open();
     for method in ["POST", "PATCH", "OPTIONS", "BREW"] {
-        let reply = served.ask(&call(method, "/v1/kv/t/k"));
-        reply.refuses(405, "no_such_method", &["PUT"]);
+        let reply = server.send(&call(method, "/v1/kv/t/k"));
+        reply.assert_error(405, "no_such_method", &["PUT"]);
         assert_eq!(reply.header("allow"), Some("GET, HEAD, PUT, DELETE"));
         assert_eq!(reply.header("access-control-allow-origin"), None);
     }
-    for place in ["/healthz", "/readyz", "/metrics", "/v1/cluster/status"] {
+    for location in ["/healthz", "/readyz", "/metrics", "/v1/cluster/status"] {
         for method in ["PUT", "POST", "DELETE", "OPTIONS"] {
-            let reply = served.ask(&call(method, place));
-            reply.refuses(405, "no_such_method", &["GET"]);
+            let reply = server.send(&call(method, location));
+            reply.assert_error(405, "no_such_method", &["GET"]);
             assert_eq!(reply.header("allow"), Some("GET, HEAD"));
         }
     }
@@ -169,15 +169,19 @@ fn method_that_a_place_does_not_have_is_refused() {
 
 #[test]
 fn bytes_that_are_no_http_do_not_hurt() {
-    let served = Served::open();
+    let server = TestServer::open();
     for rubbish in [&b"\x16\x03\x01\x02\x00\x01\x00"[..], b"GET\r\n\r\n", b"\r\n\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n"] {
         use std::io::{Read, Write};
-        let mut stream = super::client::connect(served.address);
+        let mut stream = super::client::connect(server.address);
         stream.write_all(rubbish).unwrap();
         stream.shutdown(std::net::Shutdown::Write).unwrap();
-        let mut answer = Vec::new();
-        drop(stream.read_to_end(&mut answer));
-        assert!(answer.is_empty() || answer.starts_with(b"HTTP/1.1 400"), "{:?}", String::from_utf8_lossy(&answer));
+        let mut response = Vec::new();
+        drop(stream.read_to_end(&mut response));
+        assert!(
+            response.is_empty() || response.starts_with(b"HTTP/1.1 400"),
+            "{:?}",
+            String::from_utf8_lossy(&response)
+        );
     }
-    served.ask(&get("/healthz")).is(200);
+    server.send(&get("/healthz")).assert_status(200);
 }

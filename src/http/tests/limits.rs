@@ -4,54 +4,55 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use super::client::{DEADLINE, Reply, call, connect, exchange, get, put, read_reply};
-use super::fake_node::Script;
-use super::{Served, open, wait_for};
-use crate::{Deadlines, DoorConfig, HEADER_BYTES_MAX};
+use super::client::{DEADLINE, TestResponse, call, connect, exchange, get, put, read_reply};
+use super::fake_node::ScriptedReply;
+use super::{TestServer, open_config, wait_for};
+use crate::{HEADER_BYTES_MAX, HttpTimeouts, ListenerConfig};
 
 const SHORT: Duration = Duration::from_millis(200);
 const LONG: Duration = Duration::from_secs(60);
 
-fn with_deadlines(change: impl FnOnce(&mut Deadlines)) -> DoorConfig {
-    let mut deadlines = Deadlines { opening: LONG, header: LONG, body: LONG, stall: LONG, stop: LONG };
-    change(&mut deadlines);
-    DoorConfig { deadlines, ..open() }
+fn with_timeouts(change: impl FnOnce(&mut HttpTimeouts)) -> ListenerConfig {
+    let mut timeouts =
+        HttpTimeouts { first_request: LONG, header: LONG, body: LONG, write_stall: LONG, shutdown: LONG };
+    change(&mut timeouts);
+    ListenerConfig { timeouts, ..open_config() }
 }
 
 /// Reads until the peer closes; what was read, and how long that took.
-fn until_closed(mut stream: TcpStream) -> (Vec<u8>, Duration) {
-    let (mut bytes, began) = (Vec::new(), Instant::now());
+fn read_until_closed(mut stream: TcpStream) -> (Vec<u8>, Duration) {
+    let (mut bytes, started) = (Vec::new(), Instant::now());
     drop(stream.read_to_end(&mut bytes));
-    let took = began.elapsed();
+    let took = started.elapsed();
     assert!(took < DEADLINE, "the connection was not closed");
     (bytes, took)
 }
 
 #[test]
 fn headers_have_a_bound_that_every_context_fits() {
-    let served = Served::open();
+    let server = TestServer::open();
     // The longest context that there can be: it is judged by the node, not by its length.
     let token = "A".repeat(87_460);
     let longest = put("/v1/kv/t/k", "x").header("Quorate-Context", &token);
-    served.ask(&longest).refuses(400, "bad_input", &["format 0"]);
+    server.send(&longest).assert_error(400, "bad_input", &["format 0"]);
     let over = get("/healthz").header("X-Filler", "x".repeat(HEADER_BYTES_MAX));
-    served.ask(&over).refuses(431, "headers_too_large", &["the limit is 114688"]);
+    server.send(&over).assert_error(431, "headers_too_large", &["the limit is 114688"]);
     let target = get(format!("/healthz?{}", "x".repeat(60_000))).header("X-Filler", "x".repeat(60_000));
-    served.ask(&target).refuses(431, "headers_too_large", &[]);
+    server.send(&target).assert_error(431, "headers_too_large", &[]);
     // Past what is parsed at all, the answer is the same for all.
-    let huge = served.ask(&get("/healthz").header("X-Filler", "x".repeat(1 << 20)));
-    huge.refuses(431, "headers_too_large", &["114688 bytes", "100 headers"]);
+    let huge = server.send(&get("/healthz").header("X-Filler", "x".repeat(1 << 20)));
+    huge.assert_error(431, "headers_too_large", &["114688 bytes", "100 headers"]);
     let many = (0..200).fold(get("/healthz"), |call, at| call.header(&format!("X-{at}"), "x"));
-    served.ask(&many).refuses(431, "headers_too_large", &["100 headers"]);
-    assert_eq!(served.ask(&get("/healthz")).status, 200);
+    server.send(&many).assert_error(431, "headers_too_large", &["100 headers"]);
+    assert_eq!(server.send(&get("/healthz")).status, 200);
 }
 
 #[test]
 fn request_that_cannot_be_parsed_is_answered_with_a_reason() {
-    let served = Served::open();
+    let server = TestServer::open();
     for malformed in ["GET /healthz HTTP/1.1\r\nHost localhost\r\n\r\n", "GET\r\n\r\n", "\0\r\n\r\n"] {
-        let reply = exchange(connect(served.address), malformed.as_bytes());
-        reply.refuses(400, "bad_input", &["no HTTP/1.1 request", "nothing was done"]);
+        let reply = exchange(connect(server.address), malformed.as_bytes());
+        reply.assert_error(400, "bad_input", &["no HTTP/1.1 request", "nothing was done"]);
         assert_eq!(reply.header("content-type"), Some("application/json"), "{reply:?}");
     }
 }
@@ -59,87 +60,87 @@ fn request_that_cannot_be_parsed_is_answered_with_a_reason() {
 /// The bytes that are exchanged for words may just as well be somebody's value.
 #[test]
 fn value_that_looks_like_a_bare_answer_is_not_changed() {
-    let served = Served::open();
+    let server = TestServer::open();
     let value = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
-    served.ask(&put("/v1/kv/t/k", value)).is(200);
-    assert_eq!(served.ask(&get("/v1/kv/t/k")).is(200).text(), value);
+    server.send(&put("/v1/kv/t/k", value)).assert_status(200);
+    assert_eq!(server.send(&get("/v1/kv/t/k")).assert_status(200).text(), value);
     // Also where it leaves together with such an answer.
-    let mut stream = connect(served.address);
+    let mut stream = connect(server.address);
     let read = get("/v1/kv/t/k").header("Connection", "keep-alive").to_bytes();
     stream.write_all(&[&read[..], &read, b"no request\r\n\r\n"].concat()).unwrap();
-    let mut answers = Vec::new();
-    stream.read_to_end(&mut answers).unwrap();
-    let text = String::from_utf8(answers).unwrap();
+    let mut responses = Vec::new();
+    stream.read_to_end(&mut responses).unwrap();
+    let text = String::from_utf8(responses).unwrap();
     assert_eq!(text.matches(value).count(), 2, "{text}");
 }
 
 #[test]
 fn connection_that_asks_nothing_is_dropped_before_one_that_waits_between_two_requests() {
-    let served = Served::with(&with_deadlines(|deadlines| deadlines.opening = SHORT));
-    let mut kept = connect(served.address);
+    let server = TestServer::with(&with_timeouts(|timeouts| timeouts.first_request = SHORT));
+    let mut kept = connect(server.address);
     let request = get("/healthz").header("Connection", "keep-alive").to_bytes();
     kept.write_all(&request).unwrap();
-    let mut beginning = [0; 12];
-    kept.read_exact(&mut beginning).unwrap();
-    let silent = connect(served.address);
-    let mut slow = connect(served.address);
+    let mut status_line = [0; 12];
+    kept.read_exact(&mut status_line).unwrap();
+    let silent = connect(server.address);
+    let mut slow = connect(server.address);
     slow.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-").unwrap();
-    assert!(until_closed(silent).0.is_empty() && until_closed(slow).0.is_empty());
+    assert!(read_until_closed(silent).0.is_empty() && read_until_closed(slow).0.is_empty());
     let last = get("/healthz").to_bytes();
     kept.write_all(&last).unwrap();
-    let (answers, _) = until_closed(kept);
-    assert_eq!(String::from_utf8(answers).unwrap().matches("HTTP/1.1 200").count(), 1);
+    let (responses, _) = read_until_closed(kept);
+    assert_eq!(String::from_utf8(responses).unwrap().matches("HTTP/1.1 200").count(), 1);
 }
 
 #[test]
 fn client_that_sends_headers_slowly_is_dropped() {
-    let served = Served::with(&with_deadlines(|deadlines| deadlines.header = SHORT));
-    let mut silent = connect(served.address);
-    let mut slow = connect(served.address);
+    let server = TestServer::with(&with_timeouts(|timeouts| timeouts.header = SHORT));
+    let mut silent = connect(server.address);
+    let mut slow = connect(server.address);
     slow.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-").unwrap();
     let trickle = slow.try_clone().unwrap();
-    let began = Instant::now();
+    let started = Instant::now();
     std::thread::spawn(move || {
         let mut trickle = trickle;
-        while began.elapsed() < DEADLINE && trickle.write_all(b"x").is_ok() {
+        while started.elapsed() < DEADLINE && trickle.write_all(b"x").is_ok() {
             std::thread::sleep(Duration::from_millis(20));
         }
     });
-    assert!(until_closed(slow).0.is_empty());
+    assert!(read_until_closed(slow).0.is_empty());
     silent.set_read_timeout(Some(DEADLINE)).unwrap();
     assert_eq!(silent.read(&mut [0; 8]).unwrap(), 0);
-    served.ask(&get("/healthz")).is(200);
+    server.send(&get("/healthz")).assert_status(200);
 }
 
 #[test]
 fn body_that_does_not_arrive_is_given_up() {
-    let served = Served::with(&with_deadlines(|deadlines| deadlines.body = SHORT));
-    let stream = connect(served.address);
+    let server = TestServer::with(&with_timeouts(|timeouts| timeouts.body = SHORT));
+    let stream = connect(server.address);
     let request = call("PUT", "/v1/kv/t/k").header("Content-Length", "10").body("half").to_bytes();
     let reply = exchange(stream, &request);
-    reply.refuses(408, "body_timed_out", &["200ms"]);
+    reply.assert_error(408, "body_timed_out", &["200ms"]);
     assert!(reply.json()["error"]["write_id"].is_string());
-    assert_eq!(served.door.asked_count(), 0);
+    assert_eq!(server.backend.request_count(), 0);
 }
 
 /// Without the linger the client would be reset while it still sends, and would never see why.
 #[test]
 fn refusal_reaches_a_client_that_sends_everything_first() {
-    let served = Served::open();
-    let mut stream = connect(served.address);
+    let server = TestServer::open();
+    let mut stream = connect(server.address);
     stream.write_all(&put("/v1/kv/t/k", vec![7; 16 << 20]).to_bytes()).unwrap();
-    read_reply(&mut stream).refuses(413, "too_large", &["16777216 bytes"]);
+    read_reply(&mut stream).assert_error(413, "too_large", &["16777216 bytes"]);
 }
 
 #[test]
 fn reader_that_stops_reading_is_dropped() {
-    let served = Served::with(&with_deadlines(|deadlines| deadlines.stall = SHORT));
+    let server = TestServer::with(&with_timeouts(|timeouts| timeouts.write_stall = SHORT));
     let value = vec![7; super::fake_node::VALUE_BYTES_MAX];
     for _ in 0..64 {
-        served.ask(&put("/v1/kv/t/k?beside=true", &value)).is(200);
+        server.send(&put("/v1/kv/t/k?beside=true", &value)).assert_status(200);
     }
     // More than the socket's buffers hold: 64 versions of 64 KiB, in base64, four times over.
-    let mut stream = connect(served.address);
+    let mut stream = connect(server.address);
     for _ in 0..4 {
         stream.write_all(&get("/v1/kv/t/k").header("Connection", "keep-alive").to_bytes()).unwrap();
     }
@@ -147,72 +148,72 @@ fn reader_that_stops_reading_is_dropped() {
     stream.peek(&mut [0]).unwrap();
     // Not reading is what is tested: the pause must be longer than the patience, however slow the machine is.
     std::thread::sleep(SHORT * 4);
-    let answered = until_closed(stream).0.len();
-    assert!(answered < 4 * 64 * value.len(), "{answered} bytes came all the same");
-    served.ask(&get("/healthz")).is(200);
+    let received = read_until_closed(stream).0.len();
+    assert!(received < 4 * 64 * value.len(), "{received} bytes came all the same");
+    server.send(&get("/healthz")).assert_status(200);
 }
 
 #[test]
 fn idle_connections_close_at_once_when_the_door_does() {
-    let served = Served::open();
-    let mut idle = connect(served.address);
+    let server = TestServer::open();
+    let mut idle = connect(server.address);
     idle.write_all(&get("/healthz").header("Connection", "keep-alive").to_bytes()).unwrap();
     let mut head = [0; 12];
     idle.read_exact(&mut head).unwrap();
     assert_eq!(&head, b"HTTP/1.1 200");
-    let address = served.address;
-    let (cut_off, took) = served.stop();
+    let address = server.address;
+    let (cut_off, took) = server.stop();
     assert_eq!(cut_off, 0);
     assert!(took < Duration::from_secs(5), "{took:?}");
-    assert!(until_closed(idle).0.ends_with(b"ok\n"));
+    assert!(read_until_closed(idle).0.ends_with(b"ok\n"));
     assert!(TcpStream::connect(address).is_err(), "nothing listens any more");
 }
 
 #[test]
 fn request_under_way_is_finished_when_the_door_closes() {
-    let served = Served::open();
-    served.door.script(Script::Later(Duration::from_millis(500)));
-    let mut stream = connect(served.address);
+    let server = TestServer::open();
+    server.backend.script(ScriptedReply::Delay(Duration::from_millis(500)));
+    let mut stream = connect(server.address);
     let request = put("/v1/kv/t/k", "x").header("Connection", "keep-alive").to_bytes();
     stream.write_all(&request).unwrap();
-    let door = served.door.clone();
+    let backend = server.backend.clone();
     // The script is taken when the node is asked.
-    wait_for("the request", || !door.is_scripted());
-    assert_eq!(served.stop().0, 0);
-    read_reply(&mut stream).is(200);
+    wait_for("the request", || !backend.is_scripted());
+    assert_eq!(server.stop().0, 0);
+    read_reply(&mut stream).assert_status(200);
 }
 
 #[test]
 fn request_that_takes_too_long_is_cut_off_when_the_door_closes() {
-    let served = Served::with(&with_deadlines(|deadlines| deadlines.stop = SHORT));
-    served.door.script(Script::Silence);
-    let mut stream = connect(served.address);
+    let server = TestServer::with(&with_timeouts(|timeouts| timeouts.shutdown = SHORT));
+    server.backend.script(ScriptedReply::Hang);
+    let mut stream = connect(server.address);
     stream.write_all(&get("/v1/kv/t/k?timeout_ms=60000").to_bytes()).unwrap();
-    let door = served.door.clone();
-    wait_for("the request", || !door.is_scripted());
-    assert_eq!(served.stop().0, 1);
-    assert!(until_closed(stream).0.is_empty());
+    let backend = server.backend.clone();
+    wait_for("the request", || !backend.is_scripted());
+    assert_eq!(server.stop().0, 1);
+    assert!(read_until_closed(stream).0.is_empty());
 }
 
 #[test]
 fn door_closes_when_nobody_can_tell_it_to() {
-    let Served { runtime, serving, stop, .. } = Served::open();
+    let TestServer { runtime, task, stop, .. } = TestServer::open();
     drop(stop);
-    let ended = runtime.block_on(async { tokio::time::timeout(DEADLINE, serving).await });
+    let ended = runtime.block_on(async { tokio::time::timeout(DEADLINE, task).await });
     assert_eq!(ended.unwrap().unwrap().unwrap(), 0);
 }
 
 #[test]
 fn pipelined_requests_are_answered_in_order() {
-    let served = Served::open();
+    let server = TestServer::open();
     let first = put("/v1/kv/t/k", "one").header("Connection", "keep-alive").to_bytes();
     let bytes = [first, get("/v1/kv/t/k").to_bytes()].concat();
-    let mut stream = connect(served.address);
+    let mut stream = connect(server.address);
     stream.write_all(&bytes).unwrap();
-    let mut answers = Vec::new();
-    stream.read_to_end(&mut answers).unwrap();
-    let text = String::from_utf8(answers).unwrap();
+    let mut responses = Vec::new();
+    stream.read_to_end(&mut responses).unwrap();
+    let text = String::from_utf8(responses).unwrap();
     let second = text.rfind("HTTP/1.1 ").unwrap();
     assert!(second > 0 && text.starts_with("HTTP/1.1 200"));
-    assert_eq!(Reply::parse(&text.as_bytes()[second..]).is(200).text(), "one");
+    assert_eq!(TestResponse::parse(&text.as_bytes()[second..]).assert_status(200).text(), "one");
 }

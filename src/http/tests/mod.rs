@@ -19,66 +19,66 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use self::client::{Call, DEADLINE, Reply};
-use self::fake_node::FakeDoor;
-use crate::{DoorConfig, Listeners, bind};
+use self::client::{DEADLINE, TestRequest, TestResponse};
+use self::fake_node::FakeBackend;
+use crate::{ListenerConfig, Listeners, bind};
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A door that is being served.
-struct Served {
+struct TestServer {
     runtime: Runtime,
-    door: FakeDoor,
+    backend: FakeBackend,
     address: SocketAddr,
     tls_address: Option<SocketAddr>,
     stop: watch::Sender<bool>,
-    serving: JoinHandle<std::io::Result<usize>>,
+    task: JoinHandle<std::io::Result<usize>>,
 }
 
-impl Served {
+impl TestServer {
     /// Data open on loopback.
     fn open() -> Self {
-        Self::with(&open())
+        Self::with(&open_config())
     }
 
-    fn with(config: &DoorConfig) -> Self {
-        Self::before(FakeDoor::new(), bind(config).unwrap())
+    fn with(config: &ListenerConfig) -> Self {
+        Self::with_backend(FakeBackend::new(), bind(config).unwrap())
     }
 
-    fn before(door: FakeDoor, listeners: Listeners) -> Self {
+    fn with_backend(backend: FakeBackend, listeners: Listeners) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let (address, tls_address) = (listeners.address().unwrap(), listeners.tls_address());
         let (stop, stopped) = watch::channel(false);
-        let serving = runtime.spawn(listeners.serve(door.clone(), stopped));
-        Self { runtime, door, address, tls_address, stop, serving }
+        let task = runtime.spawn(listeners.serve(backend.clone(), stopped));
+        Self { runtime, backend, address, tls_address, stop, task }
     }
 
-    fn ask(&self, call: &Call) -> Reply {
-        let reply = call.at(self.address);
-        openapi::holds(call, &reply);
+    fn send(&self, call: &TestRequest) -> TestResponse {
+        let reply = call.send_to(self.address);
+        openapi::assert_documented(call, &reply);
         reply
     }
 
     /// Stops and returns how many connections were cut off, and how long it took.
     fn stop(self) -> (usize, Duration) {
-        let began = Instant::now();
+        let started = Instant::now();
         self.stop.send(true).unwrap();
-        let ended = self.runtime.block_on(async { tokio::time::timeout(DEADLINE, self.serving).await });
-        (ended.unwrap().unwrap().unwrap(), began.elapsed())
+        let ended = self.runtime.block_on(async { tokio::time::timeout(DEADLINE, self.task).await });
+        (ended.unwrap().unwrap().unwrap(), started.elapsed())
     }
 }
 
-fn open() -> DoorConfig {
-    DoorConfig::open_loopback(ANY_PORT, REQUEST_TIMEOUT)
+fn open_config() -> ListenerConfig {
+    ListenerConfig::open_loopback(ANY_PORT, REQUEST_TIMEOUT)
 }
 
 /// Waits until something is true.
 #[track_caller]
 fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    let began = Instant::now();
+    let started = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < DEADLINE, "{what} did not happen");
+        assert!(started.elapsed() < DEADLINE, "{what} did not happen");
         std::thread::sleep(Duration::from_millis(2));
     }
 }

@@ -5,56 +5,57 @@ use std::sync::LazyLock;
 
 use serde_json::Value as Json;
 
-use super::Served;
-use super::client::{Call, Reply, call};
+use super::TestServer;
+use super::client::{TestRequest, TestResponse, call};
 use crate::openapi;
 
-static PAGE: LazyLock<Json> = LazyLock::new(|| serde_json::from_str(openapi::page()).unwrap());
+static DOCUMENT: LazyLock<Json> = LazyLock::new(|| serde_json::from_str(openapi::document()).unwrap());
 
 /// The operation that a call is one of; none for what is described nowhere.
-fn operation(call: &Call) -> Option<&'static Json> {
+fn operation(call: &TestRequest) -> Option<&'static Json> {
     // A target may be a whole address.
     let path = call.target.trim_start_matches("http://localhost").split('?').next().unwrap_or_default();
-    let is_of = |template: &str| {
+    let matches_template = |template: &str| {
         let mut parts = path.split('/');
-        let fits = template.split('/').all(|expected| parts.next().is_some_and(|part| fits(expected, part)));
+        let fits = template.split('/').all(|expected| parts.next().is_some_and(|part| segment_matches(expected, part)));
         fits && parts.next().is_none()
     };
-    let (_, methods) = PAGE["paths"].as_object().unwrap().iter().find(|(template, _)| is_of(template))?;
+    let (_, methods) =
+        DOCUMENT["paths"].as_object().unwrap().iter().find(|(template, _)| matches_template(template))?;
     methods.get(call.method.to_ascii_lowercase())
 }
 
-fn fits(expected: &str, part: &str) -> bool {
+fn segment_matches(expected: &str, part: &str) -> bool {
     // An empty sort key is one.
     expected == part || (expected.starts_with('{') && (!part.is_empty() || expected == "{sort}"))
 }
 
-fn names<'a>(operation: &'a Json, place: &str) -> Vec<&'a str> {
-    let parameters = operation["parameters"].as_array().unwrap().iter().filter(|parameter| parameter["in"] == place);
+fn param_names<'a>(operation: &'a Json, location: &str) -> Vec<&'a str> {
+    let parameters = operation["parameters"].as_array().unwrap().iter().filter(|parameter| parameter["in"] == location);
     parameters.map(|parameter| parameter["name"].as_str().unwrap()).collect()
 }
 
 /// Fails when an answer is none that the description has for this call.
 #[track_caller]
-pub(super) fn holds(call: &Call, reply: &Reply) {
+pub(super) fn assert_documented(call: &TestRequest, reply: &TestResponse) {
     let Some(operation) = operation(call) else {
         assert!(reply.status >= 400, "{} {} is served and not described", call.method, call.target);
         return;
     };
     let status = reply.status.to_string();
-    let told = &operation["responses"][&status];
-    let place = format!("openapi.rs, {} {}: {status}", call.method, call.target);
-    assert!(told.is_object(), "{place} is not described; {}", reply.text());
-    let content = if reply.status >= 400 { &PAGE["components"]["responses"]["Refusal"] } else { told };
+    let documented = &operation["responses"][&status];
+    let location = format!("openapi.rs, {} {}: {status}", call.method, call.target);
+    assert!(documented.is_object(), "{location} is not described; {}", reply.text());
+    let content = if reply.status >= 400 { &DOCUMENT["components"]["responses"]["Refusal"] } else { documented };
     if call.method != "HEAD" {
         let kind = reply.header("content-type").unwrap_or_default().split(';').next().unwrap_or_default();
-        assert!(content["content"][kind].is_object(), "{place} as {kind} is not described");
+        assert!(content["content"][kind].is_object(), "{location} as {kind} is not described");
     }
     if reply.status >= 400 {
         if call.method != "HEAD" {
             let code = reply.json()["error"]["code"].as_str().unwrap().to_owned();
-            let codes = told["description"].as_str().unwrap();
-            assert!(codes.split(", ").any(|known| known == code), "{place} {code:?} is not among {codes}");
+            let codes = documented["description"].as_str().unwrap();
+            assert!(codes.split(", ").any(|known| known == code), "{location} {code:?} is not among {codes}");
         }
         return;
     }
@@ -63,45 +64,48 @@ pub(super) fn holds(call: &Call, reply: &Reply) {
         names.filter(|name| name.starts_with("quorate-")).collect::<Vec<_>>()
     };
     for name in ours(&reply.headers) {
-        assert!(told["headers"][&name].is_object(), "{place} has the header {name}, which is not described");
+        assert!(documented["headers"][&name].is_object(), "{location} has the header {name}, which is not described");
     }
     for name in ours(&call.headers) {
-        assert!(names(operation, "header").contains(&name.as_str()), "{place}: the header {name} is not described");
+        assert!(
+            param_names(operation, "header").contains(&name.as_str()),
+            "{location}: the header {name} is not described"
+        );
     }
 }
 
 #[test]
 fn every_name_that_is_described_is_known() {
-    let served = Served::open();
-    let mut asked = 0;
-    for (path, methods) in PAGE["paths"].as_object().unwrap() {
+    let server = TestServer::open();
+    let mut checked = 0;
+    for (path, methods) in DOCUMENT["paths"].as_object().unwrap() {
         let path = path.replace("{table}", "t").replace("{key}", "k").replace("{sort}", "s");
         let path = path.replace("{family}", "f").replace("{column}", "c");
         for (method, operation) in methods.as_object().unwrap() {
             let method =
                 ["GET", "PUT", "POST", "PATCH", "DELETE"].into_iter().find(|known| known.eq_ignore_ascii_case(method));
             let Some(method) = method else { continue };
-            for name in names(operation, "query") {
-                let reply = served.ask(&call(method, format!("{path}?{name}=%01")).body(""));
+            for name in param_names(operation, "query") {
+                let reply = server.send(&call(method, format!("{path}?{name}=%01")).body(""));
                 // A value that makes no sense is refused, but not as a name that nobody knows.
                 assert!(!reply.text().contains("unknown name"), "{method} {path} {name}: {}", reply.text());
-                asked += 1;
+                checked += 1;
             }
-            let reply = served.ask(&call(method, format!("{path}?no_such_name=1")).body(""));
-            let takes_names = !names(operation, "query").is_empty();
+            let reply = server.send(&call(method, format!("{path}?no_such_name=1")).body(""));
+            let takes_names = !param_names(operation, "query").is_empty();
             assert_eq!(reply.text().contains("unknown name"), takes_names, "{method} {path}: {}", reply.text());
         }
     }
-    assert!(asked > 20, "the description was not understood: {asked} names");
+    assert!(checked > 20, "the description was not understood: {checked} names");
 }
 
 #[test]
 fn description_is_served_and_names_every_route() {
-    let served = Served::open();
-    let told = served.ask(&call("GET", "/v1/openapi.json")).is(200).text();
-    assert_eq!(told, openapi::page());
-    let nowhere = served.ask(&call("GET", "/nowhere"));
-    for path in PAGE["paths"].as_object().unwrap().keys() {
-        nowhere.refuses(404, "no_such_path", &[path]);
+    let server = TestServer::open();
+    let documented = server.send(&call("GET", "/v1/openapi.json")).assert_status(200).text();
+    assert_eq!(documented, openapi::document());
+    let nowhere = server.send(&call("GET", "/nowhere"));
+    for path in DOCUMENT["paths"].as_object().unwrap().keys() {
+        nowhere.assert_error(404, "no_such_path", &[path]);
     }
 }

@@ -5,26 +5,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_pki::tls::{ALPN_HTTP, SERVER_NAME, client_config};
-use quorate_pki::{Authority, Credentials, Expected, Moment, Role};
+use quorate_pki::{Authority, CertTime, Credentials, ExpectedNode, Role};
 use quorate_protocol::types::{ClusterId, NodeId};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use rustls_pki_types::ServerName;
 use tokio::sync::watch;
 
-use super::client::{Call, Reply, connect, exchange, get, put};
-use super::{ANY_PORT, Served, bind, open};
-use crate::{DataAccess, DoorConfig, Visitor, tls_config};
+use super::client::{TestRequest, TestResponse, connect, exchange, get, put};
+use super::{ANY_PORT, TestServer, bind, open_config};
+use crate::{ClientIdentity, DataAccess, ListenerConfig, tls_config};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const NODE: NodeId = NodeId::new(1);
 
 fn authority() -> Authority {
-    Authority::generate(ClusterId::new(7), 10 * HOUR, Moment::now()).unwrap()
+    Authority::generate(ClusterId::new(7), 10 * HOUR, CertTime::now()).unwrap()
 }
 
 fn credentials(authority: &Authority, role: Role) -> Credentials {
-    let leaf = authority.issue("x", role, HOUR, Moment::now()).unwrap();
-    Credentials::from_leaf(authority, &leaf, Moment::now()).unwrap()
+    let leaf = authority.issue("x", role, HOUR, CertTime::now()).unwrap();
+    Credentials::from_leaf(authority, &leaf, CertTime::now()).unwrap()
 }
 
 pub(super) fn server_tls() -> Arc<rustls::ServerConfig> {
@@ -32,73 +32,73 @@ pub(super) fn server_tls() -> Arc<rustls::ServerConfig> {
 }
 
 fn client(credentials: &Credentials) -> ClientConfig {
-    client_config(credentials, ALPN_HTTP, Expected::Node(NODE)).unwrap()
+    client_config(credentials, ALPN_HTTP, ExpectedNode::Node(NODE)).unwrap()
 }
 
-fn served(authority: &Authority) -> (Served, watch::Sender<Arc<rustls::ServerConfig>>) {
+fn tls_server(authority: &Authority) -> (TestServer, watch::Sender<Arc<rustls::ServerConfig>>) {
     let config = tls_config(&credentials(authority, Role::Node(NODE))).unwrap();
-    let (renew, tls) = watch::channel(config);
-    (Served::with(&DoorConfig { data: DataAccess::Tls { listen: ANY_PORT, tls }, ..open() }), renew)
+    let (reload, tls) = watch::channel(config);
+    (TestServer::with(&ListenerConfig { data: DataAccess::Tls { listen: ANY_PORT, tls }, ..open_config() }), reload)
 }
 
-fn ask(served: &Served, client: ClientConfig, call: &Call) -> Reply {
-    exchange(stream(served, client), &call.to_bytes())
+fn send(server: &TestServer, client: ClientConfig, call: &TestRequest) -> TestResponse {
+    exchange(stream(server, client), &call.to_bytes())
 }
 
-fn stream(served: &Served, client: ClientConfig) -> StreamOwned<ClientConnection, std::net::TcpStream> {
+fn stream(server: &TestServer, client: ClientConfig) -> StreamOwned<ClientConnection, std::net::TcpStream> {
     let name = ServerName::try_from(SERVER_NAME).unwrap();
     let connection = ClientConnection::new(Arc::new(client), name).unwrap();
-    StreamOwned::new(connection, connect(served.tls_address.unwrap()))
+    StreamOwned::new(connection, connect(server.tls_address.unwrap()))
 }
 
 #[test]
 fn every_role_of_the_cluster_may_use_data() {
     let authority = authority();
-    let (served, _renew) = served(&authority);
+    let (server, _reload) = tls_server(&authority);
     for role in [Role::client("app").unwrap(), Role::admin("ops").unwrap(), Role::Node(NodeId::new(2))] {
         let client = client(&credentials(&authority, role.clone()));
-        ask(&served, client.clone(), &put("/v1/kv/t/k", "x")).is(200);
-        assert_eq!(served.door.visitor(), Visitor::Certified(role));
-        ask(&served, client.clone(), &get("/healthz")).is(200);
-        let own = format!("https://{}", served.tls_address.unwrap());
-        let host = served.tls_address.unwrap().to_string();
+        send(&server, client.clone(), &put("/v1/kv/t/k", "x")).assert_status(200);
+        assert_eq!(server.backend.last_client(), ClientIdentity::Certificate(role));
+        send(&server, client.clone(), &get("/healthz")).assert_status(200);
+        let own = format!("https://{}", server.tls_address.unwrap());
+        let host = server.tls_address.unwrap().to_string();
         let page = get("/v1/cluster/status").header("Host", &host).header("Origin", own);
-        ask(&served, client.clone(), &page).is(200);
-        ask(&served, client, &get("/").header("Origin", "http://localhost")).refuses(403, "not_allowed", &[]);
+        send(&server, client.clone(), &page).assert_status(200);
+        send(&server, client, &get("/").header("Origin", "http://localhost")).assert_error(403, "not_allowed", &[]);
     }
-    let at_tcp = served.ask(&get("/v1/kv/t/k"));
-    at_tcp.refuses(403, "not_allowed", &["https://", "client certificate"]);
-    served.ask(&get("/metrics")).is(200);
+    let at_tcp = server.send(&get("/v1/kv/t/k"));
+    at_tcp.assert_error(403, "not_allowed", &["https://", "client certificate"]);
+    server.send(&get("/metrics")).assert_status(200);
 }
 
 #[test]
 fn nobody_else_gets_anything() {
     let authority = authority();
-    let (served, _renew) = served(&authority);
-    let stranger = Authority::generate(ClusterId::new(7), 10 * HOUR, Moment::now()).unwrap();
+    let (server, _reload) = tls_server(&authority);
+    let other_ca = Authority::generate(ClusterId::new(7), 10 * HOUR, CertTime::now()).unwrap();
     let good = client(&credentials(&authority, Role::client("app").unwrap()));
     // The right trust in the server, a certificate of another authority that claims the same cluster.
     let mut wrong = good.clone();
-    let leaf = stranger.issue("x", Role::client("app").unwrap(), HOUR, Moment::now()).unwrap();
-    let own = Credentials::from_leaf(&stranger, &leaf, Moment::now()).unwrap();
+    let leaf = other_ca.issue("x", Role::client("app").unwrap(), HOUR, CertTime::now()).unwrap();
+    let own = Credentials::from_leaf(&other_ca, &leaf, CertTime::now()).unwrap();
     wrong.client_auth_cert_resolver = Arc::new(rustls::sign::SingleCertAndKey::from(own.key().clone()));
     let mut none = good.clone();
     none.client_auth_cert_resolver = Arc::new(NoCertificate);
-    for refused in [wrong, none] {
-        let mut stream = stream(&served, refused);
-        let mut answer = Vec::new();
-        let outcome = stream.write_all(&get("/healthz").to_bytes()).and_then(|()| stream.read_to_end(&mut answer));
-        assert!(outcome.is_err(), "{}", String::from_utf8_lossy(&answer));
-        assert!(answer.is_empty());
+    for rejected in [wrong, none] {
+        let mut stream = stream(&server, rejected);
+        let mut response = Vec::new();
+        let result = stream.write_all(&get("/healthz").to_bytes()).and_then(|()| stream.read_to_end(&mut response));
+        assert!(result.is_err(), "{}", String::from_utf8_lossy(&response));
+        assert!(response.is_empty());
     }
     // Plain HTTP at the TLS port is told so, whatever it asks.
-    let mut plain = connect(served.tls_address.unwrap());
+    let mut plain = connect(server.tls_address.unwrap());
     plain.write_all(&get("/healthz").to_bytes()).unwrap();
-    let mut answer = String::new();
-    plain.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 400 ") && answer.contains("write https://"), "{answer}");
-    ask(&served, good, &get("/healthz")).is(200);
-    assert_eq!(served.door.asked_count(), 0);
+    let mut response = String::new();
+    plain.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 400 ") && response.contains("write https://"), "{response}");
+    send(&server, good, &get("/healthz")).assert_status(200);
+    assert_eq!(server.backend.request_count(), 0);
 }
 
 #[derive(Debug)]
@@ -117,14 +117,14 @@ impl rustls::client::ResolvesClientCert for NoCertificate {
 #[test]
 fn renewed_certificate_serves_from_the_next_connection_on() {
     let authority = authority();
-    let (served, renew) = served(&authority);
+    let (server, reload) = tls_server(&authority);
     let first = client(&credentials(&authority, Role::client("app").unwrap()));
-    ask(&served, first.clone(), &get("/healthz")).is(200);
+    send(&server, first.clone(), &get("/healthz")).assert_status(200);
     let second = NodeId::new(5);
-    renew.send(tls_config(&credentials(&authority, Role::Node(second))).unwrap()).unwrap();
+    reload.send(tls_config(&credentials(&authority, Role::Node(second))).unwrap()).unwrap();
     let expecting = credentials(&authority, Role::client("app").unwrap());
-    let client = client_config(&expecting, ALPN_HTTP, Expected::Node(second)).unwrap();
-    ask(&served, client, &get("/healthz")).is(200);
+    let client = client_config(&expecting, ALPN_HTTP, ExpectedNode::Node(second)).unwrap();
+    send(&server, client, &get("/healthz")).assert_status(200);
 }
 
 #[test]
@@ -134,6 +134,6 @@ fn only_a_node_may_open_the_door() {
     let (_, tls) = watch::channel(server_tls());
     let taken = std::net::TcpListener::bind(ANY_PORT).unwrap();
     let listen = taken.local_addr().unwrap();
-    let error = bind(&DoorConfig { data: DataAccess::Tls { listen, tls }, ..open() }).unwrap_err();
+    let error = bind(&ListenerConfig { data: DataAccess::Tls { listen, tls }, ..open_config() }).unwrap_err();
     assert!(error.to_string().contains("[http.data] listen"), "{error}");
 }

@@ -9,42 +9,42 @@ use futures_util::{Stream, StreamExt as _};
 use super::extent::CHUNK_BYTES;
 
 /// Bytes that somebody sends.
-pub trait Source: Stream<Item = io::Result<Bytes>> + Send + Unpin {}
+pub trait ByteSource: Stream<Item = io::Result<Bytes>> + Send + Unpin {}
 
-impl<S: Stream<Item = io::Result<Bytes>> + Send + Unpin> Source for S {}
+impl<S: Stream<Item = io::Result<Bytes>> + Send + Unpin> ByteSource for S {}
 
 /// Cuts a source into chunks. Holds one of them, and what came last.
-pub(super) struct Chunks<S> {
+pub(super) struct Chunker<S> {
     /// Some panic when they are asked again after their end.
     source: Fuse<S>,
-    came: Bytes,
+    pending: Bytes,
     chunk: BytesMut,
 }
 
 /// From here on a chunk gets its whole room at once.
-const SMALL_BYTES: usize = 64 * 1024;
+const PREALLOCATE_THRESHOLD: usize = 64 * 1024;
 
-impl<S: Source> Chunks<S> {
+impl<S: ByteSource> Chunker<S> {
     pub(super) fn new(source: S) -> Self {
-        Self { source: source.fuse(), came: Bytes::new(), chunk: BytesMut::new() }
+        Self { source: source.fuse(), pending: Bytes::new(), chunk: BytesMut::new() }
     }
 
     /// The next chunk; only the last one is shorter than the others. None at the end. May be given up and begun again:
     /// nothing that came is lost.
     pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         while self.chunk.len() < CHUNK_BYTES {
-            if self.came.is_empty() {
+            if self.pending.is_empty() {
                 match self.source.next().await {
-                    Some(came) => self.came = came?,
+                    Some(received) => self.pending = received?,
                     None => break,
                 }
                 continue;
             }
-            if self.chunk.is_empty() && self.came.len() >= CHUNK_BYTES {
-                return Ok(Some(self.came.split_to(CHUNK_BYTES)));
+            if self.chunk.is_empty() && self.pending.len() >= CHUNK_BYTES {
+                return Ok(Some(self.pending.split_to(CHUNK_BYTES)));
             }
-            let taken = self.came.split_to(self.came.len().min(CHUNK_BYTES - self.chunk.len()));
-            if self.chunk.len() + taken.len() > SMALL_BYTES {
+            let taken = self.pending.split_to(self.pending.len().min(CHUNK_BYTES - self.chunk.len()));
+            if self.chunk.len() + taken.len() > PREALLOCATE_THRESHOLD {
                 self.chunk.reserve(CHUNK_BYTES - self.chunk.len());
             }
             self.chunk.extend_from_slice(&taken);
@@ -64,7 +64,7 @@ mod tests {
     #[test]
     fn source_is_not_asked_again_after_its_end() {
         let source = stream::unfold(Some(Bytes::from_static(b"hello")), async |left| Some((Ok(left?), None)));
-        let mut chunks = Chunks::new(Box::pin(source));
+        let mut chunks = Chunker::new(Box::pin(source));
         let mut next = || chunks.next().now_or_never().unwrap().unwrap();
         assert_eq!((next().as_deref(), next(), next()), (Some(&b"hello"[..]), None, None));
     }
@@ -81,16 +81,16 @@ mod tests {
             ),
         ) {
             let total: usize = sizes.iter().sum();
-            let whole: Bytes = (0..total).map(|at| u8::try_from(at % 251).unwrap()).collect::<Vec<_>>().into();
-            let mut rest = whole.clone();
-            let came: Vec<io::Result<Bytes>> = sizes.iter().map(|size| Ok(rest.split_to(*size))).collect();
-            let mut chunks = Chunks::new(stream::iter(came));
-            let mut cut = Vec::new();
+            let content: Bytes = (0..total).map(|at| u8::try_from(at % 251).unwrap()).collect::<Vec<_>>().into();
+            let mut rest = content.clone();
+            let received: Vec<io::Result<Bytes>> = sizes.iter().map(|size| Ok(rest.split_to(*size))).collect();
+            let mut chunks = Chunker::new(stream::iter(received));
+            let mut actual = Vec::new();
             while let Some(chunk) = chunks.next().now_or_never().unwrap().unwrap() {
-                cut.push(chunk);
+                actual.push(chunk);
             }
-            let expected: Vec<&[u8]> = whole.chunks(CHUNK_BYTES).collect();
-            prop_assert!(cut.iter().map(AsRef::as_ref).eq(expected));
+            let expected: Vec<&[u8]> = content.chunks(CHUNK_BYTES).collect();
+            prop_assert!(actual.iter().map(AsRef::as_ref).eq(expected));
         }
     }
 }

@@ -36,16 +36,16 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     NoSuchPart(u16),
     /// The object stays as it was. Whose fault: the caller's.
     #[error("the parts are out of order, or none; name them by rising numbers from 1 to {PARTS_MAX}")]
-    PartOrder,
+    InvalidPartOrder,
     /// The object stays as it was. Whose fault: the caller's.
-    #[error("part {number} has {found} bytes; every part but the last has at least {least}")]
-    PartSmall {
+    #[error("part {number} has {found} bytes; every part but the last has at least {min}")]
+    PartTooSmall {
         /// Which part.
         number: u16,
         /// The size of the part, bytes.
         found: u64,
         /// Bytes that it needs.
-        least: u64,
+        min: u64,
     },
     /// The object stays as it was. Whose fault: the caller's.
     #[error("the object has more than {OBJECT_BYTES_MAX} bytes, which is the limit; store it as several")]
@@ -57,7 +57,7 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     #[error(
         "nothing was heard of this upload for so long that it was given up; look at the object, and upload it anew"
     )]
-    GivenUp,
+    UploadAbandoned,
     /// Retry: what is there now is whole.
     #[error("the object was replaced or deleted more than an hour ago, while it was read; read it again")]
     Replaced,
@@ -76,7 +76,7 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     Record(FormatError),
     /// A request did not succeed. Whether anything changed is said there.
     #[error(transparent)]
-    Items(Box<E>),
+    Store(Box<E>),
 }
 
 impl<E: std::error::Error + 'static> From<NameError> for ObjectError<E> {

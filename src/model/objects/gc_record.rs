@@ -27,7 +27,7 @@ use super::names::BucketName;
 use super::record::{self, FormatError};
 
 /// The table of the notes.
-const GARBAGE: &str = "quorate.object-garbage";
+const GC_TABLE: &str = "quorate.object-garbage";
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -35,42 +35,42 @@ const DAY: u64 = 24 * HOUR;
 
 /// How long things are left alone, milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Patience {
+pub struct GcGracePeriods {
     /// Chunks that nobody names any more: a download that takes longer, of an object that was replaced meanwhile, has
     /// to begin again.
     pub readers_ms: u64,
     /// A writer that says nothing: then it is gone.
-    pub silent_ms: u64,
+    pub idle_writer_ms: u64,
     /// An upload in parts, which may rest between them: whoever began it goes on within this time.
-    pub resting_ms: u64,
+    pub idle_multipart_ms: u64,
     /// Chunks of an upload whose record was ended, before the first look at them: longer than any request is on its
     /// way.
-    pub settled_ms: u64,
+    pub in_flight_ms: u64,
     /// A note about an object that is still there: a write that was to replace it and did not surface in this time
     /// never will. If it does, some chunks stay that nobody needs.
-    pub surfaced_ms: u64,
+    pub late_write_ms: u64,
     /// Between two looks at a note, at least.
-    pub look_ms_min: u64,
+    pub recheck_ms_min: u64,
     /// The longest time between two looks.
-    pub look_ms_max: u64,
+    pub recheck_ms_max: u64,
 }
 
-impl Patience {
+impl GcGracePeriods {
     /// What a cluster goes by. No request is on its way for longer than a minute.
-    pub const USUAL: Self = Self {
+    pub const DEFAULT: Self = Self {
         readers_ms: HOUR,
-        silent_ms: DAY,
-        resting_ms: 7 * DAY,
-        settled_ms: HOUR,
-        surfaced_ms: 30 * DAY,
-        look_ms_min: HOUR,
-        look_ms_max: DAY,
+        idle_writer_ms: DAY,
+        idle_multipart_ms: 7 * DAY,
+        in_flight_ms: HOUR,
+        late_write_ms: 30 * DAY,
+        recheck_ms_min: HOUR,
+        recheck_ms_max: DAY,
     };
 }
 
 /// Why an upload's chunks may be garbage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Cause {
+pub enum GcCause {
     /// Its manifest was, or is about to be, replaced or deleted.
     Replaced,
     /// Its writer is gone.
@@ -79,67 +79,67 @@ pub enum Cause {
 
 /// A note that the chunks of an upload may be garbage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Garbage {
+pub struct GcRecord {
     /// The object that they belong to, or were to.
     pub name: String,
     /// The upload.
     pub upload: u128,
     /// Why its chunks may be named by nobody.
-    pub cause: Cause,
+    pub cause: GcCause,
     /// Chunks that may exist of the upload's own piece.
     pub chunks: u32,
     /// It came in parts.
-    pub in_parts: bool,
+    pub multipart: bool,
     /// When this was noted, milliseconds since 1970.
-    pub since: u64,
+    pub created: u64,
 }
 
 /// What is found of an upload in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trace {
+pub enum UploadState {
     /// A manifest names it.
-    Named,
+    Referenced,
     /// Its record is there: its writer is, too.
-    UnderWay,
+    InProgress,
     /// Its record was deleted, and not everybody has forgotten it.
-    Ending,
+    Tombstoned,
     /// Nothing. Of an abandoned one, all owners say so, and no older hint is left anywhere.
-    None,
+    Gone,
 }
 
 /// What is to be done with a note.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum GcAction {
     /// The chunks go, and then the note.
     Collect,
     /// The chunks stay, and the note goes.
-    Spare,
+    Keep,
     /// Look again then.
     Wait(WallTime),
 }
 
-impl Garbage {
+impl GcRecord {
     /// What follows from a look at the cluster.
     #[must_use]
-    pub fn judge(&self, trace: Trace, now: WallTime, patience: &Patience) -> Verdict {
-        let age = now.as_millis().saturating_sub(self.since);
+    pub fn decide(&self, state: UploadState, now: WallTime, grace: &GcGracePeriods) -> GcAction {
+        let age = now.as_millis().saturating_sub(self.created);
         // Each look later than the one before it: as long again as it took so far.
-        let pause = age.clamp(patience.look_ms_min, patience.look_ms_max);
-        let later = || Verdict::Wait(WallTime::from_millis(now.as_millis().saturating_add(pause)));
-        match (self.cause, trace) {
-            (_, Trace::None) => Verdict::Collect,
-            (Cause::Replaced, Trace::Named) if age < patience.surfaced_ms => later(),
-            (_, Trace::Named | Trace::UnderWay) => Verdict::Spare,
-            (_, Trace::Ending) => later(),
+        let delay = age.clamp(grace.recheck_ms_min, grace.recheck_ms_max);
+        let later = || GcAction::Wait(WallTime::from_millis(now.as_millis().saturating_add(delay)));
+        match (self.cause, state) {
+            (_, UploadState::Gone) => GcAction::Collect,
+            (GcCause::Replaced, UploadState::Referenced) if age < grace.late_write_ms => later(),
+            (_, UploadState::Referenced | UploadState::InProgress) => GcAction::Keep,
+            (_, UploadState::Tombstoned) => later(),
         }
     }
 
     /// When it is looked at first.
     #[must_use]
-    pub const fn first_due(&self, patience: &Patience) -> WallTime {
-        WallTime::from_millis(self.since.saturating_add(match self.cause {
-            Cause::Replaced => patience.readers_ms,
-            Cause::Abandoned => patience.settled_ms,
+    pub const fn first_due(&self, grace: &GcGracePeriods) -> WallTime {
+        WallTime::from_millis(self.created.saturating_add(match self.cause {
+            GcCause::Replaced => grace.readers_ms,
+            GcCause::Abandoned => grace.in_flight_ms,
         }))
     }
 
@@ -153,28 +153,29 @@ impl Garbage {
 }
 
 /// Where a note lies that is due then.
-pub(super) fn garbage_at(bucket: &BucketName, due: WallTime, upload: u128) -> Address {
+pub(super) fn gc_record_address(bucket: &BucketName, due: WallTime, upload: u128) -> Address {
     let sort = [due.as_millis().to_be_bytes().as_slice(), upload.to_be_bytes().as_slice()].concat();
-    Address::new(GARBAGE.into(), bucket.to_key(), sort.into()).expect("a sort key of 24 bytes")
+    Address::new(GC_TABLE.into(), bucket.to_key(), sort.into()).expect("a sort key of 24 bytes")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const TRACES: [Trace; 4] = [Trace::Named, Trace::UnderWay, Trace::Ending, Trace::None];
+    const STATES: [UploadState; 4] =
+        [UploadState::Referenced, UploadState::InProgress, UploadState::Tombstoned, UploadState::Gone];
 
-    fn note(cause: Cause) -> Garbage {
-        Garbage { name: "a".to_owned(), upload: 7, cause, chunks: 1, in_parts: false, since: DAY }
+    fn gc_record(cause: GcCause) -> GcRecord {
+        GcRecord { name: "a".to_owned(), upload: 7, cause, chunks: 1, multipart: false, created: DAY }
     }
 
     #[test]
     fn chunks_go_only_where_there_is_no_trace_however_old_the_note_is() {
-        for cause in [Cause::Replaced, Cause::Abandoned] {
-            for (trace, age) in TRACES.into_iter().flat_map(|trace| [0, HOUR, 1000 * DAY].map(|age| (trace, age))) {
-                let verdict = note(cause).judge(trace, WallTime::from_millis(DAY + age), &Patience::USUAL);
-                assert_eq!(verdict == Verdict::Collect, trace == Trace::None, "{cause:?} {trace:?} {age}");
-                if let Verdict::Wait(until) = verdict {
+        for cause in [GcCause::Replaced, GcCause::Abandoned] {
+            for (state, age) in STATES.into_iter().flat_map(|state| [0, HOUR, 1000 * DAY].map(|age| (state, age))) {
+                let action = gc_record(cause).decide(state, WallTime::from_millis(DAY + age), &GcGracePeriods::DEFAULT);
+                assert_eq!(action == GcAction::Collect, state == UploadState::Gone, "{cause:?} {state:?} {age}");
+                if let GcAction::Wait(until) = action {
                     assert!(until.as_millis() >= DAY + age + HOUR, "no busy loop");
                 }
             }
@@ -183,10 +184,16 @@ mod tests {
 
     #[test]
     fn note_of_an_object_that_is_still_there_waits_for_the_write_that_replaces_it() {
-        let judge = |at| note(Cause::Replaced).judge(Trace::Named, WallTime::from_millis(at), &Patience::USUAL);
-        assert_eq!(judge(DAY + 2 * HOUR), Verdict::Wait(WallTime::from_millis(DAY + 4 * HOUR)));
-        assert_eq!(judge(DAY + Patience::USUAL.surfaced_ms), Verdict::Spare);
+        let decide = |at| {
+            gc_record(GcCause::Replaced).decide(
+                UploadState::Referenced,
+                WallTime::from_millis(at),
+                &GcGracePeriods::DEFAULT,
+            )
+        };
+        assert_eq!(decide(DAY + 2 * HOUR), GcAction::Wait(WallTime::from_millis(DAY + 4 * HOUR)));
+        assert_eq!(decide(DAY + GcGracePeriods::DEFAULT.late_write_ms), GcAction::Keep);
         // A clock that was put back.
-        assert_eq!(judge(0), Verdict::Wait(WallTime::from_millis(HOUR)));
+        assert_eq!(decide(0), GcAction::Wait(WallTime::from_millis(HOUR)));
     }
 }

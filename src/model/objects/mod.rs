@@ -32,18 +32,18 @@ mod store;
 mod upload;
 mod write;
 
-pub use chunking::Source;
+pub use chunking::ByteSource;
 pub use error::ObjectError;
-pub use extent::{CHUNK_BYTES, OBJECT_BYTES_MAX, Piece};
-pub use gc::Swept;
-pub use listing::{Listing, ObjectSelection};
-pub use manifest::{HEADER_BYTES_MAX, LabelError, Labels, METADATA_BYTES_MAX, PARTS_MAX, Seal};
-pub use multipart::{Chosen, PART_BYTES_MIN};
+pub use extent::{CHUNK_BYTES, Extent, OBJECT_BYTES_MAX};
+pub use gc::GcStats;
+pub use listing::{ListOptions, ObjectListing};
+pub use manifest::{HEADER_BYTES_MAX, LabelError, METADATA_BYTES_MAX, ObjectDigest, ObjectLabels, PARTS_MAX};
+pub use multipart::{PART_BYTES_MIN, PartSelection};
 pub use names::{BucketName, NameError, ObjectName};
-pub use read::{Info, Object};
+pub use read::{Object, ObjectInfo};
 pub use record::FormatError;
-pub use store::{ListedBucket, Objects};
-pub use upload::{ListedPart, Upload, WholePart, home_of};
+pub use store::{ListedBucket, ObjectStore};
+pub use upload::{ListedPart, Upload, UploadedPart, first_manifest_address};
 
 #[cfg(test)]
 mod tests;

@@ -12,96 +12,109 @@ use quorate_protocol::types::{Address, WriteId};
 use quorate_protocol::wire::{RANGE_ITEMS_MAX, RangeRequest};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::chunking::{Chunks, Source};
+use super::chunking::{ByteSource, Chunker};
 use super::error::ObjectError;
-use super::extent::{OBJECT_BYTES_MAX, Piece};
-use super::gc_record::{Cause, Garbage};
-use super::manifest::{Content, Labels, Manifest, PARTS_MAX, Seal, encode_pieces};
+use super::extent::{Extent, OBJECT_BYTES_MAX};
+use super::gc_record::{GcCause, GcRecord};
+use super::manifest::{Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX, encode_extents};
 use super::names::{BucketName, ObjectName};
-use super::read::{Info, manifest_at, names_upload};
-use super::store::{Failed, Objects, misplaced, newest};
+use super::read::{ObjectInfo, manifest_address, references_upload};
+use super::store::{ObjectStore, StoreError, malformed, newest};
 use super::upload::{
-    FIRST_NAME, FIRST_PART, ListedPart, OBJECTS, Part, Upload, WholePart, in_parts, list_at, part_at, part_of,
-    upload_at,
+    FIRST_NAME, FIRST_PART, ListedPart, OBJECTS_TABLE, PartRecord, Upload, UploadedPart, parse_part_key, part_address,
+    part_list_address, parts_table_address, upload_address,
 };
-use super::write::Claim;
-use crate::item_store::Items;
+use super::write::UploadLease;
+use crate::item_store::ItemStore;
 
 /// Least bytes of every part but the last, as at Amazon.
 pub const PART_BYTES_MIN: u64 = 5 << 20;
 /// Chunks that the record of a new part allows: most parts have 5 to 64 MiB.
-const RESERVED: u32 = 64;
+const PART_RESERVED_CHUNKS: u32 = 64;
 /// The record of an upload is written again after this part of the time that it may rest: ten minutes.
-const TOUCHED_PART: u64 = 1000;
+const REFRESH_DIVISOR: u64 = 1000;
 
 /// A part that is to belong to the object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Chosen {
+pub struct PartSelection {
     /// The number of the part in its upload.
     pub number: u16,
     /// The ETag that it was acknowledged with; the newest attempt when none.
     pub etag: Option<String>,
 }
 
-impl<I: Items> Objects<I> {
-    /// Begins an object that comes in parts. Returns the number by which the upload is known; `mark` is for who wants
+impl<I: ItemStore> ObjectStore<I> {
+    /// Begins an object that comes in parts. Returns the number by which the upload is known; `resume_key` is for who wants
     /// to find it again.
-    pub async fn begin(
+    pub async fn create_upload(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
-        labels: Labels,
-        mark: &str,
-    ) -> Result<u128, Failed<I>> {
-        labels.check()?;
+        labels: ObjectLabels,
+        resume_key: &str,
+    ) -> Result<u128, StoreError<I>> {
+        labels.validate()?;
         self.find_bucket(bucket).await?;
-        let (id, now) = (self.items.draw(), self.items.now().as_millis());
-        let (name_text, mark) = (name.to_string(), mark.to_owned());
-        let upload =
-            Upload { name: name_text, id, began: now, touched: now, reserved: 0, in_parts: Some(labels), mark };
-        self.write(upload_at(bucket, name, id), upload.encode(), Bytes::new()).await?;
+        let (id, now) = (self.items.random_id(), self.items.now().as_millis());
+        let (name_text, resume_key) = (name.to_string(), resume_key.to_owned());
+        let upload = Upload {
+            name: name_text,
+            id,
+            created: now,
+            touched: now,
+            reserved: 0,
+            multipart: Some(labels),
+            resume_key,
+        };
+        self.write(upload_address(bucket, name, id), upload.encode(), Bytes::new()).await?;
         Ok(id)
     }
 
     /// An upload that is under way.
-    pub async fn find_upload(&self, bucket: &BucketName, name: &ObjectName, id: u128) -> Result<Upload, Failed<I>> {
-        let found = self.read(upload_at(bucket, name, id)).await?;
+    pub async fn find_upload(&self, bucket: &BucketName, name: &ObjectName, id: u128) -> Result<Upload, StoreError<I>> {
+        let found = self.read(upload_address(bucket, name, id)).await?;
         let version = newest(&found.versions).ok_or(ObjectError::NoSuchUpload)?;
         let upload = Upload::decode(&version.value)?;
-        if upload.in_parts.is_some() { Ok(upload) } else { Err(ObjectError::NoSuchUpload) }
+        if upload.multipart.is_some() { Ok(upload) } else { Err(ObjectError::NoSuchUpload) }
     }
 
-    /// Stores a part. `etag` as for [`put`](Objects::put).
-    pub async fn put_part<S: Into<Seal>>(
+    /// Stores a part. `etag` as for [`put`](ObjectStore::put).
+    pub async fn put_part<S: Into<ObjectDigest>>(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
         number: u16,
-        source: impl Source,
+        source: impl ByteSource,
         etag: impl FnOnce() -> io::Result<S> + Send,
-    ) -> Result<WholePart, Failed<I>> {
+    ) -> Result<UploadedPart, StoreError<I>> {
         if !(1..=PARTS_MAX).contains(&number) {
-            return Err(ObjectError::PartOrder);
+            return Err(ObjectError::InvalidPartOrder);
         }
         self.find_upload(bucket, name, upload).await?;
-        let mut chunks = Chunks::new(source);
+        let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
-        let (piece, now) = (self.items.draw(), self.items.now().as_millis());
-        let record = |reserved, touched| Part { reserved, touched, whole: None, sums: BTreeMap::new() }.encode();
-        let at = part_at(upload, number, piece);
-        self.write(at.clone(), record(RESERVED, now), Bytes::new()).await?;
-        let mut claim = Claim { at, reserved: RESERVED, touched: now };
-        let size = self.write_piece(piece, first, chunks, &mut claim, &record).await?;
-        let Seal { etag, headers: sums } = etag().map_err(ObjectError::Source)?.into();
-        let whole = WholePart { size, etag };
-        let found = self.read(claim.at.clone()).await?;
+        let (extent, now) = (self.items.random_id(), self.items.now().as_millis());
+        let record =
+            |reserved, touched| PartRecord { reserved, touched, completed: None, checksums: BTreeMap::new() }.encode();
+        let address = part_address(upload, number, extent);
+        self.write(address.clone(), record(PART_RESERVED_CHUNKS, now), Bytes::new()).await?;
+        let mut lease = UploadLease { address, reserved: PART_RESERVED_CHUNKS, touched: now };
+        let size = self.write_extent(extent, first, chunks, &mut lease, &record).await?;
+        let ObjectDigest { etag, headers: checksums } = etag().map_err(ObjectError::Source)?.into();
+        let completed = UploadedPart { size, etag };
+        let found = self.read(lease.address.clone()).await?;
         if found.versions.is_empty() {
             return Err(ObjectError::NoSuchUpload);
         }
-        let reserved = Piece { id: piece, size }.chunks();
-        let part = Part { reserved, touched: self.items.now().as_millis(), whole: Some(whole.clone()), sums };
-        self.write(claim.at, part.encode(), found.token).await?;
+        let reserved = Extent { id: extent, size }.chunks();
+        let part = PartRecord {
+            reserved,
+            touched: self.items.now().as_millis(),
+            completed: Some(completed.clone()),
+            checksums,
+        };
+        self.write(lease.address, part.encode(), found.token).await?;
         // So that the upload does not rest, and is there yet.
-        self.refresh(&upload_at(bucket, name, upload)).await?;
-        Ok(whole)
+        self.refresh(&upload_address(bucket, name, upload)).await?;
+        Ok(completed)
     }
 
     /// The parts that have arrived, by number; of several attempts the last one.
@@ -110,12 +123,12 @@ impl<I: Items> Objects<I> {
         bucket: &BucketName,
         name: &ObjectName,
         upload: u128,
-    ) -> Result<Vec<ListedPart>, Failed<I>> {
+    ) -> Result<Vec<ListedPart>, StoreError<I>> {
         self.find_upload(bucket, name, upload).await?;
         let mut newest = BTreeMap::new();
-        for part in self.attempts(upload).await?.into_iter().filter_map(whole) {
-            let other = newest.get(&part.number).map(|other: &ListedPart| (other.at, other.piece.id));
-            if other.is_none_or(|other| other < (part.at, part.piece.id)) {
+        for part in self.part_attempts(upload).await?.into_iter().filter_map(completed_part) {
+            let other = newest.get(&part.number).map(|other: &ListedPart| (other.modified, other.extent.id));
+            if other.is_none_or(|other| other < (part.modified, part.extent.id)) {
                 newest.insert(part.number, part);
             }
         }
@@ -127,78 +140,80 @@ impl<I: Items> Objects<I> {
     pub async fn complete(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
-        chosen: &[Chosen],
+        selected: &[PartSelection],
         etag: impl FnOnce(&[ListedPart]) -> io::Result<String> + Send,
-    ) -> Result<Info, Failed<I>> {
+    ) -> Result<ObjectInfo, StoreError<I>> {
         let record = match self.find_upload(bucket, name, upload).await {
             Err(ObjectError::NoSuchUpload) => None,
             found => Some(found?),
         };
-        let attempts: Vec<ListedPart> = self.attempts(upload).await?.into_iter().filter_map(whole).collect();
-        let parts = choose(&attempts, chosen)
+        let attempts: Vec<ListedPart> =
+            self.part_attempts(upload).await?.into_iter().filter_map(completed_part).collect();
+        let parts = select_parts(&attempts, selected)
             .map_err(|error| if record.is_some() { error } else { ObjectError::NoSuchUpload })?;
-        let pieces: Vec<Piece> = parts.iter().map(|part| part.piece).collect();
-        let size: u64 = pieces.iter().map(|piece| piece.size).sum();
+        let extents: Vec<Extent> = parts.iter().map(|part| part.extent).collect();
+        let size: u64 = extents.iter().map(|extent| extent.size).sum();
         if size > OBJECT_BYTES_MAX {
             return Err(ObjectError::TooLarge);
         }
         let etag = etag(&parts).map_err(ObjectError::Source)?;
-        let listed = encode_pieces(&pieces);
-        let list = xxh3_128(&listed);
-        let content = Content::Listed { upload, list };
-        let Some(record) = record else { return self.completed((bucket, name, upload), &etag).await };
-        let at = list_at(upload, Some(list));
-        let found = self.read(at.clone()).await?;
-        self.write(at, listed, found.token).await?;
-        let labels = record.in_parts.unwrap_or_default();
-        let at = upload_at(bucket, name, upload);
-        match self.refresh(&at).await {
+        let listed = encode_extents(&extents);
+        let list_hash = xxh3_128(&listed);
+        let content = ManifestContent::Multipart { upload, list_hash };
+        let Some(record) = record else { return self.find_completed((bucket, name, upload), &etag).await };
+        let address = part_list_address(upload, Some(list_hash));
+        let found = self.read(address.clone()).await?;
+        self.write(address, listed, found.token).await?;
+        let labels = record.multipart.unwrap_or_default();
+        let address = upload_address(bucket, name, upload);
+        match self.refresh(&address).await {
             // Somebody did the same, and is done.
-            Err(ObjectError::NoSuchUpload) => return self.completed((bucket, name, upload), &etag).await,
+            Err(ObjectError::NoSuchUpload) => return self.find_completed((bucket, name, upload), &etag).await,
             refreshed => refreshed?,
         }
         let manifest = Manifest { size, etag, labels, content };
-        let own = self.name(bucket, name, &manifest).await?;
-        match self.finish(at).await {
-            Err(ObjectError::GivenUp) if self.is_named_by_another((bucket, name, upload), own).await? => {}
+        let own_write = self.commit_manifest(bucket, name, &manifest).await?;
+        match self.finish_upload(address).await {
+            Err(ObjectError::UploadAbandoned)
+                if self.is_committed_by_another((bucket, name, upload), own_write).await? => {}
             finished => finished?,
         }
-        Ok(Info::of(name, manifest, self.items.now()))
+        Ok(ObjectInfo::new(name, manifest, self.items.now()))
     }
 
     /// The object that an upload became, when it was finished already with the same content.
-    async fn completed(
+    async fn find_completed(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
         etag: &str,
-    ) -> Result<Info, Failed<I>> {
-        let found = self.read(manifest_at(bucket, name)).await?;
+    ) -> Result<ObjectInfo, StoreError<I>> {
+        let found = self.read(manifest_address(bucket, name)).await?;
         for version in &found.versions {
             let manifest = Manifest::decode(&version.value)?;
             if manifest.upload() == Some(upload) && manifest.etag == etag {
-                return Ok(Info::of(name, manifest, version.hlc.wall()));
+                return Ok(ObjectInfo::new(name, manifest, version.hlc.wall_time()));
             }
         }
         Err(ObjectError::NoSuchUpload)
     }
 
-    /// Whether somebody else has named an upload, too, and may have ended its record. `own` is the write that named it
+    /// Whether somebody else has named an upload, too, and may have ended its record. `own_write` is the write that named it
     /// here, unless another one had done so before.
-    async fn is_named_by_another(
+    async fn is_committed_by_another(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
-        own: Option<WriteId>,
-    ) -> Result<bool, Failed<I>> {
-        let Some(own) = own else { return Ok(true) };
-        let mut versions = self.read(manifest_at(bucket, name)).await?.versions;
-        versions.retain(|version| version.write_id != own);
-        Ok(names_upload(&versions, upload)?)
+        own_write: Option<WriteId>,
+    ) -> Result<bool, StoreError<I>> {
+        let Some(own_write) = own_write else { return Ok(true) };
+        let mut versions = self.read(manifest_address(bucket, name)).await?.versions;
+        versions.retain(|version| version.write_id != own_write);
+        Ok(references_upload(&versions, upload)?)
     }
 
     /// Gives an upload up. Its parts go later: somebody may be finishing it at this moment.
-    pub async fn abort(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<(), Failed<I>> {
+    pub async fn abort(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<(), StoreError<I>> {
         let record = self.find_upload(bucket, name, upload).await?;
-        self.abandon(bucket, &record, (upload_at(bucket, name, upload), Bytes::new())).await
+        self.abandon(bucket, &record, (upload_address(bucket, name, upload), Bytes::new())).await
     }
 
     /// Ends an upload's record as far as the token has seen it, and notes its chunks.
@@ -206,61 +221,64 @@ impl<I: Items> Objects<I> {
         &self,
         bucket: &BucketName,
         upload: &Upload,
-        (at, token): (Address, Bytes),
-    ) -> Result<(), Failed<I>> {
-        let garbage = Garbage {
+        (address, token): (Address, Bytes),
+    ) -> Result<(), StoreError<I>> {
+        let gc_record = GcRecord {
             name: upload.name.clone(),
             upload: upload.id,
-            cause: Cause::Abandoned,
+            cause: GcCause::Abandoned,
             chunks: upload.reserved,
-            in_parts: upload.in_parts.is_some(),
-            since: self.items.now().as_millis(),
+            multipart: upload.multipart.is_some(),
+            created: self.items.now().as_millis(),
         };
-        self.note(bucket, &garbage).await?;
-        self.remove(at, token).await
+        self.schedule_gc(bucket, &gc_record).await?;
+        self.remove(address, token).await
     }
 
     /// Uploads in parts that are under way, by the names of their objects.
-    pub async fn uploads(&self, bucket: &BucketName) -> Result<Vec<Upload>, Failed<I>> {
+    pub async fn uploads(&self, bucket: &BucketName) -> Result<Vec<Upload>, StoreError<I>> {
         self.find_bucket(bucket).await?;
         let all = self.all_uploads(bucket).await?;
-        Ok(all.into_iter().map(|(.., upload)| upload).filter(|upload| upload.in_parts.is_some()).collect())
+        Ok(all.into_iter().map(|(.., upload)| upload).filter(|upload| upload.multipart.is_some()).collect())
     }
 
     /// Says that an upload does not rest, unless somebody has just done so: many parts may come at once.
-    async fn refresh(&self, at: &Address) -> Result<(), Failed<I>> {
-        let found = self.read(at.clone()).await?;
+    async fn refresh(&self, address: &Address) -> Result<(), StoreError<I>> {
+        let found = self.read(address.clone()).await?;
         let version = newest(&found.versions).ok_or(ObjectError::NoSuchUpload)?;
         let touched = self.items.now().as_millis();
-        if touched.abs_diff(version.hlc.wall().as_millis()) < self.patience.resting_ms / TOUCHED_PART {
+        if touched.abs_diff(version.hlc.wall_time().as_millis()) < self.grace.idle_multipart_ms / REFRESH_DIVISOR {
             return Ok(());
         }
         let upload = Upload { touched, ..Upload::decode(&version.value)? };
-        match self.write(at.clone(), upload.encode(), found.token).await {
-            Err(ObjectError::Items(error)) if I::is_crowded(&error) => Ok(()),
+        match self.write(address.clone(), upload.encode(), found.token).await {
+            Err(ObjectError::Store(error)) if I::is_too_many_siblings(&error) => Ok(()),
             written => written.map(drop),
         }
     }
 
     /// Every upload under way, where its record lies, and a token that has seen it.
-    pub(super) async fn all_uploads(&self, bucket: &BucketName) -> Result<Vec<(Address, Bytes, Upload)>, Failed<I>> {
-        let at = |sort: Bytes| {
-            Address::new(OBJECTS.into(), bucket.to_key(), sort).map_err(|_| misplaced("record of an upload"))
+    pub(super) async fn all_uploads(
+        &self,
+        bucket: &BucketName,
+    ) -> Result<Vec<(Address, Bytes, Upload)>, StoreError<I>> {
+        let address = |sort: Bytes| {
+            Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort).map_err(|_| malformed("record of an upload"))
         };
         let (mut all, mut next) = (Vec::new(), Some(Bytes::new()));
         while let Some(from) = next {
             let range = RangeRequest {
                 until: Bytes::from_static(FIRST_NAME),
                 limit: RANGE_ITEMS_MAX,
-                ..RangeRequest::from(at(from)?)
+                ..RangeRequest::from(address(from)?)
             };
-            let (items, rest) = self.page(range).await?;
+            let (items, rest) = self.read_page(range).await?;
             for (sort, found) in items {
                 let Some(version) = newest(&found.versions) else { continue };
                 // By the clock of a node: a writer's may be days behind, and it would be taken for one that is gone.
-                let touched = version.hlc.wall().as_millis();
+                let touched = version.hlc.wall_time().as_millis();
                 let upload = Upload { touched, ..Upload::decode(&version.value)? };
-                all.push((at(sort)?, found.token, upload));
+                all.push((address(sort)?, found.token, upload));
             }
             next = rest;
         }
@@ -268,14 +286,18 @@ impl<I: Items> Objects<I> {
     }
 
     /// Every attempt of every part.
-    pub(super) async fn attempts(&self, upload: u128) -> Result<Vec<((u16, u128), Part)>, Failed<I>> {
+    pub(super) async fn part_attempts(&self, upload: u128) -> Result<Vec<((u16, u128), PartRecord)>, StoreError<I>> {
         let (mut attempts, mut next) = (Vec::new(), Some(Bytes::from_static(FIRST_PART)));
         while let Some(from) = next {
-            let first = in_parts(upload, from);
-            let (items, rest) = self.page(RangeRequest { limit: RANGE_ITEMS_MAX, ..RangeRequest::from(first) }).await?;
+            let first = parts_table_address(upload, from);
+            let (items, rest) =
+                self.read_page(RangeRequest { limit: RANGE_ITEMS_MAX, ..RangeRequest::from(first) }).await?;
             for (sort, found) in items {
                 let Some(version) = newest(&found.versions) else { continue };
-                attempts.push((part_of(&sort).ok_or_else(|| misplaced(PART))?, Part::decode(&version.value)?));
+                attempts.push((
+                    parse_part_key(&sort).ok_or_else(|| malformed(PART_RECORD))?,
+                    PartRecord::decode(&version.value)?,
+                ));
             }
             next = rest;
         }
@@ -283,34 +305,40 @@ impl<I: Items> Objects<I> {
     }
 }
 
-fn whole(((number, piece), part): ((u16, u128), Part)) -> Option<ListedPart> {
-    let WholePart { size, etag } = part.whole?;
-    Some(ListedPart { number, piece: Piece { id: piece, size }, etag, at: part.touched, sums: part.sums })
+fn completed_part(((number, extent), part): ((u16, u128), PartRecord)) -> Option<ListedPart> {
+    let UploadedPart { size, etag } = part.completed?;
+    Some(ListedPart {
+        number,
+        extent: Extent { id: extent, size },
+        etag,
+        modified: part.touched,
+        checksums: part.checksums,
+    })
 }
 
 /// The attempts that were chosen, in order.
-fn choose<E: std::error::Error + 'static>(
+fn select_parts<E: std::error::Error + 'static>(
     attempts: &[ListedPart],
-    chosen: &[Chosen],
+    selected: &[PartSelection],
 ) -> Result<Vec<ListedPart>, ObjectError<E>> {
-    if chosen.is_empty() || !chosen.is_sorted_by(|one, next| one.number < next.number) {
-        return Err(ObjectError::PartOrder);
+    if selected.is_empty() || !selected.is_sorted_by(|one, next| one.number < next.number) {
+        return Err(ObjectError::InvalidPartOrder);
     }
-    let find = |wanted: &Chosen| {
-        let fits = |part: &&ListedPart| {
+    let find = |wanted: &PartSelection| {
+        let is_match = |part: &&ListedPart| {
             part.number == wanted.number && wanted.etag.as_ref().is_none_or(|etag| *etag == part.etag)
         };
-        let found = attempts.iter().filter(fits).max_by_key(|part| (part.at, part.piece.id));
+        let found = attempts.iter().filter(is_match).max_by_key(|part| (part.modified, part.extent.id));
         found.cloned().ok_or(ObjectError::NoSuchPart(wanted.number))
     };
-    let parts = chosen.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+    let parts = selected.iter().map(find).collect::<Result<Vec<_>, _>>()?;
     let but_last = parts.split_last().map_or(&[][..], |(_, rest)| rest);
-    match but_last.iter().find(|part| part.piece.size < PART_BYTES_MIN) {
-        Some(ListedPart { number, piece, .. }) => {
-            Err(ObjectError::PartSmall { number: *number, found: piece.size, least: PART_BYTES_MIN })
+    match but_last.iter().find(|part| part.extent.size < PART_BYTES_MIN) {
+        Some(ListedPart { number, extent, .. }) => {
+            Err(ObjectError::PartTooSmall { number: *number, found: extent.size, min: PART_BYTES_MIN })
         }
         None => Ok(parts),
     }
 }
 
-const PART: &str = "record of a part";
+const PART_RECORD: &str = "record of a part";

@@ -18,16 +18,16 @@ pub enum NameError {
         "{0:?} cannot be a bucket: use 3 to 63 of a-z 0-9 . - that begin and end with a letter or digit, without two \
          dots in a row, and no IP address"
     )]
-    Bucket(String),
+    InvalidBucket(String),
     /// An object without a name.
     #[error("the object has no name; it needs 1 to {NAME_BYTES_MAX} bytes")]
     Empty,
     /// An object's name over the limit.
     #[error("the object's name has {0} bytes; the limit is {NAME_BYTES_MAX}")]
-    Long(usize),
+    TooLong(usize),
     /// A zero byte: names end with it where something follows them.
     #[error("the object's name has a zero byte; leave it out")]
-    Zero,
+    NulByte,
 }
 
 /// A bucket's name.
@@ -52,7 +52,7 @@ impl BucketName {
         if fits && is_end(bytes.first()) && is_end(bytes.last()) && !name.contains("..") && !is_address {
             return Ok(Self(name.to_owned()));
         }
-        Err(NameError::Bucket(name.chars().take(*BUCKET_BYTES.end() + 1).collect()))
+        Err(NameError::InvalidBucket(name.chars().take(*BUCKET_BYTES.end() + 1).collect()))
     }
 
     /// The name.
@@ -74,9 +74,9 @@ impl ObjectName {
     pub fn new(name: &str) -> Result<Self, NameError> {
         match name.len() {
             0 => Err(NameError::Empty),
-            1..=NAME_BYTES_MAX if name.contains('\0') => Err(NameError::Zero),
+            1..=NAME_BYTES_MAX if name.contains('\0') => Err(NameError::NulByte),
             1..=NAME_BYTES_MAX => Ok(Self(name.to_owned())),
-            long => Err(NameError::Long(long)),
+            long => Err(NameError::TooLong(long)),
         }
     }
 
@@ -86,7 +86,7 @@ impl ObjectName {
         &self.0
     }
 
-    pub(super) fn to_sort(&self) -> Bytes {
+    pub(super) fn to_sort_key(&self) -> Bytes {
         Bytes::copy_from_slice(self.0.as_bytes())
     }
 }
@@ -126,11 +126,11 @@ mod tests {
         }
         let long = "a".repeat(64);
         for bad in ["", "ab", "Abc", "a_b", "-ab", "ab.", "a..b", "10.0.0.1", "b\u{fc}cher", &long] {
-            assert!(matches!(BucketName::new(bad), Err(NameError::Bucket(_))), "{bad}");
+            assert!(matches!(BucketName::new(bad), Err(NameError::InvalidBucket(_))), "{bad}");
         }
         assert_eq!(ObjectName::new(""), Err(NameError::Empty));
-        assert_eq!(ObjectName::new("a\0b"), Err(NameError::Zero));
-        assert_eq!(ObjectName::new(&"a".repeat(1025)), Err(NameError::Long(1025)));
+        assert_eq!(ObjectName::new("a\0b"), Err(NameError::NulByte));
+        assert_eq!(ObjectName::new(&"a".repeat(1025)), Err(NameError::TooLong(1025)));
         assert!(ObjectName::new(&"\u{fc}".repeat(512)).is_ok(), "bytes count, not letters");
     }
 }

@@ -11,19 +11,19 @@ use quorate_protocol::types::{Address, Strictness, WallTime};
 use quorate_protocol::wire::GetRequest;
 
 use super::error::ObjectError;
-use super::extent::{Piece, Slice, chunk_at, slices};
-use super::manifest::{Content, Labels, Manifest, decode_pieces};
+use super::extent::{ChunkSlice, Extent, chunk_address, slices};
+use super::manifest::{Manifest, ManifestContent, ObjectLabels, decode_extents};
 use super::names::{BucketName, ObjectName};
-use super::store::{Failed, Objects, newest};
-use super::upload::{OBJECTS, list_at};
-use crate::item_store::Items;
+use super::store::{ObjectStore, StoreError, newest};
+use super::upload::{OBJECTS_TABLE, part_list_address};
+use crate::item_store::ItemStore;
 
 /// Chunks that are read ahead of whoever takes them.
-const AHEAD: usize = 4;
+const READ_AHEAD_CHUNKS: usize = 4;
 
 /// What is known of an object beside its bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Info {
+pub struct ObjectInfo {
     /// Its name.
     pub name: String,
     /// The size of the object, bytes.
@@ -33,94 +33,94 @@ pub struct Info {
     /// When it was written.
     pub modified: WallTime,
     /// What its writer said of it.
-    pub labels: Labels,
+    pub labels: ObjectLabels,
 }
 
 /// An object that was found: what is read of it is of this one, also when another takes its place meanwhile.
 #[derive(Debug, Clone)]
 pub struct Object<I> {
-    objects: Objects<I>,
+    objects: ObjectStore<I>,
     bucket: BucketName,
     name: ObjectName,
-    info: Info,
-    bytes: Place,
+    info: ObjectInfo,
+    data: ObjectData,
 }
 
 #[derive(Debug, Clone)]
-enum Place {
-    Here(Bytes),
-    Pieces { upload: u128, pieces: Vec<Piece> },
+enum ObjectData {
+    Inline(Bytes),
+    Extents { upload: u128, extents: Vec<Extent> },
 }
 
 /// Where an object's manifest lies.
-pub(super) fn manifest_at(bucket: &BucketName, name: &ObjectName) -> Address {
-    Address::new(OBJECTS.into(), bucket.to_key(), name.to_sort()).expect("both names were checked")
+pub(super) fn manifest_address(bucket: &BucketName, name: &ObjectName) -> Address {
+    Address::new(OBJECTS_TABLE.into(), bucket.to_key(), name.to_sort_key()).expect("both names were checked")
 }
 
-impl Info {
-    pub(super) fn of(name: &impl ToString, manifest: Manifest, modified: WallTime) -> Self {
+impl ObjectInfo {
+    pub(super) fn new(name: &impl ToString, manifest: Manifest, modified: WallTime) -> Self {
         let Manifest { size, etag, labels, .. } = manifest;
         Self { name: name.to_string(), size, etag, modified, labels }
     }
 }
 
-impl<I: Items> Objects<I> {
+impl<I: ItemStore> ObjectStore<I> {
     /// Finds an object.
-    pub async fn open(&self, bucket: &BucketName, name: &ObjectName) -> Result<Object<I>, Failed<I>> {
+    pub async fn open(&self, bucket: &BucketName, name: &ObjectName) -> Result<Object<I>, StoreError<I>> {
         loop {
-            let found = self.read(manifest_at(bucket, name)).await?;
+            let found = self.read(manifest_address(bucket, name)).await?;
             let Some(version) = newest(&found.versions) else {
                 self.find_bucket(bucket).await?;
                 return Err(ObjectError::NoSuchObject(bucket.clone(), name.clone()));
             };
             let manifest = Manifest::decode(&version.value)?;
-            let bytes = match &manifest.content {
-                Content::Inline(bytes) => Place::Here(bytes.clone().into()),
-                Content::Piece(upload) => {
-                    Place::Pieces { upload: *upload, pieces: vec![Piece { id: *upload, size: manifest.size }] }
+            let data = match &manifest.content {
+                ManifestContent::Inline(data) => ObjectData::Inline(data.clone().into()),
+                ManifestContent::Extent(upload) => {
+                    ObjectData::Extents { upload: *upload, extents: vec![Extent { id: *upload, size: manifest.size }] }
                 }
-                Content::Parts(upload) | Content::Listed { upload, .. } => {
-                    let list = self.read(list_at(*upload, manifest.list())).await?;
+                ManifestContent::LegacyMultipart(upload) | ManifestContent::Multipart { upload, .. } => {
+                    let list = self.read(part_list_address(*upload, manifest.list_hash())).await?;
                     let Some(list) = newest(&list.versions) else {
-                        if self.names(bucket, name, *upload).await? {
+                        if self.is_referenced(bucket, name, *upload).await? {
                             return Err(ObjectError::Incomplete { found: 0, expected: 1 });
                         }
                         // Replaced and cleaned up between the two reads: what is there now has its list.
                         continue;
                     };
-                    Place::Pieces { upload: *upload, pieces: decode_pieces(&list.value, manifest.size)? }
+                    ObjectData::Extents { upload: *upload, extents: decode_extents(&list.value, manifest.size)? }
                 }
             };
-            let info = Info::of(name, manifest, version.hlc.wall());
-            return Ok(Object { objects: self.clone(), bucket: bucket.clone(), name: name.clone(), info, bytes });
+            let info = ObjectInfo::new(name, manifest, version.hlc.wall_time());
+            return Ok(Object { objects: self.clone(), bucket: bucket.clone(), name: name.clone(), info, data });
         }
     }
 
     /// Whether an object still has the bytes of this upload.
-    async fn names(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<bool, Failed<I>> {
-        let found = self.read(manifest_at(bucket, name)).await?;
-        Ok(names_upload(&found.versions, upload)?)
+    async fn is_referenced(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<bool, StoreError<I>> {
+        let found = self.read(manifest_address(bucket, name)).await?;
+        Ok(references_upload(&found.versions, upload)?)
     }
 
     /// A slice of a chunk; none when there is no such chunk.
-    async fn slice(&self, slice: &Slice) -> Result<Result<Bytes, usize>, Failed<I>> {
-        let address = chunk_at(slice.piece, slice.number);
-        let taken = |bytes: &Bytes| (bytes.len() == slice.whole).then(|| bytes.slice(slice.bytes.clone()));
+    async fn read_slice(&self, slice: &ChunkSlice) -> Result<Result<Bytes, usize>, StoreError<I>> {
+        let address = chunk_address(slice.extent, slice.number);
+        let extract = |bytes: &Bytes| (bytes.len() == slice.chunk_len).then(|| bytes.slice(slice.bytes.clone()));
         let any = GetRequest { address: address.clone(), r: 1, strictness: Strictness::Sloppy };
         // A copy that cannot be read is as good as none: others may have one.
         if let Ok(found) = self.items.get(any).await
-            && let Some(bytes) = found.versions.iter().find_map(|version| taken(&version.value))
+            && let Some(bytes) = found.versions.iter().find_map(|version| extract(&version.value))
         {
             return Ok(Ok(bytes));
         }
         let found = self.read(address).await?;
         let lengths = found.versions.iter().map(|version| version.value.len()).max();
-        Ok(found.versions.iter().find_map(|version| taken(&version.value)).ok_or(lengths.unwrap_or_default()))
+        Ok(found.versions.iter().find_map(|version| extract(&version.value)).ok_or(lengths.unwrap_or_default()))
     }
 }
 
 /// Whether one of these manifests names an upload.
-pub(super) fn names_upload(
+pub(super) fn references_upload(
     versions: &[quorate_protocol::version::Version],
     upload: u128,
 ) -> Result<bool, super::record::FormatError> {
@@ -132,51 +132,55 @@ pub(super) fn names_upload(
     Ok(false)
 }
 
-impl<I: Items> Object<I> {
+impl<I: ItemStore> Object<I> {
     /// What is known of it.
     #[must_use]
-    pub const fn info(&self) -> &Info {
+    pub const fn info(&self) -> &ObjectInfo {
         &self.info
     }
 
     /// The parts that it came in, in order; none when it came whole.
     #[must_use]
-    pub fn parts(&self) -> Option<&[Piece]> {
-        match &self.bytes {
+    pub fn parts(&self) -> Option<&[Extent]> {
+        match &self.data {
             // What came whole is one piece, which has the upload's number.
-            Place::Pieces { upload, pieces } if pieces.iter().all(|piece| piece.id != *upload) => Some(pieces),
-            Place::Pieces { .. } | Place::Here(_) => None,
+            ObjectData::Extents { upload, extents } if extents.iter().all(|extent| extent.id != *upload) => {
+                Some(extents)
+            }
+            ObjectData::Extents { .. } | ObjectData::Inline(_) => None,
         }
     }
 
     /// Some of its bytes, in order. What lies beyond its end is left out.
-    pub fn read(self, range: Range<u64>) -> impl Stream<Item = Result<Bytes, Failed<I>>> + Send + 'static {
+    pub fn read(self, range: Range<u64>) -> impl Stream<Item = Result<Bytes, StoreError<I>>> + Send + 'static {
         let range = range.start.min(self.info.size)..range.end.min(self.info.size);
-        let (here, pieces) = match &self.bytes {
-            Place::Here(bytes) => {
-                let at = |at: u64| usize::try_from(at).unwrap_or(usize::MAX).min(bytes.len());
-                let bytes = bytes.slice(at(range.start)..at(range.end).max(at(range.start)));
+        let (inline, extents) = match &self.data {
+            ObjectData::Inline(bytes) => {
+                let offset = |offset: u64| usize::try_from(offset).unwrap_or(usize::MAX).min(bytes.len());
+                let bytes = bytes.slice(offset(range.start)..offset(range.end).max(offset(range.start)));
                 (Some(bytes).filter(|bytes| !bytes.is_empty()), Vec::new())
             }
-            Place::Pieces { pieces, .. } => (None, pieces.clone()),
+            ObjectData::Extents { extents, .. } => (None, extents.clone()),
         };
-        let chunks = stream::iter(slices(pieces, range)).map(move |slice| {
+        let chunks = stream::iter(slices(extents, range)).map(move |slice| {
             let object = self.clone();
             async move { object.fetch(slice).await }
         });
-        stream::iter(here.map(Ok)).chain(chunks.buffered(AHEAD))
+        stream::iter(inline.map(Ok)).chain(chunks.buffered(READ_AHEAD_CHUNKS))
     }
 
-    async fn fetch(self, slice: Slice) -> Result<Bytes, Failed<I>> {
-        let missing = match self.objects.slice(&slice).await? {
+    async fn fetch(self, slice: ChunkSlice) -> Result<Bytes, StoreError<I>> {
+        let missing = match self.objects.read_slice(&slice).await? {
             Ok(bytes) => return Ok(bytes),
             Err(found) => found,
         };
-        match self.bytes {
-            Place::Pieces { upload, .. } if !self.objects.names(&self.bucket, &self.name, upload).await? => {
+        match self.data {
+            ObjectData::Extents { upload, .. }
+                if !self.objects.is_referenced(&self.bucket, &self.name, upload).await? =>
+            {
                 Err(ObjectError::Replaced)
             }
-            _ => Err(ObjectError::Incomplete { found: missing, expected: slice.whole }),
+            _ => Err(ObjectError::Incomplete { found: missing, expected: slice.chunk_len }),
         }
     }
 }

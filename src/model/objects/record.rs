@@ -12,7 +12,7 @@ const FORMAT: u8 = 1;
 pub enum FormatError {
     /// Whose fault: nobody's; a newer program wrote it.
     #[error("the {what} is written in format {found}, which this program does not know: it is older than its writer")]
-    Newer {
+    UnsupportedFormat {
         /// Which record.
         what: &'static str,
         /// Its format.
@@ -20,7 +20,7 @@ pub enum FormatError {
     },
     /// Whose fault: whoever wrote it. Its checksum is right, so it is no damage.
     #[error("the {what} makes no sense; something else than this program has written it")]
-    Senseless {
+    Malformed {
         /// Which record.
         what: &'static str,
     },
@@ -37,10 +37,10 @@ pub(super) fn decode<T: DeserializeOwned>(what: &'static str, value: &[u8]) -> R
     match value.split_first() {
         Some((&FORMAT, record)) => match postcard::take_from_bytes(record) {
             Ok((record, [])) => Ok(record),
-            _ => Err(FormatError::Senseless { what }),
+            _ => Err(FormatError::Malformed { what }),
         },
-        Some((&found, _)) => Err(FormatError::Newer { what, found }),
-        None => Err(FormatError::Senseless { what }),
+        Some((&found, _)) => Err(FormatError::UnsupportedFormat { what, found }),
+        None => Err(FormatError::Malformed { what }),
     }
 }
 
@@ -53,8 +53,8 @@ mod tests {
         let value = encode(&(7_u64, "seven"));
         assert_eq!(decode::<(u64, String)>("pair", &value), Ok((7, "seven".to_owned())));
         for torn in [&value[..value.len() - 1], &[&value[..], &[0]].concat(), &[]] {
-            assert_eq!(decode::<(u64, String)>("pair", torn), Err(FormatError::Senseless { what: "pair" }));
+            assert_eq!(decode::<(u64, String)>("pair", torn), Err(FormatError::Malformed { what: "pair" }));
         }
-        assert_eq!(decode::<u64>("number", &[9, 1]), Err(FormatError::Newer { what: "number", found: 9 }));
+        assert_eq!(decode::<u64>("number", &[9, 1]), Err(FormatError::UnsupportedFormat { what: "number", found: 9 }));
     }
 }

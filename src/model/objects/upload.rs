@@ -17,15 +17,15 @@ use quorate_protocol::types::Address;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
-use super::extent::Piece;
-use super::manifest::{Labels, PARTS_MAX};
+use super::extent::Extent;
+use super::manifest::{ObjectLabels, PARTS_MAX};
 use super::names::{BucketName, ObjectName};
 use super::record::{self, FormatError};
 
 /// The table of the manifests and the uploads under way.
-pub(super) const OBJECTS: &str = "quorate.objects";
+pub(super) const OBJECTS_TABLE: &str = "quorate.objects";
 /// The table of the parts.
-pub(super) const PARTS: &str = "quorate.object-parts";
+pub(super) const PARTS_TABLE: &str = "quorate.object-parts";
 /// Before and behind the name in an upload's sort key.
 const ZERO: u8 = 0;
 /// The first sort key that a manifest may have.
@@ -43,33 +43,33 @@ pub struct Upload {
     /// Its random number.
     pub id: u128,
     /// When it began, milliseconds since 1970.
-    pub began: u64,
+    pub created: u64,
     /// When its writer last said that it is there.
     pub touched: u64,
     /// Chunks that may exist of its own piece.
     pub reserved: u32,
     /// What is said of the object, when it comes in parts.
-    pub in_parts: Option<Labels>,
+    pub multipart: Option<ObjectLabels>,
     /// Whatever whoever began it knows it by again.
-    pub mark: String,
+    pub resume_key: String,
 }
 
 /// A part of an upload, or an attempt of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Part {
+pub(super) struct PartRecord {
     /// Chunks that may exist of its piece.
     pub(super) reserved: u32,
     /// When its writer last said that it is there.
     pub(super) touched: u64,
     /// What it is, once it is whole.
-    pub(super) whole: Option<WholePart>,
+    pub(super) completed: Option<UploadedPart>,
     /// The checksums that it came with, by their headers.
-    pub(super) sums: BTreeMap<String, String>,
+    pub(super) checksums: BTreeMap<String, String>,
 }
 
 /// A part that has arrived.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WholePart {
+pub struct UploadedPart {
     /// The size of the part, bytes.
     pub size: u64,
     /// A name for its content.
@@ -82,50 +82,52 @@ pub struct ListedPart {
     /// Its place, 1 to 10,000.
     pub number: u16,
     /// Its bytes are there.
-    pub piece: Piece,
+    pub extent: Extent,
     /// A name for its content.
     pub etag: String,
     /// When it was whole, milliseconds since 1970.
-    pub at: u64,
+    pub modified: u64,
     /// The checksums that it came with, by their headers.
-    pub sums: BTreeMap<String, String>,
+    pub checksums: BTreeMap<String, String>,
 }
 
 /// Where a bucket's manifests begin: all of them have the same owners.
 #[must_use]
-pub fn home_of(bucket: &BucketName) -> Address {
-    Address::new(OBJECTS.into(), bucket.to_key(), Bytes::from_static(FIRST_NAME)).expect("a bucket's name is a key")
+pub fn first_manifest_address(bucket: &BucketName) -> Address {
+    Address::new(OBJECTS_TABLE.into(), bucket.to_key(), Bytes::from_static(FIRST_NAME))
+        .expect("a bucket's name is a key")
 }
 
 /// Where an upload's record lies.
-pub(super) fn upload_at(bucket: &BucketName, name: &ObjectName, id: u128) -> Address {
+pub(super) fn upload_address(bucket: &BucketName, name: &ObjectName, id: u128) -> Address {
     let name = name.as_str().as_bytes();
     let name = name.get(..NAME_BYTES).unwrap_or(name);
     let sort = [&[ZERO], name, &[ZERO], id.to_be_bytes().as_slice()].concat();
-    Address::new(OBJECTS.into(), bucket.to_key(), sort.into()).expect("the name was cut to what there is room for")
+    Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort.into())
+        .expect("the name was cut to what there is room for")
 }
 
 /// Where an attempt of a part lies.
-pub(super) fn part_at(upload: u128, number: u16, piece: u128) -> Address {
-    let sort = [number.to_be_bytes().as_slice(), piece.to_be_bytes().as_slice()].concat();
-    in_parts(upload, sort.into())
+pub(super) fn part_address(upload: u128, number: u16, extent: u128) -> Address {
+    let sort = [number.to_be_bytes().as_slice(), extent.to_be_bytes().as_slice()].concat();
+    parts_table_address(upload, sort.into())
 }
 
 /// Where a list of parts lies, by its hash: before all parts.
-pub(super) fn list_at(upload: u128, hash: Option<u128>) -> Address {
-    hash.map_or_else(|| in_parts(upload, Bytes::new()), |hash| part_at(upload, 0, hash))
+pub(super) fn part_list_address(upload: u128, hash: Option<u128>) -> Address {
+    hash.map_or_else(|| parts_table_address(upload, Bytes::new()), |hash| part_address(upload, 0, hash))
 }
 
-pub(super) fn in_parts(upload: u128, sort: Bytes) -> Address {
+pub(super) fn parts_table_address(upload: u128, sort: Bytes) -> Address {
     let key = Bytes::copy_from_slice(&upload.to_be_bytes());
-    Address::new(PARTS.into(), key, sort).expect("a key and a sort key of a few bytes")
+    Address::new(PARTS_TABLE.into(), key, sort).expect("a key and a sort key of a few bytes")
 }
 
 /// Number and piece of a part, by its sort key. None of the list.
-pub(super) fn part_of(sort: &[u8]) -> Option<(u16, u128)> {
-    let (number, piece) = sort.split_first_chunk()?;
+pub(super) fn parse_part_key(sort: &[u8]) -> Option<(u16, u128)> {
+    let (number, extent) = sort.split_first_chunk()?;
     let number = u16::from_be_bytes(*number);
-    Some((number, u128::from_be_bytes(piece.try_into().ok()?))).filter(|_| (1..=PARTS_MAX).contains(&number))
+    Some((number, u128::from_be_bytes(extent.try_into().ok()?))).filter(|_| (1..=PARTS_MAX).contains(&number))
 }
 
 impl Upload {
@@ -138,7 +140,7 @@ impl Upload {
     }
 }
 
-impl Part {
+impl PartRecord {
     pub(super) fn encode(&self) -> Bytes {
         record::encode(self)
     }
@@ -146,8 +148,9 @@ impl Part {
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
         const WHAT: &str = "record of a part";
         // Earlier programs kept no checksums.
-        let without_sums = |(reserved, touched, whole)| Self { reserved, touched, whole, sums: BTreeMap::new() };
-        record::decode(WHAT, value).or_else(|_| record::decode(WHAT, value).map(without_sums))
+        let without_checksums =
+            |(reserved, touched, completed)| Self { reserved, touched, completed, checksums: BTreeMap::new() };
+        record::decode(WHAT, value).or_else(|_| record::decode(WHAT, value).map(without_checksums))
     }
 }
 
@@ -158,24 +161,24 @@ mod tests {
     #[test]
     fn upload_lies_before_all_manifests_and_by_its_objects_name() {
         let bucket = BucketName::new("photos").unwrap();
-        let at = |name: &str, id| upload_at(&bucket, &ObjectName::new(name).unwrap(), id).sort().clone();
+        let sort_key = |name: &str, id| upload_address(&bucket, &ObjectName::new(name).unwrap(), id).sort().clone();
         let long = "x".repeat(SORT_KEY_BYTES_MAX);
-        assert!(at("a", u128::MAX) < at("a!", 0), "the shorter name first, whatever the numbers");
-        assert!(at("a!", 9) < at(&long, 1) && at(&long, 1) < at(&long, 2));
-        assert!(at(&long, u128::MAX).as_ref() < FIRST_NAME);
+        assert!(sort_key("a", u128::MAX) < sort_key("a!", 0), "the shorter name first, whatever the numbers");
+        assert!(sort_key("a!", 9) < sort_key(&long, 1) && sort_key(&long, 1) < sort_key(&long, 2));
+        assert!(sort_key(&long, u128::MAX).as_ref() < FIRST_NAME);
     }
 
     #[test]
     fn part_of_an_earlier_program_is_read() {
-        let whole = Some(WholePart { size: 9, etag: "e".to_owned() });
-        let read = Part::decode(&record::encode(&(1_u32, 2_u64, &whole))).unwrap();
-        assert_eq!(read, Part { reserved: 1, touched: 2, whole, sums: BTreeMap::new() });
+        let completed = Some(UploadedPart { size: 9, etag: "e".to_owned() });
+        let read = PartRecord::decode(&record::encode(&(1_u32, 2_u64, &completed))).unwrap();
+        assert_eq!(read, PartRecord { reserved: 1, touched: 2, completed, checksums: BTreeMap::new() });
     }
 
     #[test]
     fn part_is_known_by_its_sort_key() {
-        assert_eq!(part_of(part_at(7, 10_000, u128::MAX).sort()), Some((10_000, u128::MAX)));
-        assert_eq!(part_of(list_at(7, Some(1)).sort()), None);
-        assert_eq!(part_of(part_at(7, 0, 1).sort()), None, "parts count from one");
+        assert_eq!(parse_part_key(part_address(7, 10_000, u128::MAX).sort()), Some((10_000, u128::MAX)));
+        assert_eq!(parse_part_key(part_list_address(7, Some(1)).sort()), None);
+        assert_eq!(parse_part_key(part_address(7, 0, 1).sort()), None, "parts count from one");
     }
 }

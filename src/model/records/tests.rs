@@ -7,18 +7,20 @@ use quorate_protocol::types::WallTime;
 
 use super::*;
 
-fn stamp(millis: u64, counter: u64) -> Stamp {
-    Stamp { hlc: Hlc::ZERO.tick(WallTime::from_millis(millis)), dot: Dot::new(ActorId::new(7), counter) }
+fn stamp(millis: u64, counter: u64) -> WriteStamp {
+    WriteStamp { hlc: Hlc::ZERO.tick(WallTime::from_millis(millis)), dot: Dot::new(ActorId::new(7), counter) }
 }
 
 fn any_attributes() -> impl Strategy<Value = Attributes> {
     let stamps = || (0..6_u64, 0..3_u64).prop_map(|(millis, counter)| stamp(millis, counter));
-    let held = (stamps(), prop::option::of("[xyz]?".prop_map(Bytes::from)));
-    let held = held.prop_map(|(stamp, value)| Held { stamp, value });
-    let until = (0..3_u64).prop_map(WallTime::from_millis);
-    let all = (prop::option::of(stamps()), prop::collection::btree_map("[abcd]", held, 0..4), until);
+    let state = (stamps(), prop::option::of("[xyz]?".prop_map(Bytes::from)));
+    let state = state.prop_map(|(stamp, value)| AttributeState { stamp, value });
+    let expiry = (0..3_u64).prop_map(WallTime::from_millis);
+    let all = (prop::option::of(stamps()), prop::collection::btree_map("[abcd]", state, 0..4), expiry);
     // What is older than the record as a whole is in no record that was read.
-    all.prop_map(|(whole, by_name, until)| Attributes { whole, by_name, until }.merge(Attributes::default()))
+    all.prop_map(|(replaced_at, by_name, expiry)| {
+        Attributes { replaced_at, by_name, expiry }.merge(Attributes::default())
+    })
 }
 
 /// One writer's step: with which of the states that were ever there in hand, and what it does.
@@ -26,25 +28,26 @@ fn any_attributes() -> impl Strategy<Value = Attributes> {
 struct Step {
     read: prop::sample::Index,
     waited: u64,
-    changes: Changes,
+    changes: RecordUpdate,
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
     let by_name = prop::collection::btree_map("[abc]", prop::option::of("[xyz]".prop_map(Bytes::from)), 0..3);
-    let changes = (prop::bool::weighted(0.15), by_name).prop_map(|(whole, by_name)| Changes { whole, by_name });
+    let changes =
+        (prop::bool::weighted(0.15), by_name).prop_map(|(replace, by_name)| RecordUpdate { replace, by_name });
     (any::<prop::sample::Index>(), 0..4_u64, changes).prop_map(|(read, waited, changes)| Step { read, waited, changes })
 }
 
 /// A version, and all steps that its writer knew, itself included.
-type Written = (Stamp, Bytes, BTreeSet<usize>);
+type TrackedVersion = (WriteStamp, Bytes, BTreeSet<usize>);
 
 /// The steps one by one, the earlier ones first.
-fn one_by_one(known: &BTreeSet<usize>, done: &[(Stamp, Changes)]) -> BTreeMap<String, Bytes> {
-    let mut steps: Vec<&(Stamp, Changes)> = known.iter().map(|step| &done[*step]).collect();
+fn apply_sequentially(known: &BTreeSet<usize>, done: &[(WriteStamp, RecordUpdate)]) -> BTreeMap<String, Bytes> {
+    let mut steps: Vec<&(WriteStamp, RecordUpdate)> = known.iter().map(|step| &done[*step]).collect();
     steps.sort_by_key(|(stamp, _)| *stamp);
     let mut record = BTreeMap::new();
     for (_, changes) in steps {
-        if changes.whole {
+        if changes.replace {
             record.clear();
         }
         for (name, value) in &changes.by_name {
@@ -57,11 +60,11 @@ fn one_by_one(known: &BTreeSet<usize>, done: &[(Stamp, Changes)]) -> BTreeMap<St
     record
 }
 
-fn shown(record: &Attributes) -> BTreeMap<String, Bytes> {
+fn to_map(record: &Attributes) -> BTreeMap<String, Bytes> {
     record.iter().map(|(name, value)| (name.to_owned(), value.clone())).collect()
 }
 
-fn read(versions: &[Written]) -> Attributes {
+fn read(versions: &[TrackedVersion]) -> Attributes {
     Attributes::read(versions.iter().map(|(stamp, value, _)| (*stamp, value))).unwrap()
 }
 
@@ -78,37 +81,37 @@ proptest! {
     /// Writers who have read what is there, or something older, write over what they have read and nothing else.
     #[test]
     fn many_at_once_make_what_their_changes_make_one_by_one(steps in prop::collection::vec(any_step(), 1..12)) {
-        let mut states: Vec<Vec<Written>> = vec![Vec::new()];
+        let mut states: Vec<Vec<TrackedVersion>> = vec![Vec::new()];
         let mut done = Vec::new();
         for (at, Step { read: with, waited, changes }) in steps.into_iter().enumerate() {
             let seen = with.get(&states).clone();
             let record = read(&seen);
             let mut known: BTreeSet<usize> = seen.iter().flat_map(|(_, _, known)| known.clone()).collect();
-            let before = one_by_one(&known, &done);
-            prop_assert_eq!(&shown(&record), &before);
-            let latest = seen.iter().map(|(stamp, ..)| stamp.hlc.wall().as_millis()).max().unwrap_or(0);
+            let before = apply_sequentially(&known, &done);
+            prop_assert_eq!(&to_map(&record), &before);
+            let latest = seen.iter().map(|(stamp, ..)| stamp.hlc.wall_time().as_millis()).max().unwrap_or(0);
             let stamp = stamp(latest + 1 + waited, at as u64 + 1);
-            let value = changes.over(&record).unwrap();
+            let value = changes.apply_to(&record).unwrap();
             known.insert(at);
             // Nobody removes what was not shown to him.
             let acts = |(name, value): &(String, Option<Bytes>)| value.is_some() || before.contains_key(name);
             let by_name = changes.by_name.into_iter().filter(acts);
-            done.push((stamp, Changes { whole: changes.whole, by_name: by_name.collect() }));
+            done.push((stamp, RecordUpdate { replace: changes.replace, by_name: by_name.collect() }));
             let mut now = states.last().cloned().unwrap_or_default();
             now.retain(|(stamp, ..)| seen.iter().all(|(seen, ..)| seen != stamp));
             now.push((stamp, value, known));
             states.push(now);
         }
         let last = states.last().unwrap();
-        prop_assert_eq!(shown(&read(last)), one_by_one(&(0..done.len()).collect(), &done));
+        prop_assert_eq!(to_map(&read(last)), apply_sequentially(&(0..done.len()).collect(), &done));
     }
 
     #[test]
     fn what_is_no_record_is_not_taken_for_one(value in prop::collection::vec(any::<u8>(), 0..80), cut in 0..60_usize) {
-        let mut changes = Changes::default();
+        let mut changes = RecordUpdate::default();
         changes.set("name", "value");
         changes.remove("other");
-        let record = changes.beside_all().unwrap();
+        let record = changes.encode_blind().unwrap();
         prop_assert!(Attributes::decode(stamp(1, 1), record.slice(..cut.min(record.len() - 1))).is_none());
         prop_assert!(Attributes::decode(stamp(1, 1), [&record[..], b"x"].concat().into()).is_none());
         // Must not panic, and what it takes for a record has a name for each attribute.
@@ -117,8 +120,8 @@ proptest! {
     }
 }
 
-fn set(name: &str, value: &str) -> Changes {
-    let mut changes = Changes::default();
+fn set(name: &str, value: &str) -> RecordUpdate {
+    let mut changes = RecordUpdate::default();
     changes.set(name, value.to_owned());
     changes
 }
@@ -126,12 +129,12 @@ fn set(name: &str, value: &str) -> Changes {
 /// A node whose clock was a year ahead has written; others' changes must not be older than what they replace for ever.
 #[test]
 fn later_change_wins_though_a_clock_was_ahead() {
-    let far = (stamp(9_000_000, 1), set("a", "far").over(&Attributes::default()).unwrap());
-    let of = |stamp: Stamp, value: &Bytes| Attributes::read([(stamp, value)]).unwrap();
-    let next = (stamp(5, 2), set("a", "next").over(&of(far.0, &far.1)).unwrap());
+    let far = (stamp(9_000_000, 1), set("a", "far").apply_to(&Attributes::default()).unwrap());
+    let of = |stamp: WriteStamp, value: &Bytes| Attributes::read([(stamp, value)]).unwrap();
+    let next = (stamp(5, 2), set("a", "next").apply_to(&of(far.0, &far.1)).unwrap());
     // Somebody who still has the old one changes something else at the same moment.
-    let beside = (stamp(6, 3), set("b", "beside").over(&of(far.0, &far.1)).unwrap());
-    let both = Attributes::read([(next.0, &next.1), (beside.0, &beside.1)]).unwrap();
+    let concurrent = (stamp(6, 3), set("b", "beside").apply_to(&of(far.0, &far.1)).unwrap());
+    let both = Attributes::read([(next.0, &next.1), (concurrent.0, &concurrent.1)]).unwrap();
     assert_eq!(both.get("a").unwrap(), "next");
     assert_eq!(both.get("b").unwrap(), "beside");
 }
@@ -139,9 +142,9 @@ fn later_change_wins_though_a_clock_was_ahead() {
 /// Of two who wrote at the same moment the one that gave it more time has the last word: until then there is a record.
 #[test]
 fn record_is_over_with_the_last_of_its_versions() {
-    let value = set("a", "1").over(&Attributes::default()).unwrap();
+    let value = set("a", "1").apply_to(&Attributes::default()).unwrap();
     let until = |ends: &[Option<u64>]| {
-        let version = |(counter, end): (u64, &Option<u64>)| Entry {
+        let version = |(counter, end): (u64, &Option<u64>)| StampedValue {
             stamp: stamp(1, counter),
             expires_at: end.map(WallTime::from_millis),
             value: &value,
@@ -155,29 +158,29 @@ fn record_is_over_with_the_last_of_its_versions() {
 
 #[test]
 fn too_many_attributes_are_refused_and_a_whole_write_makes_room() {
-    let mut many = Changes::default();
+    let mut many = RecordUpdate::default();
     (0..ATTRIBUTES_MAX).for_each(|number| many.set(format!("{number}"), ""));
-    let full = many.over(&Attributes::default()).unwrap();
+    let full = many.apply_to(&Attributes::default()).unwrap();
     let full = Attributes::read([(stamp(1, 1), &full)]).unwrap();
     let mut swap = set("one more", "");
-    assert_eq!(swap.over(&full), Err(RecordError::Many(ATTRIBUTES_MAX + 1)));
+    assert_eq!(swap.apply_to(&full), Err(RecordError::TooManyAttributes(ATTRIBUTES_MAX + 1)));
     swap.remove("0");
-    let error = swap.over(&full).unwrap_err().to_string();
+    let error = swap.apply_to(&full).unwrap_err().to_string();
     assert!(error.contains("1025 attributes") && error.contains("write it as a whole"), "{error}");
-    swap.whole = true;
-    let small = Attributes::read([(stamp(2, 2), &swap.over(&full).unwrap())]).unwrap();
+    swap.replace = true;
+    let small = Attributes::read([(stamp(2, 2), &swap.apply_to(&full).unwrap())]).unwrap();
     assert_eq!(small.iter().collect::<Vec<_>>(), [("one more", &Bytes::new())]);
     for len in [0, NAME_BYTES_MAX + 1] {
-        assert_eq!(set(&"n".repeat(len), "").over(&full), Err(RecordError::Name(len)));
+        assert_eq!(set(&"n".repeat(len), "").apply_to(&full), Err(RecordError::InvalidName(len)));
     }
 }
 
 #[test]
 fn removal_is_known_to_who_could_not_read() {
-    let old = (stamp(1, 1), set("a", "old").over(&Attributes::default()).unwrap());
+    let old = (stamp(1, 1), set("a", "old").apply_to(&Attributes::default()).unwrap());
     let mut changes = set("b", "new");
     changes.remove("a");
-    let blind = (stamp(2, 2), changes.beside_all().unwrap());
+    let blind = (stamp(2, 2), changes.encode_blind().unwrap());
     let both = Attributes::read([(blind.0, &blind.1), (old.0, &old.1)]).unwrap();
     assert_eq!(both.to_json(), *serde_json::json!({"b": "new"}).as_object().unwrap());
     let error = Attributes::read([(old.0, &Bytes::from_static(b"plain"))]).unwrap_err().to_string();

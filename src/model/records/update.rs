@@ -4,46 +4,46 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WriteId};
-use quorate_protocol::wire::{PutReply, Want};
+use quorate_protocol::wire::{PutReply, WriteMode};
 
-use super::{Attributes, Changes, RecordError};
-use crate::item_store::{Terms, TimedItems};
+use super::{Attributes, RecordError, RecordUpdate};
+use crate::item_store::{QuorumOptions, TimedItemStore};
 
 /// How long a change waits at most to be shown what it changes, before it is written beside that.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SLOPPY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Of the time that a change has, the part for reading the record. A strict one cannot do without.
-fn time_to_read(time: Duration, strictness: Strictness) -> Duration {
+fn read_timeout(timeout: Duration, strictness: Strictness) -> Duration {
     match strictness {
-        Strictness::Strict => time / 2,
-        Strictness::Sloppy => (time / 2).min(PATIENCE),
+        Strictness::Strict => timeout / 2,
+        Strictness::Sloppy => (timeout / 2).min(SLOPPY_READ_TIMEOUT),
     }
 }
 
-impl Changes {
-    /// Carries the changes out, within `time`. The record lives for `ttl` from its writing on, or as its table says. A
+impl RecordUpdate {
+    /// Carries the changes out, within `timeout`. The record lives for `ttl` from its writing on, or as its table says. A
     /// change that was not acknowledged may still surface; to make it anew does no harm.
-    pub async fn write<I: TimedItems<Error: From<RecordError> + From<ExpiryError>>>(
+    pub async fn write<I: TimedItemStore<Error: From<RecordError> + From<ExpiryError>>>(
         &self,
         items: &I,
         (record, write_id): (Address, WriteId),
-        terms: Terms,
+        quorum: QuorumOptions,
         ttl: Option<Duration>,
-        time: Duration,
+        timeout: Duration,
     ) -> Result<PutReply, I::Error> {
-        let (value, want, token) = if self.whole {
-            (self.over(&Attributes::default())?, Want::Replace, Bytes::new())
+        let (value, want, token) = if self.replace {
+            (self.apply_to(&Attributes::default())?, WriteMode::Replace, Bytes::new())
         } else {
-            match items.within(time_to_read(time, terms.strictness)).get(terms.get(record.clone())).await {
-                Ok(read) => (self.over(&Attributes::read(&read.versions)?)?, Want::Value, read.token),
+            match items.with_timeout(read_timeout(timeout, quorum.strictness)).get(quorum.get(record.clone())).await {
+                Ok(read) => (self.apply_to(&Attributes::read(&read.versions)?)?, WriteMode::Put, read.token),
                 // Its owners are away: stand-ins take the change, and it is merged with the rest when all are back.
-                Err(error) if I::is_out_of_reach(&error) && terms.strictness == Strictness::Sloppy => {
-                    (self.beside_all()?, Want::Value, Bytes::new())
+                Err(error) if I::is_unavailable(&error) && quorum.strictness == Strictness::Sloppy => {
+                    (self.encode_blind()?, WriteMode::Put, Bytes::new())
                 }
                 Err(error) => return Err(error),
             }
         };
         let expires_at = ttl.map_or(Ok(Expiry::NEVER), |ttl| Expiry::after(ttl, items.now()))?;
-        items.put(terms.put((record, write_id), want, (value, expires_at), token)).await
+        items.put(quorum.put((record, write_id), want, (value, expires_at), token)).await
     }
 }

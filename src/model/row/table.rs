@@ -3,41 +3,41 @@
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::types::{Address, Expiry, ExpiryError, WriteId};
-use quorate_protocol::wire::{Cursor, CursorError, GetReply, PutReply, RANGE_ITEMS_MAX, RangeRequest, Want};
+use quorate_protocol::wire::{Cursor, CursorError, GetReply, PutReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode};
 
-use super::{Cell, CellError, Family, Row, Selection, Timestamp};
-use crate::item_store::{Items, ItemsPage, Terms, read_page};
+use super::{Cell, CellError, CellSelection, ColumnFamily, RowBuilder, Timestamp};
+use crate::item_store::{ItemStore, ItemsPage, QuorumOptions, read_page};
 
 /// Cells that are deleted at once.
-const AT_ONCE: usize = 32;
+const DELETE_CONCURRENCY: usize = 32;
 
 /// The cells of one row, wherever its items are.
 #[derive(Debug, Clone)]
-pub struct Cells<I> {
+pub struct RowStore<I> {
     /// The items of the cluster.
     pub items: I,
     /// The row's key, with an empty sort key.
     pub row: Address,
     /// What each read and write is to reach.
-    pub terms: Terms,
+    pub quorum: QuorumOptions,
 }
 
 /// A sort key, and what lies there.
-type Found = (Bytes, GetReply);
+type KeyedReply = (Bytes, GetReply);
 
-fn cell_of((sort, got): &Found) -> Option<Cell> {
-    Cell::read(sort, &got.versions)
+fn parse_cell((sort, reply): &KeyedReply) -> Option<Cell> {
+    Cell::read(sort, &reply.versions)
 }
 
-impl<I> Cells<I>
+impl<I> RowStore<I>
 where
-    I: Items<Error: From<CellError> + From<CursorError> + From<ExpiryError>>,
+    I: ItemStore<Error: From<CellError> + From<CursorError> + From<ExpiryError>>,
 {
     /// Reads cells into a page, and says where the next one begins.
     pub async fn read(
         &self,
-        selection: &Selection,
-        mut page: Row,
+        selection: &CellSelection,
+        mut page: RowBuilder,
         after: Option<&Cursor>,
     ) -> Result<(Vec<Cell>, Option<Cursor>), I::Error> {
         let mut range = self.range(selection)?;
@@ -45,13 +45,13 @@ where
             range = range.after(after)?;
         }
         loop {
-            let ItemsPage { items, reach } = read_page(&self.items, range.clone()).await?;
-            let is_cut = items.iter().filter_map(cell_of).any(|cell| !page.take(cell));
-            let Some(reach) = reach.filter(|_| !is_cut) else {
-                let (cells, end) = page.finish(is_cut);
-                return Ok((cells, end.map(Cursor::behind)));
+            let ItemsPage { items, last_key } = read_page(&self.items, range.clone()).await?;
+            let is_truncated = items.iter().filter_map(parse_cell).any(|cell| !page.push(cell));
+            let Some(last_key) = last_key.filter(|_| !is_truncated) else {
+                let (cells, end) = page.finish(is_truncated);
+                return Ok((cells, end.map(Cursor::after)));
             };
-            range = range.after(&Cursor::behind(reach))?;
+            range = range.after(&Cursor::after(last_key))?;
         }
     }
 
@@ -59,40 +59,42 @@ where
     /// versions deleted behind. `now` is the cell's time when none is named.
     pub async fn put(
         &self,
-        (family, column): (&Family, Bytes),
+        (family, column): (&ColumnFamily, Bytes),
         (time, now): (Option<Timestamp>, Timestamp),
         value: Bytes,
         write_id: WriteId,
     ) -> Result<PutReply, I::Error> {
-        let mut there = Vec::new();
+        let mut existing = Vec::new();
         if family.versions() > 1 {
-            let mut next = Some(self.places(&Selection::Column(family.column(column.clone())))?);
+            let mut next = Some(self.key_range(&CellSelection::Column(family.column(column.clone())))?);
             while let Some(range) = next.take() {
-                let (found, rest) = self.page_of_places(range).await?;
-                there.extend(found);
+                let (found, rest) = self.read_key_page(range).await?;
+                existing.extend(found);
                 next = rest;
             }
         }
-        let cells: Vec<Cell> = there.iter().filter_map(cell_of).collect();
-        let place = family.place(column, time, &cells, now)?;
-        let expires_at = match family.lifetime() {
+        let cells: Vec<Cell> = existing.iter().filter_map(parse_cell).collect();
+        let sort_key = family.sort_key(column, time, &cells, now)?;
+        let expires_at = match family.ttl() {
             Some(ttl) => Expiry::after(ttl, self.items.now())?,
             None => Expiry::NEVER,
         };
-        let beyond: Vec<Bytes> = family.beyond(&cells, &place).into_iter().map(|cell| cell.sort.clone()).collect();
-        let request = self.terms.put((self.item(place)?, write_id), Want::Replace, (value, expires_at), Bytes::new());
+        let excess: Vec<Bytes> =
+            family.excess_cells(&cells, &sort_key).into_iter().map(|cell| cell.sort.clone()).collect();
+        let request =
+            self.quorum.put((self.address(sort_key)?, write_id), WriteMode::Replace, (value, expires_at), Bytes::new());
         let written = self.items.put(request).await?;
-        there.retain(|(sort, _)| beyond.contains(sort));
+        existing.retain(|(sort, _)| excess.contains(sort));
         // The cell is written. Readers do not see old ones that stay, and the next write deletes them.
-        drop(self.delete_all(there).await);
+        drop(self.delete_all(existing).await);
         Ok(written)
     }
 
     /// Deletes cells, with all their versions, and says how many there were. Those that are written meanwhile stay.
-    pub async fn delete(&self, selection: &Selection) -> Result<usize, I::Error> {
-        let (mut next, mut deleted) = (Some(self.places(selection)?), 0);
+    pub async fn delete(&self, selection: &CellSelection) -> Result<usize, I::Error> {
+        let (mut next, mut deleted) = (Some(self.key_range(selection)?), 0);
         while let Some(range) = next.take() {
-            let (found, rest) = self.page_of_places(range).await?;
+            let (found, rest) = self.read_key_page(range).await?;
             deleted += found.len();
             self.delete_all(found).await?;
             next = rest;
@@ -101,35 +103,35 @@ where
     }
 
     /// A page of cells without their values, and the range behind it.
-    async fn page_of_places(&self, range: RangeRequest) -> Result<(Vec<Found>, Option<RangeRequest>), I::Error> {
-        let ItemsPage { mut items, reach } = read_page(&self.items, range.clone()).await?;
-        items.retain(|item| cell_of(item).is_some());
-        Ok((items, reach.map(|reach| range.after(&Cursor::behind(reach))).transpose()?))
+    async fn read_key_page(&self, range: RangeRequest) -> Result<(Vec<KeyedReply>, Option<RangeRequest>), I::Error> {
+        let ItemsPage { mut items, last_key } = read_page(&self.items, range.clone()).await?;
+        items.retain(|item| parse_cell(item).is_some());
+        Ok((items, last_key.map(|last_key| range.after(&Cursor::after(last_key))).transpose()?))
     }
 
     /// Deletes exactly what was read, up to the first error.
-    async fn delete_all(&self, found: Vec<Found>) -> Result<(), I::Error> {
-        let delete = |(sort, got): Found| async move {
-            let at = (self.item(sort)?, WriteId::new(self.items.draw()));
-            let request = self.terms.put(at, Want::Delete, (Bytes::new(), Expiry::NEVER), got.token);
+    async fn delete_all(&self, found: Vec<KeyedReply>) -> Result<(), I::Error> {
+        let delete = |(sort, reply): KeyedReply| async move {
+            let at = (self.address(sort)?, WriteId::new(self.items.random_id()));
+            let request = self.quorum.put(at, WriteMode::Delete, (Bytes::new(), Expiry::NEVER), reply.token);
             self.items.put(request).await.map(drop)
         };
-        stream::iter(found).map(delete).buffer_unordered(AT_ONCE).try_collect().await
+        stream::iter(found).map(delete).buffer_unordered(DELETE_CONCURRENCY).try_collect().await
     }
 
-    fn places(&self, selection: &Selection) -> Result<RangeRequest, I::Error> {
+    fn key_range(&self, selection: &CellSelection) -> Result<RangeRequest, I::Error> {
         Ok(RangeRequest { without_values: true, ..self.range(selection)? })
     }
 
-    fn range(&self, selection: &Selection) -> Result<RangeRequest, I::Error> {
-        let range = RangeRequest::from(self.item(selection.prefix()?)?).within_prefix();
-        let Terms { r, strictness, .. } = self.terms;
+    fn range(&self, selection: &CellSelection) -> Result<RangeRequest, I::Error> {
+        let range = RangeRequest::from(self.address(selection.prefix()?)?).within_prefix();
+        let QuorumOptions { r, strictness, .. } = self.quorum;
         Ok(RangeRequest { limit: RANGE_ITEMS_MAX, r, strictness, ..range })
     }
 
-    fn item(&self, sort: Bytes) -> Result<Address, CellError> {
+    fn address(&self, sort: Bytes) -> Result<Address, CellError> {
         let len = sort.len();
         let address = Address::new(self.row.table().as_bytes().clone(), self.row.key().clone(), sort);
-        address.map_err(|_| CellError::Long(len))
+        address.map_err(|_| CellError::KeyTooLong(len))
     }
 }

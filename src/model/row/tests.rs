@@ -7,7 +7,7 @@ use quorate_protocol::types::{ActorId, Hlc, WallTime};
 use quorate_protocol::version::Dot;
 
 use super::*;
-use crate::Stamp;
+use crate::WriteStamp;
 
 fn any_column() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop_oneof![Just(0), Just(1), Just(254), Just(255), any::<u8>()], 0..4)
@@ -15,41 +15,41 @@ fn any_column() -> impl Strategy<Value = Vec<u8>> {
 
 /// The items of a row: what is stored and by which stamp.
 #[derive(Debug, Default)]
-struct Items(BTreeMap<Bytes, (Stamp, Bytes)>);
+struct FakeRow(BTreeMap<Bytes, (WriteStamp, Bytes)>);
 
-impl Items {
+impl FakeRow {
     fn cells(&self) -> impl Iterator<Item = Cell> {
         self.0.iter().filter_map(|(sort, (stamp, value))| Cell::read(sort, [(*stamp, value)]))
     }
 
-    fn column(&self, family: &Family, name: &[u8]) -> Vec<Cell> {
-        let prefix = Selection::Column(family.column(name.to_vec().into())).prefix().unwrap();
+    fn column(&self, family: &ColumnFamily, name: &[u8]) -> Vec<Cell> {
+        let prefix = CellSelection::Column(family.column(name.to_vec().into())).prefix().unwrap();
         self.cells().filter(|cell| cell.sort.starts_with(&prefix)).collect()
     }
 
     /// As a client does it, at a time of the nodes' clocks.
-    fn put(&mut self, family: &Family, name: &[u8], time: Option<Timestamp>, now: u64, value: Bytes) {
-        let there = self.column(family, name);
-        let place = family.place(name.to_vec().into(), time, &there, Timestamp(now * 1_000)).unwrap();
-        for cell in family.beyond(&there, &place) {
+    fn put(&mut self, family: &ColumnFamily, name: &[u8], time: Option<Timestamp>, now: u64, value: Bytes) {
+        let existing = self.column(family, name);
+        let sort_key = family.sort_key(name.to_vec().into(), time, &existing, Timestamp(now * 1_000)).unwrap();
+        for cell in family.excess_cells(&existing, &sort_key) {
             self.0.remove(&cell.sort);
         }
-        let stamp = Stamp { hlc: Hlc::ZERO.tick(WallTime::from_millis(now)), dot: Dot::new(ActorId::new(1), now) };
-        self.0.insert(place, (stamp, value));
+        let stamp = WriteStamp { hlc: Hlc::ZERO.tick(WallTime::from_millis(now)), dot: Dot::new(ActorId::new(1), now) };
+        self.0.insert(sort_key, (stamp, value));
     }
 
     fn row(&self, versions: u16, columns_max: usize, after: Option<&Bytes>) -> (Vec<Cell>, Option<Bytes>) {
-        let mut row = Row::new(versions, columns_max);
-        let is_behind = |cell: &Cell| after.is_none_or(|after| cell.sort > *after);
-        let is_cut = self.cells().filter(is_behind).any(|cell| !row.take(cell));
-        row.finish(is_cut)
+        let mut row = RowBuilder::new(versions, columns_max);
+        let is_after = |cell: &Cell| after.is_none_or(|after| cell.sort > *after);
+        let is_truncated = self.cells().filter(is_after).any(|cell| !row.push(cell));
+        row.finish(is_truncated)
     }
 }
 
 /// What a cell shows.
-type Shown = (String, Vec<u8>, u64, Bytes);
+type CellSummary = (String, Vec<u8>, u64, Bytes);
 
-fn shown(cells: Vec<Cell>) -> Vec<Shown> {
+fn summarize(cells: Vec<Cell>) -> Vec<CellSummary> {
     let one = |Cell { column, time, value, .. }| (column.family, column.name.to_vec(), time.0, value);
     cells.into_iter().map(one).collect()
 }
@@ -62,8 +62,8 @@ proptest! {
         wanted in 1..3_u16,
         columns_max in 1..5_usize,
     ) {
-        let families = [Family::new("a", 1).unwrap(), Family::new("a-", 2).unwrap(), Family::new("b", 3).unwrap()];
-        let (mut items, mut model) = (Items::default(), BTreeMap::<(String, Vec<u8>), BTreeMap<u64, Bytes>>::new());
+        let families = [ColumnFamily::new("a", 1).unwrap(), ColumnFamily::new("a-", 2).unwrap(), ColumnFamily::new("b", 3).unwrap()];
+        let (mut items, mut model) = (FakeRow::default(), BTreeMap::<(String, Vec<u8>), BTreeMap<u64, Bytes>>::new());
         for (at, (family, name, time, value)) in puts.into_iter().enumerate() {
             let (family, now, value) = (&families[family], 10 + at as u64, Bytes::from(value));
             let time = time.filter(|_| family.versions() > 1);
@@ -78,7 +78,7 @@ proptest! {
             // A cell that was named an old time may stay until the next write of its column.
             prop_assert!(items.column(family, &key.1).len() <= usize::from(family.versions()) + 1);
         }
-        let expected: Vec<Shown> = model.iter().flat_map(|((family, name), column)| {
+        let expected: Vec<CellSummary> = model.iter().flat_map(|((family, name), column)| {
             let kept = families.iter().find(|known| known.name() == family).unwrap().versions();
             let newest = column.iter().rev().take(usize::from(wanted.min(kept)));
             newest.map(|(time, value)| (family.clone(), name.clone(), *time, value.clone())).collect::<Vec<_>>()
@@ -88,35 +88,35 @@ proptest! {
         let (mut paged, mut after) = (Vec::new(), None);
         loop {
             let (cells, next) = items.row(wanted, columns_max, after.as_ref());
-            paged.extend(shown(cells));
+            paged.extend(summarize(cells));
             after = next;
             if after.is_none() {
                 break;
             }
         }
         prop_assert_eq!(&paged, &expected);
-        prop_assert_eq!(shown(all), expected);
+        prop_assert_eq!(summarize(all), expected);
     }
 }
 
 #[test]
 fn cells_are_told_from_all_else_and_keep_within_a_sort_key() {
-    let family = Family::new("f", 2).unwrap();
-    let place = family.place(Bytes::from_static(b"a\0b"), Some(Timestamp(7)), &[], Timestamp(0)).unwrap();
+    let family = ColumnFamily::new("f", 2).unwrap();
+    let sort_key = family.sort_key(Bytes::from_static(b"a\0b"), Some(Timestamp(7)), &[], Timestamp(0)).unwrap();
     let column = Column { family: "f".into(), name: Bytes::from_static(b"a\0b") };
-    assert_eq!(parse(&place), Some((column, Some(Timestamp(7)))));
-    for strange in [&b""[..], b"f", b"f\0", b"f\0a", b"f\0a\0\x01", b"F\0a\0\0", b"f\0a\0\0short", b"\0a\0\0", b"vbob"]
+    assert_eq!(parse_sort_key(&sort_key), Some((column, Some(Timestamp(7)))));
+    for invalid in [&b""[..], b"f", b"f\0", b"f\0a", b"f\0a\0\x01", b"F\0a\0\0", b"f\0a\0\0short", b"\0a\0\0", b"vbob"]
     {
-        assert_eq!(parse(strange), None, "{}", strange.escape_ascii());
+        assert_eq!(parse_sort_key(invalid), None, "{}", invalid.escape_ascii());
     }
-    let single = Family::new("f", 1).unwrap();
+    let single = ColumnFamily::new("f", 1).unwrap();
     let long = Bytes::from(vec![b'x'; SORT_KEY_BYTES_MAX - 4]);
-    assert_eq!(single.place(long.clone(), None, &[], Timestamp(0)).unwrap().len(), SORT_KEY_BYTES_MAX);
-    assert_eq!(family.place(long, None, &[], Timestamp(0)), Err(CellError::Long(SORT_KEY_BYTES_MAX + 8)));
-    assert_eq!(single.place("a".into(), Some(Timestamp(7)), &[], Timestamp(0)), Err(CellError::Time));
-    assert_eq!(Family::new("f", 0), Err(CellError::Versions(0)));
+    assert_eq!(single.sort_key(long.clone(), None, &[], Timestamp(0)).unwrap().len(), SORT_KEY_BYTES_MAX);
+    assert_eq!(family.sort_key(long, None, &[], Timestamp(0)), Err(CellError::KeyTooLong(SORT_KEY_BYTES_MAX + 8)));
+    assert_eq!(single.sort_key("a".into(), Some(Timestamp(7)), &[], Timestamp(0)), Err(CellError::TimestampNotAllowed));
+    assert_eq!(ColumnFamily::new("f", 0), Err(CellError::InvalidVersions(0)));
     for name in ["", "F", "a:b", &"f".repeat(65)] {
-        assert!(matches!(Family::new(name, 1), Err(CellError::Family(_))), "{name}");
+        assert!(matches!(ColumnFamily::new(name, 1), Err(CellError::InvalidFamily(_))), "{name}");
     }
 }
 
@@ -132,7 +132,7 @@ fn a_time_is_a_number_or_what_people_write() {
 /// Three writers in a row whose clocks stand still or go back: the last one's word is the newest all the same.
 #[test]
 fn last_writer_is_shown_though_the_clocks_go_back() {
-    let (family, mut items) = (Family::new("f", 2).unwrap(), Items::default());
+    let (family, mut items) = (ColumnFamily::new("f", 2).unwrap(), FakeRow::default());
     for (now, value) in [(9, "first"), (5, "second"), (5, "third")] {
         items.put(&family, b"q", None, now, value.into());
     }

@@ -11,8 +11,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 impl Authority {
     /// A leaf that [`Authority::issue`] would refuse to make.
     pub(crate) fn forge(&self, uris: &[&str], purposes: &[ExtendedKeyUsagePurpose]) -> Leaf {
-        let validity = Validity::starting(Moment::now(), HOUR);
-        let mut params = params("forged", "spiffe://".to_owned(), validity).unwrap();
+        let validity = Validity::starting(CertTime::now(), HOUR);
+        let mut params = base_params("forged", "spiffe://".to_owned(), validity).unwrap();
         params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
         params.extended_key_usages = purposes.to_vec();
         let key = KeyPair::generate().unwrap();
@@ -35,7 +35,7 @@ fn mode(path: &Path) -> u32 {
 #[test]
 fn authority_loads_as_it_was_made() {
     let dir = tempfile::tempdir().unwrap();
-    let made = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, Moment::now()).unwrap();
+    let made = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).unwrap();
     let loaded = Authority::load(dir.path()).unwrap();
     assert_eq!(loaded.cluster(), CLUSTER);
     assert_eq!(loaded.certificate(), made.certificate());
@@ -48,8 +48,8 @@ fn authority_loads_as_it_was_made() {
 fn files_of_a_leaf_have_their_modes() {
     let dir = tempfile::tempdir().unwrap();
     let inside = dir.path().join("a/b");
-    let authority = Authority::create(&inside, CLUSTER, AUTHORITY_LIFETIME, Moment::now()).unwrap();
-    let leaf = authority.issue("n1", Role::Node(NodeId::new(1)), LEAF_LIFETIME, Moment::now()).unwrap();
+    let authority = Authority::create(&inside, CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).unwrap();
+    let leaf = authority.issue("n1", Role::Node(NodeId::new(1)), LEAF_LIFETIME, CertTime::now()).unwrap();
     let files = leaf.write(&inside, "n1").unwrap();
     assert_eq!(mode(&files.key), 0o600);
     assert_eq!(mode(&inside), 0o700);
@@ -59,11 +59,11 @@ fn files_of_a_leaf_have_their_modes() {
 #[test]
 fn nothing_is_ever_overwritten() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, Moment::now()).unwrap();
-    let error = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, Moment::now()).unwrap_err().to_string();
+    let authority = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).unwrap();
+    let error = Authority::create(dir.path(), CLUSTER, AUTHORITY_LIFETIME, CertTime::now()).unwrap_err().to_string();
     assert!(error.contains("ca.crt exists already and is not overwritten"), "{error}");
 
-    let leaf = authority.issue("n1", Role::Node(NodeId::new(1)), LEAF_LIFETIME, Moment::now()).unwrap();
+    let leaf = authority.issue("n1", Role::Node(NodeId::new(1)), LEAF_LIFETIME, CertTime::now()).unwrap();
     fs::write(dir.path().join("n1.key"), "precious").unwrap();
     let error = leaf.write(dir.path(), "n1").unwrap_err().to_string();
     assert!(error.contains("n1.key exists already"), "{error}");
@@ -75,11 +75,11 @@ fn nothing_is_ever_overwritten() {
 
 #[test]
 fn leaf_never_outlives_its_authority() {
-    let now = Moment::now();
+    let now = CertTime::now();
     let authority = Authority::generate(CLUSTER, HOUR, now).unwrap();
     let leaf = authority.issue("n1", Role::Node(NodeId::new(1)), LEAF_LIFETIME, now).unwrap();
     assert_eq!(leaf.validity().not_after, now.after(HOUR));
-    assert_eq!(Validity::of(leaf.certificate()).unwrap(), leaf.validity());
+    assert_eq!(Validity::from_certificate(leaf.certificate()).unwrap(), leaf.validity());
 
     let late = now.after(HOUR).after(HOUR);
     let error = authority.issue("n1", Role::Node(NodeId::new(1)), LEAF_LIFETIME, late).unwrap_err();
@@ -88,7 +88,7 @@ fn leaf_never_outlives_its_authority() {
 
 #[test]
 fn only_a_node_may_serve() {
-    let now = Moment::now();
+    let now = CertTime::now();
     let authority = Authority::generate(CLUSTER, HOUR, now).unwrap();
     let roles =
         [(Role::Node(NodeId::new(1)), true), (Role::client("x").unwrap(), false), (Role::admin("x").unwrap(), false)];
@@ -105,7 +105,7 @@ fn only_a_node_may_serve() {
 
 #[test]
 fn name_that_is_no_identity_is_refused() {
-    let now = Moment::now();
+    let now = CertTime::now();
     let authority = Authority::generate(CLUSTER, HOUR, now).unwrap();
     let wrong = Role::Client("../escape".to_owned());
     assert!(matches!(authority.issue("x", wrong, HOUR, now), Err(AuthorityError::Name(_))));
@@ -118,7 +118,7 @@ fn name_that_is_no_identity_is_refused() {
 #[test]
 fn leaf_and_strange_key_do_not_load_as_an_authority() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let now = Moment::now();
+    let now = CertTime::now();
     let authority = Authority::create(dir.path(), CLUSTER, HOUR, now).unwrap();
     Authority::create(other.path(), CLUSTER, HOUR, now).unwrap();
     fs::copy(other.path().join("ca.key"), dir.path().join("ca.key")).unwrap();
@@ -136,14 +136,14 @@ fn leaf_and_strange_key_do_not_load_as_an_authority() {
     let fourth = tempfile::tempdir().unwrap();
     forged.write(fourth.path(), "ca").unwrap();
     let error = Authority::load(fourth.path()).unwrap_err();
-    assert!(matches!(error, AuthorityError::Leaf { .. }), "{error}");
+    assert!(matches!(error, AuthorityError::NotCa { .. }), "{error}");
 }
 
 #[test]
 fn bundle_of_two_authorities_loads_the_one_of_the_key() {
     let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    Authority::create(old.path(), CLUSTER, HOUR, Moment::now()).unwrap();
-    let made = Authority::create(new.path(), CLUSTER, HOUR, Moment::now()).unwrap();
+    Authority::create(old.path(), CLUSTER, HOUR, CertTime::now()).unwrap();
+    let made = Authority::create(new.path(), CLUSTER, HOUR, CertTime::now()).unwrap();
     let bundle = [old.path(), new.path()].map(|dir| fs::read_to_string(dir.join("ca.crt")).unwrap()).concat();
     fs::write(new.path().join("ca.crt"), bundle).unwrap();
     assert_eq!(Authority::load(new.path()).unwrap().certificate(), made.certificate());
@@ -151,15 +151,15 @@ fn bundle_of_two_authorities_loads_the_one_of_the_key() {
 
 #[test]
 fn debug_form_shows_no_key() {
-    let authority = Authority::generate(CLUSTER, HOUR, Moment::now()).unwrap();
-    let leaf = authority.issue("x", Role::client("x").unwrap(), HOUR, Moment::now()).unwrap();
+    let authority = Authority::generate(CLUSTER, HOUR, CertTime::now()).unwrap();
+    let leaf = authority.issue("x", Role::client("x").unwrap(), HOUR, CertTime::now()).unwrap();
     assert!(format!("{authority:?} {leaf:?}").len() < 300);
 }
 
 #[test]
 fn hosts_stand_beside_the_one_identity() {
     use x509_parser::extensions::GeneralName;
-    let now = Moment::now();
+    let now = CertTime::now();
     let authority = Authority::generate(CLUSTER, HOUR, now).unwrap();
     let role = Role::Node(NodeId::new(1));
     let hosts = ["kv1.example.org".to_owned(), "10.0.0.1".to_owned()];

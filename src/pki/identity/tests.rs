@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::{Authority, Moment};
+use crate::{Authority, CertTime};
 
 const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
 const NODE: &str = "fedcba9876543210fedcba9876543210";
@@ -60,12 +60,12 @@ fn error_shows_at_most_128_characters_of_a_foreign_text() {
 #[test]
 fn certificate_needs_exactly_one_uri() {
     let cluster = CLUSTER.parse().unwrap();
-    let authority = Authority::generate(cluster, HOUR, Moment::now()).unwrap();
+    let authority = Authority::generate(cluster, HOUR, CertTime::now()).unwrap();
     let uri = format!("spiffe://{CLUSTER}/client/app");
     let read = |uris: &[&str]| Identity::from_certificate(authority.forge(uris, &[]).certificate());
     assert_eq!(read(&[&uri]).unwrap().role, Role::Client("app".to_owned()));
     assert_eq!(read(&[]), Err(IdentityError::NoUri));
-    assert_eq!(read(&[&uri, &uri]), Err(IdentityError::ManyUris(2)));
+    assert_eq!(read(&[&uri, &uri]), Err(IdentityError::MultipleUris(2)));
 }
 
 #[test]
@@ -78,18 +78,18 @@ fn garbage_is_no_certificate() {
 
 #[test]
 fn every_damaged_certificate_is_judged_without_panic() {
-    let authority = Authority::generate(CLUSTER.parse().unwrap(), HOUR, Moment::now()).unwrap();
-    let leaf = authority.issue("app", Role::client("app").unwrap(), HOUR, Moment::now()).unwrap();
-    let whole = leaf.certificate().as_ref();
-    for end in 0..whole.len() {
-        let cut = CertificateDer::from(&whole[..end]);
+    let authority = Authority::generate(CLUSTER.parse().unwrap(), HOUR, CertTime::now()).unwrap();
+    let leaf = authority.issue("app", Role::client("app").unwrap(), HOUR, CertTime::now()).unwrap();
+    let der = leaf.certificate().as_ref();
+    for end in 0..der.len() {
+        let cut = CertificateDer::from(&der[..end]);
         assert!(Identity::from_certificate(&cut).is_err(), "cut at {end}");
-        let mut damaged = whole.to_vec();
-        damaged[end] ^= 0x55;
+        let mut corrupt = der.to_vec();
+        corrupt[end] ^= 0x55;
         // Some bytes carry no meaning for the identity (the signature); none may panic.
-        drop(Identity::from_certificate(&CertificateDer::from(damaged)));
+        drop(Identity::from_certificate(&CertificateDer::from(corrupt)));
     }
-    let mut long = whole.to_vec();
+    let mut long = der.to_vec();
     long.push(0);
     let error = Identity::from_certificate(&CertificateDer::from(long)).unwrap_err();
     assert_eq!(error, IdentityError::Certificate("1 bytes follow it".to_owned()));

@@ -13,7 +13,7 @@ use rustls_pki_types::ServerName;
 
 use super::*;
 use crate::authority::{Authority, Leaf};
-use crate::time::Moment;
+use crate::time::CertTime;
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 const OTHER: ClusterId = ClusterId::new(8);
@@ -24,12 +24,12 @@ const HOUR: Duration = Duration::from_secs(3600);
 const DEADLINE: Duration = Duration::from_secs(10);
 
 fn authority(cluster: ClusterId) -> Authority {
-    Authority::generate(cluster, 10 * HOUR, Moment::now()).unwrap()
+    Authority::generate(cluster, 10 * HOUR, CertTime::now()).unwrap()
 }
 
 fn credentials(authority: &Authority, role: Role) -> Credentials {
-    let leaf = authority.issue("x", role, HOUR, Moment::now()).unwrap();
-    Credentials::from_leaf(authority, &leaf, Moment::now()).unwrap()
+    let leaf = authority.issue("x", role, HOUR, CertTime::now()).unwrap();
+    Credentials::from_leaf(authority, &leaf, CertTime::now()).unwrap()
 }
 
 fn node(authority: &Authority, id: NodeId) -> Credentials {
@@ -42,7 +42,7 @@ fn client(authority: &Authority) -> Credentials {
 
 /// A certificate that ended an hour ago, in credentials that were loaded before.
 fn expired(authority: &Authority, role: Role) -> Credentials {
-    let then = Moment::now().before(2 * HOUR);
+    let then = CertTime::now().before(2 * HOUR);
     let leaf = authority.issue("x", role, HOUR, then).unwrap();
     Credentials::from_leaf(authority, &leaf, then).unwrap()
 }
@@ -58,25 +58,25 @@ fn rogue_server(trusting: &Credentials, leaf: &Leaf) -> ServerConfig {
 
 /// Which end refused the other, and in which words.
 #[derive(Debug, PartialEq)]
-enum Refusal {
+enum HandshakeFailure {
     ByClient(String),
     ByServer(String),
 }
 
 /// Runs a handshake in memory until nothing more is said, and returns how it was done.
-fn handshake(client: ClientConfig, server: ServerConfig) -> Result<HandshakeKind, Refusal> {
+fn handshake(client: ClientConfig, server: ServerConfig) -> Result<HandshakeKind, HandshakeFailure> {
     handshake_shared(&Arc::new(client), &Arc::new(server))
 }
 
-fn handshake_shared(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> Result<HandshakeKind, Refusal> {
+fn handshake_shared(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> Result<HandshakeKind, HandshakeFailure> {
     let name = ServerName::try_from(SERVER_NAME).unwrap();
     let mut client = ClientConnection::new(client.clone(), name).unwrap();
     let mut server = ServerConnection::new(server.clone()).unwrap();
     while client.wants_write() || server.wants_write() {
-        carry(|to| client.write_tls(to), |from| server.read_tls(from));
-        server.process_new_packets().map_err(|e| Refusal::ByServer(e.to_string()))?;
-        carry(|to| server.write_tls(to), |from| client.read_tls(from));
-        client.process_new_packets().map_err(|e| Refusal::ByClient(e.to_string()))?;
+        transfer(|to| client.write_tls(to), |from| server.read_tls(from));
+        server.process_new_packets().map_err(|e| HandshakeFailure::ByServer(e.to_string()))?;
+        transfer(|to| server.write_tls(to), |from| client.read_tls(from));
+        client.process_new_packets().map_err(|e| HandshakeFailure::ByClient(e.to_string()))?;
     }
     assert!(!client.is_handshaking() && !server.is_handshaking());
     assert_eq!(client.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
@@ -89,7 +89,7 @@ fn handshake_shared(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> R
 }
 
 /// Everything that one end has to say, into the other.
-fn carry(
+fn transfer(
     mut write: impl FnMut(&mut dyn io::Write) -> io::Result<usize>,
     mut read: impl FnMut(&mut dyn io::Read) -> io::Result<usize>,
 ) {
@@ -102,18 +102,18 @@ fn carry(
 }
 
 #[track_caller]
-fn client_refuses(client: &Credentials, expected: Expected, server: ServerConfig, words: &str) {
+fn assert_client_rejects(client: &Credentials, expected: ExpectedNode, server: ServerConfig, message: &str) {
     let client = client_config(client, ALPN_QUIC, expected).unwrap();
     match handshake(client, server) {
-        Err(Refusal::ByClient(text)) => assert!(text.contains(words), "{text}"),
+        Err(HandshakeFailure::ByClient(text)) => assert!(text.contains(message), "{text}"),
         other => panic!("{other:?}"),
     }
 }
 
 #[track_caller]
-fn server_refuses(client: ClientConfig, server: &Credentials, words: &str) {
+fn assert_server_rejects(client: ClientConfig, server: &Credentials, message: &str) {
     match handshake(client, server_config(server, ALPN_QUIC).unwrap()) {
-        Err(Refusal::ByServer(text)) => assert!(text.contains(words), "{text}"),
+        Err(HandshakeFailure::ByServer(text)) => assert!(text.contains(message), "{text}"),
         other => panic!("{other:?}"),
     }
 }
@@ -124,7 +124,7 @@ fn every_role_is_let_in_and_the_expected_node_is_believed() {
     let server = node(&authority, N1);
     for role in [Role::Node(N2), Role::client("app").unwrap(), Role::admin("ops").unwrap()] {
         let client = credentials(&authority, role);
-        for expected in [Expected::Node(N1), Expected::AnyNode] {
+        for expected in [ExpectedNode::Node(N1), ExpectedNode::AnyNode] {
             let client = client_config(&client, ALPN_QUIC, expected).unwrap();
             assert_eq!(handshake(client, server_config(&server, ALPN_QUIC).unwrap()), Ok(HandshakeKind::Full));
         }
@@ -135,23 +135,23 @@ fn every_role_is_let_in_and_the_expected_node_is_believed() {
 fn client_refuses_another_node_than_the_expected_one() {
     let authority = authority(CLUSTER);
     let server = server_config(&node(&authority, N2), ALPN_QUIC).unwrap();
-    let words = format!("the peer is node {N2} but {N1} was expected at this address");
-    client_refuses(&client(&authority), Expected::Node(N1), server, &words);
+    let message = format!("the peer is node {N2} but {N1} was expected at this address");
+    assert_client_rejects(&client(&authority), ExpectedNode::Node(N1), server, &message);
 }
 
 #[test]
 fn client_refuses_another_trust_domain() {
     let (ours, theirs) = (authority(CLUSTER), authority(OTHER));
     let server = server_config(&node(&theirs, N1), ALPN_QUIC).unwrap();
-    let words = format!("the peer's certificate is of trust domain {OTHER}, ours is {CLUSTER}");
-    client_refuses(&client(&ours), Expected::AnyNode, server, &words);
+    let message = format!("the peer's certificate is of trust domain {OTHER}, ours is {CLUSTER}");
+    assert_client_rejects(&client(&ours), ExpectedNode::AnyNode, server, &message);
 }
 
 #[test]
 fn client_refuses_our_cluster_id_under_another_authority() {
     let (ours, theirs) = (authority(CLUSTER), authority(CLUSTER));
     let server = server_config(&node(&theirs, N1), ALPN_QUIC).unwrap();
-    client_refuses(&client(&ours), Expected::Node(N1), server, "is not signed by our authority");
+    assert_client_rejects(&client(&ours), ExpectedNode::Node(N1), server, "is not signed by our authority");
 }
 
 #[test]
@@ -160,16 +160,16 @@ fn client_refuses_another_trust_domain_under_our_authority() {
     let uri = Identity { cluster: OTHER, role: Role::Node(N1) }.to_string();
     let forged = authority.forge(&[&uri], &[ExtendedKeyUsagePurpose::ServerAuth]);
     let server = rogue_server(&node(&authority, N1), &forged);
-    client_refuses(&client(&authority), Expected::AnyNode, server, "is of trust domain");
+    assert_client_rejects(&client(&authority), ExpectedNode::AnyNode, server, "is of trust domain");
 }
 
 #[test]
 fn client_refuses_an_expired_node() {
     let authority = authority(CLUSTER);
     let server = expired(&authority, Role::Node(N1));
-    let words = format!("expired at {}", server.not_after());
+    let message = format!("expired at {}", server.not_after());
     let server = server_config(&server, ALPN_QUIC).unwrap();
-    client_refuses(&client(&authority), Expected::Node(N1), server, &words);
+    assert_client_rejects(&client(&authority), ExpectedNode::Node(N1), server, &message);
 }
 
 #[test]
@@ -177,13 +177,13 @@ fn client_refuses_a_client_or_administrator_that_serves() {
     let authority = authority(CLUSTER);
     let honest = node(&authority, N1);
     for role in [Role::client("app").unwrap(), Role::admin("ops").unwrap()] {
-        let words = format!("the peer is {role}, but only a node may serve");
-        let leaf = authority.issue("x", role.clone(), HOUR, Moment::now()).unwrap();
-        client_refuses(&client(&authority), Expected::AnyNode, rogue_server(&honest, &leaf), &words);
+        let message = format!("the peer is {role}, but only a node may serve");
+        let leaf = authority.issue("x", role.clone(), HOUR, CertTime::now()).unwrap();
+        assert_client_rejects(&client(&authority), ExpectedNode::AnyNode, rogue_server(&honest, &leaf), &message);
         // Even one whose certificate says that it may serve.
         let uri = Identity { cluster: CLUSTER, role }.to_string();
         let leaf = authority.forge(&[&uri], &[ExtendedKeyUsagePurpose::ServerAuth]);
-        client_refuses(&client(&authority), Expected::AnyNode, rogue_server(&honest, &leaf), &words);
+        assert_client_rejects(&client(&authority), ExpectedNode::AnyNode, rogue_server(&honest, &leaf), &message);
     }
 }
 
@@ -193,7 +193,7 @@ fn client_refuses_a_node_certificate_that_may_not_serve() {
     let uri = Identity { cluster: CLUSTER, role: Role::Node(N1) }.to_string();
     let leaf = authority.forge(&[&uri], &[ExtendedKeyUsagePurpose::ClientAuth]);
     let server = rogue_server(&node(&authority, N1), &leaf);
-    client_refuses(&client(&authority), Expected::Node(N1), server, "server authentication");
+    assert_client_rejects(&client(&authority), ExpectedNode::Node(N1), server, "server authentication");
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn client_refuses_a_certificate_without_identity() {
     let authority = authority(CLUSTER);
     let leaf = authority.forge(&[], &[ExtendedKeyUsagePurpose::ServerAuth]);
     let server = rogue_server(&node(&authority, N1), &leaf);
-    client_refuses(&client(&authority), Expected::AnyNode, server, "has no usable identity");
+    assert_client_rejects(&client(&authority), ExpectedNode::AnyNode, server, "has no usable identity");
 }
 
 #[test]
@@ -209,20 +209,20 @@ fn server_refuses_strangers_and_the_expired() {
     let (ours, theirs, forged) = (authority(CLUSTER), authority(OTHER), authority(CLUSTER));
     let server = node(&ours, N1);
     // Each of them trusts our authority, so that it is the server who refuses.
-    let trusting = |shown: &Credentials| {
-        let mut config = client_config(&client(&ours), ALPN_QUIC, Expected::AnyNode).unwrap();
-        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(shown.key().clone()));
+    let trusting = |presented: &Credentials| {
+        let mut config = client_config(&client(&ours), ALPN_QUIC, ExpectedNode::AnyNode).unwrap();
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(presented.key().clone()));
         config
     };
-    server_refuses(trusting(&client(&theirs)), &server, "is of trust domain");
-    server_refuses(trusting(&client(&forged)), &server, "is not signed by our authority");
-    server_refuses(trusting(&expired(&ours, Role::Node(N2))), &server, "expired at");
+    assert_server_rejects(trusting(&client(&theirs)), &server, "is of trust domain");
+    assert_server_rejects(trusting(&client(&forged)), &server, "is not signed by our authority");
+    assert_server_rejects(trusting(&expired(&ours, Role::Node(N2))), &server, "expired at");
 }
 
 #[test]
 fn server_refuses_a_client_without_certificate() {
     let authority = authority(CLUSTER);
-    let verifier = Arc::new(NodeVerifier::new(client(&authority).trust(), Expected::AnyNode));
+    let verifier = Arc::new(NodeVerifier::new(client(&authority).trust(), ExpectedNode::AnyNode));
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
@@ -231,14 +231,14 @@ fn server_refuses_a_client_without_certificate() {
         .with_no_client_auth();
     config.alpn_protocols = vec![ALPN_QUIC.to_vec()];
     config.enable_sni = false;
-    server_refuses(config, &node(&authority, N1), "no certificates");
+    assert_server_rejects(config, &node(&authority, N1), "no certificates");
 }
 
 #[test]
 fn other_protocol_name_is_refused() {
     let authority = authority(CLUSTER);
-    let client = client_config(&client(&authority), b"quorate/2", Expected::AnyNode).unwrap();
-    server_refuses(client, &node(&authority, N1), "support any known protocol");
+    let client = client_config(&client(&authority), b"quorate/2", ExpectedNode::AnyNode).unwrap();
+    assert_server_rejects(client, &node(&authority, N1), "support any known protocol");
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn early_data_tickets_and_key_log_are_off() {
     assert!(!server.session_storage.can_cache());
     assert!(!server.ticketer.enabled());
     assert!(!server.key_log.will_log("CLIENT_RANDOM"));
-    let client = client_config(&client(&authority), ALPN_QUIC, Expected::AnyNode).unwrap();
+    let client = client_config(&client(&authority), ALPN_QUIC, ExpectedNode::AnyNode).unwrap();
     assert!(!client.enable_early_data);
     assert!(!client.enable_sni);
     assert!(!client.key_log.will_log("CLIENT_RANDOM"));
@@ -291,7 +291,7 @@ impl ClientSessionStore for Tickets {
 fn eager_client_gets_no_ticket_and_a_full_handshake_each_time() {
     let authority = authority(CLUSTER);
     let tickets = Arc::new(Tickets::default());
-    let mut eager = client_config(&client(&authority), ALPN_QUIC, Expected::Node(N1)).unwrap();
+    let mut eager = client_config(&client(&authority), ALPN_QUIC, ExpectedNode::Node(N1)).unwrap();
     eager.resumption = Resumption::store(tickets.clone());
     let eager = Arc::new(eager);
 
@@ -318,7 +318,7 @@ fn our_client_makes_a_full_handshake_even_when_it_is_offered_tickets() {
     lax.session_storage = rustls::server::ServerSessionMemoryCache::new(16);
     lax.send_tls13_tickets = 2;
     let lax = Arc::new(lax);
-    let ours = Arc::new(client_config(&client(&authority), ALPN_QUIC, Expected::Node(N1)).unwrap());
+    let ours = Arc::new(client_config(&client(&authority), ALPN_QUIC, ExpectedNode::Node(N1)).unwrap());
     for _ in 0..3 {
         assert_eq!(handshake_shared(&ours, &lax), Ok(HandshakeKind::Full));
     }
@@ -333,7 +333,11 @@ fn listen(credentials: &Credentials) -> (quinn::Endpoint, SocketAddr) {
 }
 
 /// A client endpoint, and a connection attempt from it.
-fn dial(credentials: &Credentials, expected: Expected, address: SocketAddr) -> (quinn::Endpoint, quinn::Connecting) {
+fn dial(
+    credentials: &Credentials,
+    expected: ExpectedNode,
+    address: SocketAddr,
+) -> (quinn::Endpoint, quinn::Connecting) {
     let endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let config = quinn::ClientConfig::new(Arc::new(quic_client_config(credentials, expected).unwrap()));
     let connecting = endpoint.connect_with(config, address, SERVER_NAME).unwrap();
@@ -359,7 +363,7 @@ async fn mutual_tls_over_quic_tells_each_end_who_the_other_is() {
         connection.closed().await;
         peer
     });
-    let (_endpoint, connecting) = dial(&client, Expected::Node(N1), address);
+    let (_endpoint, connecting) = dial(&client, ExpectedNode::Node(N1), address);
     let connection = within(connecting).await.unwrap();
     let (mut tx, mut rx) = connection.open_bi().await.unwrap();
     tx.write_all(b"hello").await.unwrap();
@@ -375,13 +379,13 @@ async fn refusal_by_the_client_is_one_sentence_at_both_ends() {
     let authority = authority(CLUSTER);
     let (endpoint, address) = listen(&node(&authority, N2));
     let accepted = tokio::spawn(async move { endpoint.accept().await.unwrap().await.map(|_| ()) });
-    let (_endpoint, connecting) = dial(&client(&authority), Expected::Node(N1), address);
+    let (_endpoint, connecting) = dial(&client(&authority), ExpectedNode::Node(N1), address);
     let error = within(connecting).await.unwrap_err();
-    let sentence =
+    let message =
         format!("the peer is node {N2} but {N1} was expected at this address; check the roster and the addresses");
-    assert_eq!(explain(&error), sentence);
+    assert_eq!(describe_close(&error), message);
     let error = within(accepted).await.unwrap().unwrap_err();
-    assert_eq!(explain(&error), format!("the peer refused this end: {sentence}"));
+    assert_eq!(describe_close(&error), format!("the peer refused this end: {message}"));
 }
 
 #[tokio::test]
@@ -389,7 +393,7 @@ async fn refusal_by_the_server_reaches_the_client_as_a_sentence() {
     let (ours, theirs) = (authority(CLUSTER), authority(OTHER));
     let (endpoint, address) = listen(&node(&ours, N1));
     let accepted = tokio::spawn(async move { endpoint.accept().await.unwrap().await.map(|_| ()) });
-    let mut config = client_config(&client(&ours), ALPN_QUIC, Expected::AnyNode).unwrap();
+    let mut config = client_config(&client(&ours), ALPN_QUIC, ExpectedNode::AnyNode).unwrap();
     config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(client(&theirs).key().clone()));
     let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()));
     let endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
@@ -398,9 +402,9 @@ async fn refusal_by_the_server_reaches_the_client_as_a_sentence() {
         Ok(connection) => within(connection.closed()).await,
         Err(error) => error,
     };
-    let refusal = explain(&within(accepted).await.unwrap().unwrap_err());
-    assert!(refusal.contains(&format!("is of trust domain {OTHER}, ours is {CLUSTER}")), "{refusal}");
-    assert_eq!(explain(&error), format!("the peer refused this end: {refusal}"));
+    let message = describe_close(&within(accepted).await.unwrap().unwrap_err());
+    assert!(message.contains(&format!("is of trust domain {OTHER}, ours is {CLUSTER}")), "{message}");
+    assert_eq!(describe_close(&error), format!("the peer refused this end: {message}"));
 }
 
 #[tokio::test]
@@ -417,7 +421,7 @@ async fn early_data_is_not_possible() {
         }
     });
     let endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-    let crypto = Arc::new(quic_client_config(&client(&authority), Expected::Node(N1)).unwrap());
+    let crypto = Arc::new(quic_client_config(&client(&authority), ExpectedNode::Node(N1)).unwrap());
     for _ in 0..2 {
         let config = quinn::ClientConfig::new(crypto.clone());
         let connecting = endpoint.connect_with(config, address, SERVER_NAME).unwrap();

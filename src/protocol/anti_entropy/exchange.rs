@@ -4,51 +4,51 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::merkle::{FANOUT, Tree, running_hash};
+use crate::merkle::{FANOUT, MerkleTree, running_hash};
 
 /// Items on their way at once.
-const MOVING_MAX: usize = 8;
+const SYNCS_IN_FLIGHT_MAX: usize = 8;
 
 /// One of the two replicas of an exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum ExchangeSide {
     /// This replica's.
-    Ours,
+    Local,
     /// The other one's.
-    Theirs,
+    Remote,
 }
 
 /// An item that is not the same on both sides.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Difference {
+pub struct ItemDiff {
     /// Its key.
     pub key: Bytes,
     /// The other replica has something there.
-    pub theirs: bool,
+    pub on_remote: bool,
 }
 
 /// What the exchange wants next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum ExchangeStep {
     /// The other replica's sums of the leaves below these inner nodes; when there are none, of the inner nodes, unless
     /// the roots are equal: then none.
     Compare(Vec<u8>),
     /// A pause, then [`Exchange::handle_pause`].
     Pause,
     /// A page of this replica's items of a leaf, after a key.
-    List(u16, Bytes),
+    ListLocal(u16, Bytes),
     /// The other replica's items of a stretch, unless they are the same.
-    Match(Stretch),
-    /// An item made the same on both sides, then [`Exchange::handle_moved`].
-    Move(Difference),
+    MatchRemote(LeafRange),
+    /// An item made the same on both sides, then [`Exchange::handle_synced`].
+    Sync(ItemDiff),
     /// It is over.
-    Done(Outcome),
+    Done(ExchangeOutcome),
 }
 
 /// A stretch of a leaf, and what this replica has in it: what a page of 1,024 items comes down to when both have the
 /// same ones, however many items a wide key has.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stretch {
+pub struct LeafRange {
     /// Which leaf.
     pub leaf: u16,
     /// Strictly after this key; empty for the leaf's beginning.
@@ -61,11 +61,11 @@ pub struct Stretch {
 
 /// How an exchange ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ExchangeOutcome {
     /// Everything that differed and could be read was made equal.
     Completed {
         /// So many items.
-        moved: u64,
+        synced: u64,
         /// So many could not be read on one side, or are lost there: they have to be restored before the two agree.
         unreadable: u64,
         /// So many are obsolete on one side and not yet reaped on the other.
@@ -77,9 +77,9 @@ pub enum Outcome {
 
 /// What became of an item that was to be made the same on both sides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moved {
+pub enum SyncResult {
     /// It is the same.
-    Equal,
+    Synced,
     /// One side's copy is damaged, or its disk has no room for it: the two do not agree, and others may be moved.
     Unreadable,
     /// One side knows that it is obsolete, the other has yet to reap it (rule 8).
@@ -90,48 +90,48 @@ pub enum Moved {
 
 /// One side's items of the leaf that is being compared.
 #[derive(Debug, Default)]
-struct Pages {
+struct LeafCursor {
     items: VecDeque<(Bytes, u64)>,
     /// Everything up to this key is known.
-    last: Bytes,
+    last_key: Bytes,
     /// Ours: there is nothing in the leaf after these. Theirs: everything up to the last of ours was told.
-    ended: bool,
-    asked: bool,
+    exhausted: bool,
+    requested: bool,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum ExchangeStage {
     Inner,
     Leaves,
     Pause,
-    LeavesAgain,
+    RecheckLeaves,
     Items,
-    Over,
+    Done,
 }
 
 /// One exchange.
 #[derive(Debug)]
 pub struct Exchange {
-    stage: Stage,
+    stage: ExchangeStage,
     /// Inner nodes that differ.
     inner: Vec<u8>,
     /// Leaves that differed the first time, and both sides' sums.
-    suspects: BTreeMap<u16, (u64, u64)>,
+    differing_leaves: BTreeMap<u16, (u64, u64)>,
     /// Leaves whose sums were the same the second time: nobody writes there.
-    quiet: BTreeSet<u16>,
+    idle_leaves: BTreeSet<u16>,
     /// Leaves to be compared item by item; the first is being compared.
     leaves: VecDeque<u16>,
     /// Some item of that one is not the same on both sides.
-    differs: bool,
-    ours: Pages,
-    theirs: Pages,
-    pending: VecDeque<Difference>,
-    moving: usize,
-    moved: u64,
+    leaf_differs: bool,
+    local: LeafCursor,
+    remote: LeafCursor,
+    pending: VecDeque<ItemDiff>,
+    in_flight: usize,
+    synced: u64,
     unreadable: u64,
     obsolete: u64,
-    damaged: bool,
-    steps: VecDeque<Step>,
+    found_corruption: bool,
+    steps: VecDeque<ExchangeStep>,
 }
 
 impl Default for Exchange {
@@ -145,149 +145,152 @@ impl Exchange {
     #[must_use]
     pub fn new() -> Self {
         Self {
-            stage: Stage::Inner,
+            stage: ExchangeStage::Inner,
             inner: Vec::new(),
-            suspects: BTreeMap::new(),
-            quiet: BTreeSet::new(),
+            differing_leaves: BTreeMap::new(),
+            idle_leaves: BTreeSet::new(),
             leaves: VecDeque::new(),
-            differs: false,
-            ours: Pages::default(),
-            theirs: Pages::default(),
+            leaf_differs: false,
+            local: LeafCursor::default(),
+            remote: LeafCursor::default(),
             pending: VecDeque::new(),
-            moving: 0,
-            moved: 0,
+            in_flight: 0,
+            synced: 0,
             unreadable: 0,
             obsolete: 0,
-            damaged: false,
-            steps: VecDeque::from([Step::Compare(Vec::new())]),
+            found_corruption: false,
+            steps: VecDeque::from([ExchangeStep::Compare(Vec::new())]),
         }
     }
 
     /// Whether one of the two disks has lost something without a word.
     #[must_use]
-    pub const fn has_found_damage(&self) -> bool {
-        self.damaged
+    pub const fn found_corruption(&self) -> bool {
+        self.found_corruption
     }
 
     /// What is to be done next, in order.
-    pub fn next_step(&mut self) -> Option<Step> {
+    pub fn next_step(&mut self) -> Option<ExchangeStep> {
         self.steps.pop_front()
     }
 
     /// The other replica's sums came. Too few or too many are no answer.
-    pub fn handle_sums(&mut self, ours: &Tree, theirs: &[u64]) {
+    pub fn handle_sums(&mut self, ours: &MerkleTree, theirs: &[u64]) {
         if !ours.is_ready() {
-            return self.end(Outcome::Failed);
+            return self.finish(ExchangeOutcome::Failed);
         }
         match self.stage {
-            Stage::Inner if theirs.is_empty() => self.end(Outcome::Completed { moved: 0, unreadable: 0, obsolete: 0 }),
-            Stage::Inner if theirs.len() == FANOUT => {
+            ExchangeStage::Inner if theirs.is_empty() => {
+                self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 })
+            }
+            ExchangeStage::Inner if theirs.len() == FANOUT => {
                 let differs = |(at, (ours, theirs)): (u8, (&u64, &u64))| (ours != theirs).then_some(at);
                 self.inner = (0..).zip(ours.inner().iter().zip(theirs)).filter_map(differs).collect();
                 if self.inner.is_empty() {
-                    return self.end(Outcome::Completed { moved: 0, unreadable: 0, obsolete: 0 });
+                    return self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 });
                 }
-                self.stage = Stage::Leaves;
-                self.steps.push_back(Step::Compare(self.inner.clone()));
+                self.stage = ExchangeStage::Leaves;
+                self.steps.push_back(ExchangeStep::Compare(self.inner.clone()));
             }
-            Stage::Leaves if theirs.len() == self.inner.len() * FANOUT => {
-                self.suspects = self.differing(ours, theirs);
-                if self.suspects.is_empty() {
-                    return self.end(Outcome::Completed { moved: 0, unreadable: 0, obsolete: 0 });
+            ExchangeStage::Leaves if theirs.len() == self.inner.len() * FANOUT => {
+                self.differing_leaves = self.diff_leaves(ours, theirs);
+                if self.differing_leaves.is_empty() {
+                    return self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 });
                 }
-                self.stage = Stage::Pause;
-                self.steps.push_back(Step::Pause);
+                self.stage = ExchangeStage::Pause;
+                self.steps.push_back(ExchangeStep::Pause);
             }
-            Stage::LeavesAgain if theirs.len() == self.inner.len() * FANOUT => {
-                let again = self.differing(ours, theirs);
-                self.leaves = self.suspects.keys().filter(|leaf| again.contains_key(*leaf)).copied().collect();
-                let same = |(leaf, sums): (&u16, &(u64, u64))| (again.get(leaf) == Some(sums)).then_some(*leaf);
-                self.quiet = self.suspects.iter().filter_map(same).collect();
-                self.stage = Stage::Items;
-                self.begin_leaf();
+            ExchangeStage::RecheckLeaves if theirs.len() == self.inner.len() * FANOUT => {
+                let rechecked = self.diff_leaves(ours, theirs);
+                self.leaves =
+                    self.differing_leaves.keys().filter(|leaf| rechecked.contains_key(*leaf)).copied().collect();
+                let same = |(leaf, sums): (&u16, &(u64, u64))| (rechecked.get(leaf) == Some(sums)).then_some(*leaf);
+                self.idle_leaves = self.differing_leaves.iter().filter_map(same).collect();
+                self.stage = ExchangeStage::Items;
+                self.start_leaf();
                 self.compare_items();
             }
-            _ => self.end(Outcome::Failed),
+            _ => self.finish(ExchangeOutcome::Failed),
         }
     }
 
     /// The pause is over.
     pub fn handle_pause(&mut self) {
-        if matches!(self.stage, Stage::Pause) {
-            self.stage = Stage::LeavesAgain;
-            self.steps.push_back(Step::Compare(self.inner.clone()));
+        if matches!(self.stage, ExchangeStage::Pause) {
+            self.stage = ExchangeStage::RecheckLeaves;
+            self.steps.push_back(ExchangeStep::Compare(self.inner.clone()));
         }
     }
 
     /// A page of a side's items came. One that does not rise ends the exchange: it would never end by itself.
-    pub fn handle_items(&mut self, side: Side, items: Vec<(Bytes, u64)>, more: bool) {
-        let until = self.until();
-        let pages = match side {
-            Side::Ours => &mut self.ours,
-            Side::Theirs => &mut self.theirs,
+    pub fn handle_items(&mut self, side: ExchangeSide, items: Vec<(Bytes, u64)>, more: bool) {
+        let until = self.range_end();
+        let cursor = match side {
+            ExchangeSide::Local => &mut self.local,
+            ExchangeSide::Remote => &mut self.remote,
         };
-        if !pages.asked {
+        if !cursor.requested {
             return;
         }
-        pages.asked = false;
-        let mut last = pages.last.clone();
+        cursor.requested = false;
+        let mut last = cursor.last_key.clone();
         for (key, _) in &items {
-            let beyond = side == Side::Theirs && !until.is_empty() && *key > until;
+            let beyond = side == ExchangeSide::Remote && !until.is_empty() && *key > until;
             if *key <= last || beyond {
-                return self.end(Outcome::Failed);
+                return self.finish(ExchangeOutcome::Failed);
             }
             last = key.clone();
         }
-        pages.ended = !more || items.is_empty();
-        pages.last = last;
-        pages.items.extend(items);
+        cursor.exhausted = !more || items.is_empty();
+        cursor.last_key = last;
+        cursor.items.extend(items);
         match side {
             // A new stretch: of the other side nothing is known in it.
-            Side::Ours => self.theirs.ended = false,
-            Side::Theirs if self.theirs.ended => self.theirs.last = until,
-            Side::Theirs => {}
+            ExchangeSide::Local => self.remote.exhausted = false,
+            ExchangeSide::Remote if self.remote.exhausted => self.remote.last_key = until,
+            ExchangeSide::Remote => {}
         }
         self.compare_items();
     }
 
     /// The other replica has the same items in the stretch.
     pub fn handle_match(&mut self) {
-        if !self.theirs.asked {
+        if !self.remote.requested {
             return;
         }
-        self.theirs.asked = false;
-        self.theirs.ended = true;
-        self.theirs.last = self.until();
-        self.ours.items.clear();
+        self.remote.requested = false;
+        self.remote.exhausted = true;
+        self.remote.last_key = self.range_end();
+        self.local.items.clear();
         self.compare_items();
     }
 
     /// Up to where the present stretch goes; empty for the leaf's end.
-    fn until(&self) -> Bytes {
-        if self.ours.ended { Bytes::new() } else { self.ours.last.clone() }
+    fn range_end(&self) -> Bytes {
+        if self.local.exhausted { Bytes::new() } else { self.local.last_key.clone() }
     }
 
     /// An item is the same on both sides now, or could not be made so.
-    pub fn handle_moved(&mut self, moved: Moved) {
-        if matches!(self.stage, Stage::Over) {
+    pub fn handle_synced(&mut self, result: SyncResult) {
+        if matches!(self.stage, ExchangeStage::Done) {
             return;
         }
-        match moved {
-            Moved::Failed => return self.end(Outcome::Failed),
-            Moved::Equal => self.moved += 1,
-            Moved::Unreadable => self.unreadable += 1,
-            Moved::Obsolete => self.obsolete += 1,
+        match result {
+            SyncResult::Failed => return self.finish(ExchangeOutcome::Failed),
+            SyncResult::Synced => self.synced += 1,
+            SyncResult::Unreadable => self.unreadable += 1,
+            SyncResult::Obsolete => self.obsolete += 1,
         }
-        self.moving = self.moving.saturating_sub(1);
+        self.in_flight = self.in_flight.saturating_sub(1);
         self.compare_items();
     }
 
     /// Something that the exchange needs cannot be had.
     pub fn fail(&mut self) {
-        self.end(Outcome::Failed);
+        self.finish(ExchangeOutcome::Failed);
     }
 
-    fn differing(&self, ours: &Tree, theirs: &[u64]) -> BTreeMap<u16, (u64, u64)> {
+    fn diff_leaves(&self, ours: &MerkleTree, theirs: &[u64]) -> BTreeMap<u16, (u64, u64)> {
         let mut differing = BTreeMap::new();
         for (inner, theirs) in self.inner.iter().zip(theirs.chunks(FANOUT)) {
             let first = u16::from(*inner) * u16::try_from(FANOUT).expect("64 fits");
@@ -300,96 +303,96 @@ impl Exchange {
         differing
     }
 
-    fn begin_leaf(&mut self) {
-        self.differs = false;
-        self.ours = Pages::default();
+    fn start_leaf(&mut self) {
+        self.leaf_differs = false;
+        self.local = LeafCursor::default();
         // Of no stretch is everything known.
-        self.theirs = Pages { ended: true, ..Pages::default() };
+        self.remote = LeafCursor { exhausted: true, ..LeafCursor::default() };
     }
 
     /// Asks for what is compared next: a page of ours, then theirs of the same stretch.
-    fn ask_page(&mut self) {
+    fn request_page(&mut self) {
         let Some(leaf) = self.leaves.front().copied() else { return };
-        if self.ours.asked || self.theirs.asked {
+        if self.local.requested || self.remote.requested {
             return;
         }
-        if self.theirs.ended {
-            self.ours.asked = true;
-            self.steps.push_back(Step::List(leaf, self.ours.last.clone()));
+        if self.remote.exhausted {
+            self.local.requested = true;
+            self.steps.push_back(ExchangeStep::ListLocal(leaf, self.local.last_key.clone()));
             return;
         }
-        self.theirs.asked = true;
-        let (after, until) = (self.theirs.last.clone(), self.until());
-        let hash = running_hash(self.ours.items.iter().map(|(key, hash)| (key, *hash)));
-        self.steps.push_back(Step::Match(Stretch { leaf, after, until, hash }));
+        self.remote.requested = true;
+        let (after, until) = (self.remote.last_key.clone(), self.range_end());
+        let hash = running_hash(self.local.items.iter().map(|(key, hash)| (key, *hash)));
+        self.steps.push_back(ExchangeStep::MatchRemote(LeafRange { leaf, after, until, hash }));
     }
 
     /// Walks both lists in step, as far as both are known.
     fn compare_items(&mut self) {
         while !self.leaves.is_empty() {
-            let unknown = self.theirs.items.is_empty() && !self.theirs.ended;
-            let done = self.ours.items.is_empty() && self.theirs.items.is_empty() && self.theirs.ended;
-            if unknown || (done && !self.ours.ended) {
-                self.ask_page();
+            let unknown = self.remote.items.is_empty() && !self.remote.exhausted;
+            let done = self.local.items.is_empty() && self.remote.items.is_empty() && self.remote.exhausted;
+            if unknown || (done && !self.local.exhausted) {
+                self.request_page();
                 break;
             }
             // The next keys are compared only when there is room for what may come of it.
-            if self.pending.len() >= MOVING_MAX {
+            if self.pending.len() >= SYNCS_IN_FLIGHT_MAX {
                 break;
             }
-            match (self.ours.items.front(), self.theirs.items.front()) {
+            match (self.local.items.front(), self.remote.items.front()) {
                 (None, None) => {
                     // A tree says what should be on its disk, and a list what is there. Where the trees differ, nobody
                     // writes, and the lists are equal, a disk has lost something without a word; if the two were taken
                     // for equal, their clocks would call it obsolete.
-                    let quiet = self.leaves.pop_front().is_some_and(|leaf| self.quiet.contains(&leaf));
-                    self.unreadable += u64::from(quiet && !self.differs);
-                    self.damaged |= quiet && !self.differs;
-                    self.begin_leaf();
+                    let idle = self.leaves.pop_front().is_some_and(|leaf| self.idle_leaves.contains(&leaf));
+                    self.unreadable += u64::from(idle && !self.leaf_differs);
+                    self.found_corruption |= idle && !self.leaf_differs;
+                    self.start_leaf();
                 }
                 (Some((key, _)), None) => {
-                    self.differs = true;
-                    self.pending.push_back(Difference { key: key.clone(), theirs: false });
-                    self.ours.items.pop_front();
+                    self.leaf_differs = true;
+                    self.pending.push_back(ItemDiff { key: key.clone(), on_remote: false });
+                    self.local.items.pop_front();
                 }
                 (None, Some((key, _))) => {
-                    self.differs = true;
-                    self.pending.push_back(Difference { key: key.clone(), theirs: true });
-                    self.theirs.items.pop_front();
+                    self.leaf_differs = true;
+                    self.pending.push_back(ItemDiff { key: key.clone(), on_remote: true });
+                    self.remote.items.pop_front();
                 }
                 (Some((ours, our_hash)), Some((theirs, their_hash))) => {
                     let order = ours.cmp(theirs);
-                    self.differs |= order.is_ne() || our_hash != their_hash;
+                    self.leaf_differs |= order.is_ne() || our_hash != their_hash;
                     if order.is_lt() {
-                        self.pending.push_back(Difference { key: ours.clone(), theirs: false });
+                        self.pending.push_back(ItemDiff { key: ours.clone(), on_remote: false });
                     } else if order.is_gt() || our_hash != their_hash {
-                        self.pending.push_back(Difference { key: theirs.clone(), theirs: true });
+                        self.pending.push_back(ItemDiff { key: theirs.clone(), on_remote: true });
                     }
                     if order.is_le() {
-                        self.ours.items.pop_front();
+                        self.local.items.pop_front();
                     }
                     if order.is_ge() {
-                        self.theirs.items.pop_front();
+                        self.remote.items.pop_front();
                     }
                 }
             }
         }
-        while self.moving < MOVING_MAX {
+        while self.in_flight < SYNCS_IN_FLIGHT_MAX {
             let Some(difference) = self.pending.pop_front() else { break };
-            self.moving += 1;
-            self.steps.push_back(Step::Move(difference));
+            self.in_flight += 1;
+            self.steps.push_back(ExchangeStep::Sync(difference));
         }
-        if self.leaves.is_empty() && self.moving == 0 && self.pending.is_empty() {
-            let Self { moved, unreadable, obsolete, .. } = *self;
-            self.end(Outcome::Completed { moved, unreadable, obsolete });
+        if self.leaves.is_empty() && self.in_flight == 0 && self.pending.is_empty() {
+            let Self { synced, unreadable, obsolete, .. } = *self;
+            self.finish(ExchangeOutcome::Completed { synced, unreadable, obsolete });
         }
     }
 
-    fn end(&mut self, outcome: Outcome) {
-        if !matches!(self.stage, Stage::Over) {
-            self.stage = Stage::Over;
+    fn finish(&mut self, outcome: ExchangeOutcome) {
+        if !matches!(self.stage, ExchangeStage::Done) {
+            self.stage = ExchangeStage::Done;
             self.steps.clear();
-            self.steps.push_back(Step::Done(outcome));
+            self.steps.push_back(ExchangeStep::Done(outcome));
         }
     }
 }

@@ -7,7 +7,7 @@
 //!     -> whole items, both ways
 //! ```
 //!
-//! [`Exchange`] is one such round as seen by the replica that began it; the other one only answers. [`Schedule`] says
+//! [`Exchange`] is one such round as seen by the replica that began it; the other one only answers. [`ExchangeSchedule`] says
 //! with whom to compare which partition next: every pair in turn, those that were disturbed at once.
 //!
 //! *Caveats.* Nothing is remembered between two rounds: one that was broken off begins anew, and what it moved is equal
@@ -16,8 +16,8 @@
 mod exchange;
 mod schedule;
 
-pub use exchange::{Difference, Exchange, Moved, Outcome, Side, Step, Stretch};
-pub use schedule::{Pair, RUNNING_MAX, Schedule};
+pub use exchange::{Exchange, ExchangeOutcome, ExchangeSide, ExchangeStep, ItemDiff, LeafRange, SyncResult};
+pub use schedule::{ExchangePair, ExchangeSchedule, RUNNING_MAX};
 
 #[cfg(test)]
 mod tests;

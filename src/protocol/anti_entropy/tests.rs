@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes};
 use proptest::prelude::*;
 
 use super::*;
-use crate::merkle::{FANOUT, Listed, Tree, item_hash, leaf_of, running_hash};
+use crate::merkle::{FANOUT, ListedItem, MerkleTree, item_hash, leaf_of, running_hash};
 use crate::types::{Expiry, Instant, PartitionId};
 
 type Map = BTreeMap<Bytes, u64>;
@@ -24,12 +24,12 @@ fn hash(key: &Bytes, value: u64) -> u64 {
     item_hash(key, &value.to_be_bytes())
 }
 
-fn tree(map: &Map) -> Tree {
-    let mut tree = Tree::new();
-    tree.begin_page([]).unwrap();
+fn tree(map: &Map) -> MerkleTree {
+    let mut tree = MerkleTree::new();
+    tree.start_page([]).unwrap();
     let page = map
         .iter()
-        .map(|(key, value)| Listed {
+        .map(|(key, value)| ListedItem {
             key: key.clone(),
             hash: hash(key, *value),
             reapable: false,
@@ -50,13 +50,13 @@ fn page(map: &Map, leaf: u16, after: &Bytes, until: &Bytes, limit: usize) -> (Ve
 
 /// Runs an exchange to its end; a move takes the greater hash to both sides. Says how it ended, what it moved, and how
 /// many items the other side listed.
-fn run(ours: &mut Map, theirs: &mut Map, limit: usize) -> (Outcome, Vec<Bytes>, usize) {
+fn run(ours: &mut Map, theirs: &mut Map, limit: usize) -> (ExchangeOutcome, Vec<Bytes>, usize) {
     let mut exchange = Exchange::new();
-    let mut moved = Vec::new();
+    let mut synced = Vec::new();
     let mut listed = 0;
     for _ in 0..100_000 {
         match exchange.next_step().expect("an exchange that waits for nothing is over") {
-            Step::Compare(inner) => {
+            ExchangeStep::Compare(inner) => {
                 let theirs = tree(theirs);
                 let sums = match inner.is_empty() {
                     true if theirs.root() == tree(ours).root() => Vec::new(),
@@ -65,28 +65,28 @@ fn run(ours: &mut Map, theirs: &mut Map, limit: usize) -> (Outcome, Vec<Bytes>, 
                 };
                 exchange.handle_sums(&tree(ours), &sums);
             }
-            Step::Pause => exchange.handle_pause(),
-            Step::List(leaf, after) => {
+            ExchangeStep::Pause => exchange.handle_pause(),
+            ExchangeStep::ListLocal(leaf, after) => {
                 let (items, more) = page(ours, leaf, &after, &Bytes::new(), limit);
-                exchange.handle_items(Side::Ours, items, more);
+                exchange.handle_items(ExchangeSide::Local, items, more);
             }
-            Step::Match(Stretch { leaf, after, until, hash }) => {
+            ExchangeStep::MatchRemote(LeafRange { leaf, after, until, hash }) => {
                 let (items, more) = page(theirs, leaf, &after, &until, limit);
                 if !more && running_hash(items.iter().map(|(key, hash)| (key, *hash))) == hash {
                     exchange.handle_match();
                 } else {
                     listed += items.len();
-                    exchange.handle_items(Side::Theirs, items, more);
+                    exchange.handle_items(ExchangeSide::Remote, items, more);
                 }
             }
-            Step::Move(difference) => {
+            ExchangeStep::Sync(difference) => {
                 let value = ours.get(&difference.key).max(theirs.get(&difference.key)).copied().unwrap();
                 ours.insert(difference.key.clone(), value);
                 theirs.insert(difference.key.clone(), value);
-                moved.push(difference.key);
-                exchange.handle_moved(Moved::Equal);
+                synced.push(difference.key);
+                exchange.handle_synced(SyncResult::Synced);
             }
-            Step::Done(outcome) => return (outcome, moved, listed),
+            ExchangeStep::Done(outcome) => return (outcome, synced, listed),
         }
     }
     panic!("the exchange does not end");
@@ -104,12 +104,12 @@ proptest! {
         limit in 1_usize..9,
     ) {
         let (mut a, mut b) = (ours.clone(), theirs.clone());
-        let (outcome, mut moved, _) = run(&mut a, &mut b, limit);
+        let (outcome, mut synced, _) = run(&mut a, &mut b, limit);
         let all: BTreeSet<&Bytes> = ours.keys().chain(theirs.keys()).collect();
         let expected: Vec<Bytes> = all.into_iter().filter(|key| ours.get(*key) != theirs.get(*key)).cloned().collect();
-        moved.sort();
-        prop_assert_eq!(outcome, Outcome::Completed { moved: expected.len() as u64, unreadable: 0, obsolete: 0 });
-        prop_assert_eq!(moved, expected);
+        synced.sort();
+        prop_assert_eq!(outcome, ExchangeOutcome::Completed { synced: expected.len() as u64, unreadable: 0, obsolete: 0 });
+        prop_assert_eq!(synced, expected);
         prop_assert_eq!(a, b);
     }
 }
@@ -130,15 +130,15 @@ fn only_the_page_that_differs_is_listed() {
             Some(value) => drop(theirs.insert(wide(70_000), value)),
             None => drop(theirs.remove(&wide(70_000))),
         }
-        let (outcome, moved, listed) = run(&mut ours, &mut theirs, 1_024);
-        assert_eq!(outcome, Outcome::Completed { moved: 1, unreadable: 0, obsolete: 0 });
-        assert_eq!(moved, [wide(70_000)]);
+        let (outcome, synced, listed) = run(&mut ours, &mut theirs, 1_024);
+        assert_eq!(outcome, ExchangeOutcome::Completed { synced: 1, unreadable: 0, obsolete: 0 });
+        assert_eq!(synced, [wide(70_000)]);
         assert!(listed <= 1_024, "{listed} items were listed for one that is {what}");
     }
     let mut theirs = ours.clone();
     theirs.insert(wide(200_000), 1);
-    let (_, moved, listed) = run(&mut ours, &mut theirs, 1_024);
-    assert_eq!(moved, [wide(200_000)]);
+    let (_, synced, listed) = run(&mut ours, &mut theirs, 1_024);
+    assert_eq!(synced, [wide(200_000)]);
     assert!(listed <= 1_024, "{listed} items were listed for one behind the last");
 }
 
@@ -146,25 +146,31 @@ fn only_the_page_that_differs_is_listed() {
 fn equal_roots_end_the_exchange_with_one_question() {
     let map: Map = [(key(1), 1)].into();
     let mut exchange = Exchange::new();
-    assert_eq!(exchange.next_step(), Some(Step::Compare(vec![])));
+    assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(vec![])));
     exchange.handle_sums(&tree(&map), &[]);
-    assert_eq!(exchange.next_step(), Some(Step::Done(Outcome::Completed { moved: 0, unreadable: 0, obsolete: 0 })));
+    assert_eq!(
+        exchange.next_step(),
+        Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 }))
+    );
 }
 
 #[test]
 fn write_in_flight_is_no_difference() {
     let mut exchange = Exchange::new();
     let ours: Map = [(key(1), 1)].into();
-    assert_eq!(exchange.next_step(), Some(Step::Compare(vec![])));
+    assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(vec![])));
     exchange.handle_sums(&tree(&ours), &tree(&Map::new()).inner());
-    let Some(Step::Compare(inner)) = exchange.next_step() else { panic!("the leaves are asked for") };
+    let Some(ExchangeStep::Compare(inner)) = exchange.next_step() else { panic!("the leaves are asked for") };
     exchange.handle_sums(&tree(&ours), &[0; FANOUT]);
-    assert_eq!(exchange.next_step(), Some(Step::Pause));
+    assert_eq!(exchange.next_step(), Some(ExchangeStep::Pause));
     exchange.handle_pause();
-    assert_eq!(exchange.next_step(), Some(Step::Compare(inner.clone())));
+    assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(inner.clone())));
     // It arrived meanwhile.
     exchange.handle_sums(&tree(&ours), tree(&ours).leaves(usize::from(inner[0])));
-    assert_eq!(exchange.next_step(), Some(Step::Done(Outcome::Completed { moved: 0, unreadable: 0, obsolete: 0 })));
+    assert_eq!(
+        exchange.next_step(),
+        Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 }))
+    );
 }
 
 /// A tree says what should be on a disk and a list what is there: a record that was lost without a word is in the one
@@ -180,10 +186,14 @@ fn leaf_that_stays_different_while_its_items_are_equal_is_damage() {
             exchange.handle_sums(&tree(&ours), &[[sum].as_slice(), &[0; FANOUT - 1]].concat());
             exchange.handle_pause();
         }
-        exchange.handle_items(Side::Ours, vec![(key(1), 1)], false);
+        exchange.handle_items(ExchangeSide::Local, vec![(key(1), 1)], false);
         exchange.handle_match();
         let last = std::iter::from_fn(|| exchange.next_step()).last();
-        assert_eq!(last, Some(Step::Done(Outcome::Completed { moved: 0, unreadable, obsolete: 0 })), "{sums:?}");
+        assert_eq!(
+            last,
+            Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable, obsolete: 0 })),
+            "{sums:?}"
+        );
     }
 }
 
@@ -193,12 +203,12 @@ fn confused_answers_end_the_exchange() {
         let mut exchange = Exchange::new();
         exchange.next_step();
         exchange.handle_sums(&tree(&Map::new()), &sums);
-        assert_eq!(exchange.next_step(), Some(Step::Done(Outcome::Failed)), "{} sums", sums.len());
+        assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Failed)), "{} sums", sums.len());
     }
     let mut exchange = Exchange::new();
     exchange.next_step();
-    exchange.handle_sums(&Tree::new(), &[0; FANOUT]);
-    assert_eq!(exchange.next_step(), Some(Step::Done(Outcome::Failed)), "our own tree is not ready");
+    exchange.handle_sums(&MerkleTree::new(), &[0; FANOUT]);
+    assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Failed)), "our own tree is not ready");
 }
 
 #[test]
@@ -209,10 +219,10 @@ fn list_that_does_not_rise_ends_the_exchange() {
     exchange.handle_sums(&tree(&ours), &[0; FANOUT]);
     exchange.handle_pause();
     exchange.handle_sums(&tree(&ours), &[0; FANOUT]);
-    exchange.handle_items(Side::Ours, vec![(key(1), 1)], false);
-    exchange.handle_items(Side::Theirs, vec![(key(3), 1), (key(2), 1)], true);
-    let steps: Vec<Step> = std::iter::from_fn(|| exchange.next_step()).collect();
-    assert_eq!(steps.last(), Some(&Step::Done(Outcome::Failed)));
+    exchange.handle_items(ExchangeSide::Local, vec![(key(1), 1)], false);
+    exchange.handle_items(ExchangeSide::Remote, vec![(key(3), 1), (key(2), 1)], true);
+    let steps: Vec<ExchangeStep> = std::iter::from_fn(|| exchange.next_step()).collect();
+    assert_eq!(steps.last(), Some(&ExchangeStep::Done(ExchangeOutcome::Failed)));
 }
 
 #[test]
@@ -223,64 +233,64 @@ fn list_that_goes_beyond_its_stretch_ends_the_exchange() {
     exchange.handle_sums(&tree(&ours), &[0; FANOUT]);
     exchange.handle_pause();
     exchange.handle_sums(&tree(&ours), &[0; FANOUT]);
-    exchange.handle_items(Side::Ours, vec![(key(1), 1)], true);
-    let stretch = std::iter::from_fn(|| exchange.next_step()).last();
-    assert!(matches!(stretch, Some(Step::Match(Stretch { until, .. })) if until == key(1)));
-    exchange.handle_items(Side::Theirs, vec![(key(2), 1)], false);
-    assert_eq!(exchange.next_step(), Some(Step::Done(Outcome::Failed)));
+    exchange.handle_items(ExchangeSide::Local, vec![(key(1), 1)], true);
+    let range = std::iter::from_fn(|| exchange.next_step()).last();
+    assert!(matches!(range, Some(ExchangeStep::MatchRemote(LeafRange { until, .. })) if until == key(1)));
+    exchange.handle_items(ExchangeSide::Remote, vec![(key(2), 1)], false);
+    assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Failed)));
 }
 
-fn pair(partition: u16, peer: u16) -> Pair {
-    Pair { partition: PartitionId::new(partition), peer }
+fn pair(partition: u16, peer: u16) -> ExchangePair {
+    ExchangePair { partition: PartitionId::new(partition), peer }
 }
 
 #[test]
 fn disturbed_pairs_come_first_and_every_pair_comes() {
-    let mut schedule = Schedule::default();
+    let mut schedule = ExchangeSchedule::default();
     let mut now = Instant::from_nanos(0);
     let all = [pair(0, 1), pair(0, 2), pair(1, 1), pair(1, 2)];
     for pair in all {
         schedule.add(pair, now, false);
     }
     for expected in all {
-        assert_eq!(schedule.begin(now, |_| true, |_| false), Some(expected));
+        assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(expected));
         schedule.finish(expected, true, now, 512);
     }
-    assert_eq!(schedule.begin(now, |_| true, |_| false), None, "all agree");
+    assert_eq!(schedule.start_next(now, |_| true, |_| false), None, "all agree");
     now = now.after(Duration::from_secs(1));
-    schedule.disturb(2, now);
-    assert_eq!(schedule.begin(now, |_| true, |_| false), Some(pair(0, 2)));
+    schedule.mark_peer_dirty(2, now);
+    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(0, 2)));
     assert_eq!(
-        schedule.begin(now, |pair| pair.peer != 2, |_| false),
+        schedule.start_next(now, |pair| pair.peer != 2, |_| false),
         None,
         "nobody compares with whom it cannot reach"
     );
     schedule.finish(pair(0, 2), false, now, 0);
-    assert_eq!(schedule.begin(now, |_| true, |_| false), Some(pair(1, 2)));
+    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(1, 2)));
     let due = schedule.next_due(|_| true).unwrap();
     assert!(due > now && due <= now.after(Duration::from_secs(1)), "a failed one is tried again soon");
-    assert!(schedule.oldest_in_sync().is_some());
+    assert!(schedule.oldest_synced_at().is_some());
 }
 
 #[test]
 fn pair_disturbed_while_it_runs_is_compared_again_at_once() {
-    let mut schedule = Schedule::default();
+    let mut schedule = ExchangeSchedule::default();
     let now = Instant::from_nanos(5);
     schedule.add(pair(0, 1), now, false);
-    schedule.begin(now, |_| true, |_| false).unwrap();
-    schedule.disturb_pair(pair(0, 1), now);
+    schedule.start_next(now, |_| true, |_| false).unwrap();
+    schedule.mark_dirty(pair(0, 1), now);
     schedule.finish(pair(0, 1), true, now, 0);
-    assert_eq!(schedule.begin(now, |_| true, |_| false), Some(pair(0, 1)));
+    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(0, 1)));
 }
 
 /// Each partition that moved away in the middle of a step of its exchange took one of the sixteen places with it, and
 /// after sixteen of them nothing was compared any more (seed 3445, with debug assertions).
 #[test]
 fn partition_that_is_forgotten_while_it_is_compared_gives_its_place_back() {
-    let mut schedule = Schedule::default();
+    let mut schedule = ExchangeSchedule::default();
     let now = Instant::from_nanos(5);
     schedule.add(pair(0, 1), now, false);
-    schedule.begin(now, |_| true, |_| false).unwrap();
+    schedule.start_next(now, |_| true, |_| false).unwrap();
     schedule.remove(PartitionId::new(0));
     assert_eq!(schedule.running(), 0);
     schedule.finish(pair(0, 1), false, now, 0);
@@ -289,35 +299,35 @@ fn partition_that_is_forgotten_while_it_is_compared_gives_its_place_back() {
 
 #[test]
 fn doubted_partitions_come_first_of_those_that_are_due() {
-    let mut schedule = Schedule::default();
+    let mut schedule = ExchangeSchedule::default();
     let now = Instant::from_nanos(9);
     schedule.add(pair(0, 1), Instant::from_nanos(1), false);
     schedule.add(pair(1, 1), Instant::from_nanos(2), false);
     schedule.add(pair(2, 1), Instant::from_nanos(10), false);
-    let doubted = |pair: Pair| pair.partition.as_u16() > 0;
-    assert_eq!(schedule.begin(now, |_| true, doubted), Some(pair(1, 1)), "partition 2 is not due yet");
-    assert_eq!(schedule.begin(now, |_| true, doubted), Some(pair(0, 1)));
-    assert_eq!(schedule.begin(now, |_| true, doubted), None);
+    let unverified = |pair: ExchangePair| pair.partition.as_u16() > 0;
+    assert_eq!(schedule.start_next(now, |_| true, unverified), Some(pair(1, 1)), "partition 2 is not due yet");
+    assert_eq!(schedule.start_next(now, |_| true, unverified), Some(pair(0, 1)));
+    assert_eq!(schedule.start_next(now, |_| true, unverified), None);
     schedule.finish(pair(1, 1), true, now, 0);
-    assert_eq!(schedule.partition_in_sync(PartitionId::new(1)), Some(now));
-    assert_eq!(schedule.partition_in_sync(PartitionId::new(0)), None);
-    assert_eq!(schedule.oldest_in_sync(), None);
+    assert_eq!(schedule.partition_synced_at(PartitionId::new(1)), Some(now));
+    assert_eq!(schedule.partition_synced_at(PartitionId::new(0)), None);
+    assert_eq!(schedule.oldest_synced_at(), None);
 }
 
 #[test]
 fn disturbed_pairs_overtake_those_that_are_merely_due_but_starve_nobody() {
-    let mut schedule = Schedule::default();
+    let mut schedule = ExchangeSchedule::default();
     let start = Instant::from_nanos(0);
     schedule.add(pair(0, 1), start, false);
     schedule.add(pair(1, 1), start, true);
     schedule.add(pair(2, 1), start, false);
     let mut now = start.after(Duration::from_secs(1));
-    assert_eq!(schedule.begin(now, |_| true, |_| false), Some(pair(1, 1)), "as after an unclean start");
+    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(1, 1)), "as after an unclean start");
     schedule.finish(pair(1, 1), true, now, 0);
-    schedule.disturb_pair(pair(2, 1), now);
-    assert_eq!(schedule.begin(now, |_| true, |_| false), Some(pair(2, 1)), "pair 0 was due before");
+    schedule.mark_dirty(pair(2, 1), now);
+    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(2, 1)), "pair 0 was due before");
     schedule.finish(pair(2, 1), true, now, 0);
     now = now.after(Duration::from_secs(30));
-    schedule.disturb_pair(pair(1, 1), now);
-    assert_eq!(schedule.begin(now, |_| true, |_| false), Some(pair(0, 1)), "it has waited long enough");
+    schedule.mark_dirty(pair(1, 1), now);
+    assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(0, 1)), "it has waited long enough");
 }

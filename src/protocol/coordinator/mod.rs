@@ -14,9 +14,9 @@ mod get;
 mod put;
 mod quorums;
 
-pub use get::{Get, GetFinal, GetResponse, Replied};
-pub use put::{Copied, Copy, Holder, Put, PutResponse};
-pub use quorums::{Enough, Quorums, SLOTS_MAX, Slot, Slots};
+pub use get::{GetFinalAction, GetResponse, ReadQuorum, ReplicaRead};
+pub use put::{AckedCopy, CopyHolder, PutResponse, ReplicaAck, WriteQuorum};
+pub use quorums::{JointQuorum, QuorumStatus, SLOTS_MAX, Slot, SlotSet};
 
 #[cfg(test)]
 mod tests;

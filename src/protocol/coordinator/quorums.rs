@@ -1,6 +1,6 @@
 //! Where an operation needs its quorum.
 //!
-//! Mostly that is the one crew that owns the partition. While it moves, others are taking over (`ring::Holding`), and
+//! Mostly that is the one crew that owns the partition. While it moves, others are taking over (`ring::ReplicaConfig`), and
 //! an operation needs its quorum in each of them. Owners that two crews have in common count in both:
 //!
 //! ```text
@@ -13,9 +13,9 @@ use crate::types::limits::REPLICAS_MAX;
 
 /// Whether a decision has heard enough.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Enough {
+pub enum QuorumStatus {
     /// More answers may still help.
-    Wait,
+    Pending,
     /// The quorum is met.
     Met,
     /// The quorum cannot be met any more.
@@ -46,14 +46,14 @@ impl Slot {
 
 /// Some of an operation's slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Slots(u32);
+pub struct SlotSet(u32);
 
 /// Slots that an operation may have: the owners of a partition's live crews, each once.
 pub const SLOTS_MAX: usize = 32;
 const _: () = assert!(REPLICAS_MAX <= SLOTS_MAX);
 const _: () = assert!(SLOTS_MAX <= u32::BITS as usize, "a slot is a bit");
 
-impl Slots {
+impl SlotSet {
     /// The slots 0 to `count - 1`.
     #[must_use]
     pub fn first(count: usize) -> Self {
@@ -62,7 +62,7 @@ impl Slots {
     }
 
     /// Adds one.
-    pub const fn add(&mut self, slot: Slot) {
+    pub const fn insert(&mut self, slot: Slot) {
         self.0 |= 1 << slot.0;
     }
 
@@ -73,7 +73,7 @@ impl Slots {
 
     /// Whether it is among them.
     #[must_use]
-    pub const fn has(self, slot: Slot) -> bool {
+    pub const fn contains(self, slot: Slot) -> bool {
         self.0 & (1 << slot.0) != 0
     }
 
@@ -85,87 +85,88 @@ impl Slots {
 
     /// Those that are in either.
     #[must_use]
-    pub const fn or(self, other: Self) -> Self {
+    pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
     /// Those that are in both.
     #[must_use]
-    pub const fn and(self, other: Self) -> Self {
+    pub const fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
     /// Those that are not in the other.
     #[must_use]
-    pub const fn without(self, other: Self) -> Self {
+    pub const fn difference(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
     /// All of them, rising.
     pub fn iter(self) -> impl Iterator<Item = Slot> {
-        (0..SLOTS_MAX).map(Slot::new).filter(move |slot| self.has(*slot))
+        (0..SLOTS_MAX).map(Slot::new).filter(move |slot| self.contains(*slot))
     }
 }
 
-impl FromIterator<Slot> for Slots {
+impl FromIterator<Slot> for SlotSet {
     fn from_iter<I: IntoIterator<Item = Slot>>(slots: I) -> Self {
         let mut all = Self::default();
-        slots.into_iter().for_each(|slot| all.add(slot));
+        slots.into_iter().for_each(|slot| all.insert(slot));
         all
     }
 }
 
 /// The quorums that an operation needs, all of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Quorums {
-    wanted: u8,
-    settled: Slots,
+pub struct JointQuorum {
+    required: u8,
+    current: SlotSet,
     /// Crews that are taking over. Mostly none, so it allocates nothing.
-    open: Vec<Slots>,
+    pending: Vec<SlotSet>,
 }
 
-impl Quorums {
-    /// `wanted` of the `n` owners that a partition has in calm times.
+impl JointQuorum {
+    /// `required` of the `n` owners that a partition has in calm times.
     #[must_use]
-    pub fn of_one(n: u8, wanted: u8) -> Self {
-        assert!(wanted >= 1 && wanted <= n, "a quorum is 1 to n owners, checked when the request was accepted");
-        Self { wanted, settled: Slots::first(usize::from(n)), open: Vec::new() }
+    pub fn single(n: u8, required: u8) -> Self {
+        assert!(required >= 1 && required <= n, "a quorum is 1 to n owners, checked when the request was accepted");
+        Self { required, current: SlotSet::first(usize::from(n)), pending: Vec::new() }
     }
 
-    /// `wanted` of each crew; all of one that is smaller. A cluster that begins with one node has crews of one.
+    /// `required` of each crew; all of one that is smaller. A cluster that begins with one node has crews of one.
     #[must_use]
-    pub fn of_each(wanted: u8, settled: Slots, open: Vec<Slots>) -> Self {
-        assert!(wanted >= 1, "a quorum has somebody in it");
-        assert!(open.iter().chain([&settled]).all(|crew| crew.count() > 0), "a partition has owners");
-        Self { wanted, settled, open }
+    pub fn joint(required: u8, current: SlotSet, pending: Vec<SlotSet>) -> Self {
+        assert!(required >= 1, "a quorum has somebody in it");
+        assert!(pending.iter().chain([&current]).all(|set| set.count() > 0), "a partition has owners");
+        Self { required, current, pending }
     }
 
     /// All slots, each once.
     #[must_use]
-    pub fn slots(&self) -> Slots {
-        self.open.iter().fold(self.settled, |all, crew| all.or(*crew))
+    pub fn slots(&self) -> SlotSet {
+        self.pending.iter().fold(self.current, |all, set| all.union(*set))
     }
 
     /// How many more the crew needs that is furthest from its quorum, when these count; and the slots of all crews that
     /// need any. In calm times those are all, or none.
     #[must_use]
-    pub fn missing(&self, counted: Slots) -> (usize, Slots) {
-        let of = |crew: &Slots| usize::from(self.wanted).min(crew.count()).saturating_sub(crew.and(counted).count());
-        let crews = [&self.settled].into_iter().chain(&self.open).map(|crew| (of(crew), *crew));
-        crews
-            .filter(|(missing, _)| *missing > 0)
-            .fold((0, Slots::default()), |(most, slots), (missing, crew)| (most.max(missing), slots.or(crew)))
+    pub fn missing(&self, counted: SlotSet) -> (usize, SlotSet) {
+        let shortfall = |set: &SlotSet| {
+            usize::from(self.required).min(set.count()).saturating_sub(set.intersection(counted).count())
+        };
+        let sets = [&self.current].into_iter().chain(&self.pending).map(|set| (shortfall(set), *set));
+        sets.filter(|(missing, _)| *missing > 0)
+            .fold((0, SlotSet::default()), |(most, slots), (missing, set)| (most.max(missing), slots.union(set)))
     }
 
-    /// Whether all quorums are met, can be, or cannot be: `counted` have what is needed, `hopeless` never will.
+    /// Whether all quorums are met, can be, or cannot be: `counted` have what is needed, `failed_slots` never will.
     #[must_use]
-    pub fn enough(&self, counted: Slots, hopeless: Slots) -> Enough {
-        let mut worst = self.enough_in(self.settled, counted, hopeless);
-        for crew in &self.open {
-            worst = match (worst, self.enough_in(*crew, counted, hopeless)) {
-                (Enough::Failed, _) | (_, Enough::Failed) => Enough::Failed,
-                (Enough::Wait, _) | (_, Enough::Wait) => Enough::Wait,
-                (Enough::Met, Enough::Met) => Enough::Met,
+    pub fn status(&self, counted: SlotSet, failed_slots: SlotSet) -> QuorumStatus {
+        let mut worst = self.status_of_set(self.current, counted, failed_slots);
+        for set in &self.pending {
+            worst = match (worst, self.status_of_set(*set, counted, failed_slots)) {
+                (QuorumStatus::Failed, _) | (_, QuorumStatus::Failed) => QuorumStatus::Failed,
+                (QuorumStatus::Pending, _) | (_, QuorumStatus::Pending) => QuorumStatus::Pending,
+                (QuorumStatus::Met, QuorumStatus::Met) => QuorumStatus::Met,
             };
         }
         worst
@@ -174,39 +175,40 @@ impl Quorums {
     /// The same when an owner of another crew may stand in for one that is hopeless: where a cluster of three nodes
     /// becomes one of four, nobody else is left to do that.
     #[must_use]
-    pub fn enough_with_lent(&self, counted: Slots, hopeless: Slots) -> Enough {
+    pub fn status_with_lending(&self, counted: SlotSet, failed_slots: SlotSet) -> QuorumStatus {
         let all = self.slots();
-        let lent = |crew: Slots, slots: Slots| slots.without(crew).count().min(crew.and(hopeless).count());
-        let crews = [self.settled].into_iter().chain(self.open.iter().copied());
+        let lent =
+            |set: SlotSet, slots: SlotSet| slots.difference(set).count().min(set.intersection(failed_slots).count());
+        let sets = [self.current].into_iter().chain(self.pending.iter().copied());
         let (mut met, mut failed) = (true, false);
-        for crew in crews {
-            let wanted = usize::from(self.wanted).min(crew.count());
-            met &= crew.and(counted).count() + lent(crew, counted) >= wanted;
-            failed |= crew.without(hopeless).count() + lent(crew, all.without(hopeless)) < wanted;
+        for set in sets {
+            let required = usize::from(self.required).min(set.count());
+            met &= set.intersection(counted).count() + lent(set, counted) >= required;
+            failed |= set.difference(failed_slots).count() + lent(set, all.difference(failed_slots)) < required;
         }
         match (met, failed) {
-            (true, _) => Enough::Met,
-            (false, true) => Enough::Failed,
-            (false, false) => Enough::Wait,
+            (true, _) => QuorumStatus::Met,
+            (false, true) => QuorumStatus::Failed,
+            (false, false) => QuorumStatus::Pending,
         }
     }
 
     /// Those of `counted` that only stand in: some crew has its quorum with their help alone.
     #[must_use]
-    pub fn lent(&self, counted: Slots) -> Slots {
-        let crews = [self.settled].into_iter().chain(self.open.iter().copied());
-        let is_short = |crew: &Slots| crew.and(counted).count() < usize::from(self.wanted).min(crew.count());
-        crews.filter(is_short).fold(Slots::default(), |lent, crew| lent.or(counted.without(crew)))
+    pub fn lent(&self, counted: SlotSet) -> SlotSet {
+        let sets = [self.current].into_iter().chain(self.pending.iter().copied());
+        let is_short = |set: &SlotSet| set.intersection(counted).count() < usize::from(self.required).min(set.count());
+        sets.filter(is_short).fold(SlotSet::default(), |lent, set| lent.union(counted.difference(set)))
     }
 
-    fn enough_in(&self, crew: Slots, counted: Slots, hopeless: Slots) -> Enough {
-        let wanted = usize::from(self.wanted).min(crew.count());
-        if crew.and(counted).count() >= wanted {
-            Enough::Met
-        } else if crew.count() - crew.and(hopeless).count() < wanted {
-            Enough::Failed
+    fn status_of_set(&self, set: SlotSet, counted: SlotSet, failed_slots: SlotSet) -> QuorumStatus {
+        let required = usize::from(self.required).min(set.count());
+        if set.intersection(counted).count() >= required {
+            QuorumStatus::Met
+        } else if set.count() - set.intersection(failed_slots).count() < required {
+            QuorumStatus::Failed
         } else {
-            Enough::Wait
+            QuorumStatus::Pending
         }
     }
 }

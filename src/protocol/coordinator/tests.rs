@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::types::{ActorId, Expiry, Hlc, Strictness, WriteId};
-use crate::version::{ConflictPolicy, Context, Dot, Siblings, Version};
+use crate::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
 
 fn item(actor: u64) -> Siblings {
     let mut item = Siblings::default();
@@ -20,21 +20,21 @@ fn item(actor: u64) -> Siblings {
         write_id,
         tombstone: false,
         expires_at: Expiry::NEVER,
-        seen: 0,
-        turned: false,
+        context_hash: 0,
+        policy_flipped: false,
         checksum: 0,
         value,
     };
-    item.put(&Context::default(), version, ConflictPolicy::Siblings);
+    item.put(&CausalContext::default(), version, ConflictPolicy::Siblings);
     item
 }
 
-fn copy(item: Siblings) -> Replied {
-    Replied::Copy { item, unverified: false }
+fn copy(item: Siblings) -> ReplicaRead {
+    ReplicaRead::Full { item, unverified: false }
 }
 
-fn get(r: u8) -> Get {
-    Get::new(3, r, ConflictPolicy::Siblings)
+fn get(r: u8) -> ReadQuorum {
+    ReadQuorum::new(3, r, ConflictPolicy::Siblings)
 }
 
 fn slot(at: usize) -> Slot {
@@ -45,11 +45,11 @@ fn slot(at: usize) -> Slot {
 fn equal_answers_are_told_at_once() {
     let mut get = get(2);
     get.add_result(slot(0), copy(item(1)));
-    assert_eq!(get.enough(), Enough::Wait);
+    assert_eq!(get.status(), QuorumStatus::Pending);
     get.add_result(slot(2), copy(item(1)));
-    assert_eq!(get.enough(), Enough::Met);
+    assert_eq!(get.status(), QuorumStatus::Met);
     assert_eq!(get.response(), GetResponse::Reply);
-    assert_eq!(get.final_action(), GetFinal::Nothing);
+    assert_eq!(get.final_action(), GetFinalAction::Nothing);
 }
 
 #[test]
@@ -63,28 +63,28 @@ fn differing_answers_are_stored_before_they_are_told() {
     newer.add_result(slot(0), copy(Siblings::default()));
     newer.add_result(slot(1), copy(item(2)));
     assert_eq!(newer.response(), GetResponse::Store { holders: vec![slot(1)] });
-    assert_eq!(newer.final_action(), GetFinal::Repair(vec![slot(0)]));
+    assert_eq!(newer.final_action(), GetFinalAction::Repair(vec![slot(0)]));
 }
 
 #[test]
 fn unknown_is_not_absent() {
     let mut get = get(2);
-    get.add_result(slot(0), Replied::Unknown);
+    get.add_result(slot(0), ReplicaRead::Unknown);
     get.add_result(slot(1), copy(Siblings::default()));
-    assert_eq!(get.enough(), Enough::Wait, "one absent and one unknown are one answer");
-    get.add_result(slot(2), Replied::Unknown);
-    assert_eq!(get.enough(), Enough::Failed);
+    assert_eq!(get.status(), QuorumStatus::Pending, "one absent and one unknown are one answer");
+    get.add_result(slot(2), ReplicaRead::Unknown);
+    assert_eq!(get.status(), QuorumStatus::Failed);
     assert_eq!(get.response(), GetResponse::Fail { answers: 1, unknown: vec![slot(0), slot(2)] });
 }
 
 #[test]
 fn unverified_answer_adds_data_but_does_not_count() {
     let mut get = get(2);
-    get.add_result(slot(0), Replied::Copy { item: item(1), unverified: true });
+    get.add_result(slot(0), ReplicaRead::Full { item: item(1), unverified: true });
     get.add_result(slot(1), copy(Siblings::default()));
-    assert_eq!(get.enough(), Enough::Wait);
+    assert_eq!(get.status(), QuorumStatus::Pending);
     get.add_result(slot(2), copy(Siblings::default()));
-    assert_eq!(get.enough(), Enough::Met);
+    assert_eq!(get.status(), QuorumStatus::Met);
     assert_eq!(get.merged(), &item(1));
     assert_eq!(get.response(), GetResponse::Store { holders: vec![slot(0)] });
 }
@@ -94,36 +94,37 @@ fn duplicate_answer_is_counted_once() {
     let mut get = get(2);
     get.add_result(slot(0), copy(item(1)));
     get.add_result(slot(0), copy(item(1)));
-    assert_eq!(get.enough(), Enough::Wait);
-    let mut put = Put::new(3, 2, Strictness::Strict);
-    put.add_result(slot(0), Copied::Stored { fsynced: true });
-    put.add_result(slot(0), Copied::Stored { fsynced: true });
-    assert_eq!(put.enough(), Enough::Wait);
+    assert_eq!(get.status(), QuorumStatus::Pending);
+    let mut put = WriteQuorum::new(3, 2, Strictness::Strict);
+    put.add_result(slot(0), ReplicaAck::Stored { fsynced: true });
+    put.add_result(slot(0), ReplicaAck::Stored { fsynced: true });
+    assert_eq!(put.status(), QuorumStatus::Pending);
 }
 
 #[test]
 fn failed_write_says_which_copies_exist() {
-    let mut put = Put::new(3, 3, Strictness::Strict);
-    put.add_result(slot(1), Copied::Stored { fsynced: true });
-    put.add_result(slot(2), Copied::Unknown);
-    assert_eq!(put.enough(), Enough::Failed);
-    let copy = Copy { slot: slot(1), holder: Holder::Owner, fsynced: true };
+    let mut put = WriteQuorum::new(3, 3, Strictness::Strict);
+    put.add_result(slot(1), ReplicaAck::Stored { fsynced: true });
+    put.add_result(slot(2), ReplicaAck::Unknown);
+    assert_eq!(put.status(), QuorumStatus::Failed);
+    let copy = AckedCopy { slot: slot(1), holder: CopyHolder::Owner, fsynced: true };
     assert_eq!(put.response(), PutResponse::Fail { copies: vec![copy] });
     assert_eq!(put.final_action(), vec![slot(0), slot(2)]);
 }
 
 #[test]
 fn stand_in_counts_for_a_sloppy_write_and_never_for_a_strict_one() {
-    let stored = Copied::Stored { fsynced: true };
-    for (strictness, expected) in [(Strictness::Sloppy, Enough::Met), (Strictness::Strict, Enough::Failed)] {
-        let mut put = Put::new(3, 2, strictness);
+    let stored = ReplicaAck::Stored { fsynced: true };
+    for (strictness, expected) in [(Strictness::Sloppy, QuorumStatus::Met), (Strictness::Strict, QuorumStatus::Failed)]
+    {
+        let mut put = WriteQuorum::new(3, 2, strictness);
         put.add_result(slot(0), stored);
-        put.add_result(slot(1), Copied::Unknown);
-        put.add_result(slot(2), Copied::Unknown);
-        put.ask_stand_in(slot(1), 7);
-        assert_eq!(put.add_stand_in(7, stored), None);
-        assert_eq!(put.enough(), expected);
-        let hint = Copy { slot: slot(1), holder: Holder::StandIn(7), fsynced: true };
+        put.add_result(slot(1), ReplicaAck::Unknown);
+        put.add_result(slot(2), ReplicaAck::Unknown);
+        put.assign_fallback(slot(1), 7);
+        assert_eq!(put.add_fallback(7, stored), None);
+        assert_eq!(put.status(), expected);
+        let hint = AckedCopy { slot: slot(1), holder: CopyHolder::Fallback(7), fsynced: true };
         let (PutResponse::Reply { copies } | PutResponse::Fail { copies }) = put.response();
         assert!(copies.contains(&hint), "the hint is reported either way");
     }
@@ -131,36 +132,36 @@ fn stand_in_counts_for_a_sloppy_write_and_never_for_a_strict_one() {
 
 #[test]
 fn owner_and_its_stand_in_count_as_one_copy() {
-    let mut put = Put::new(3, 2, Strictness::Sloppy);
-    put.ask_stand_in(slot(0), 7);
-    assert_eq!(put.add_stand_in(7, Copied::Stored { fsynced: true }), None);
-    put.add_result(slot(0), Copied::Stored { fsynced: true });
-    assert_eq!((put.counted(), put.enough()), (1, Enough::Wait));
+    let mut put = WriteQuorum::new(3, 2, Strictness::Sloppy);
+    put.assign_fallback(slot(0), 7);
+    assert_eq!(put.add_fallback(7, ReplicaAck::Stored { fsynced: true }), None);
+    put.add_result(slot(0), ReplicaAck::Stored { fsynced: true });
+    assert_eq!((put.counted(), put.status()), (1, QuorumStatus::Pending));
 }
 
 #[test]
 fn stand_in_that_refuses_is_followed_by_the_next_until_nobody_is_left() {
-    let mut put = Put::new(3, 3, Strictness::Sloppy);
-    put.add_result(slot(2), Copied::Unknown);
-    put.ask_stand_in(slot(2), 7);
-    assert_eq!(put.add_stand_in(7, Copied::Unknown), Some(slot(2)));
-    assert_eq!(put.enough(), Enough::Wait);
-    put.exhaust_stand_ins(slot(2));
-    assert_eq!(put.enough(), Enough::Failed);
+    let mut put = WriteQuorum::new(3, 3, Strictness::Sloppy);
+    put.add_result(slot(2), ReplicaAck::Unknown);
+    put.assign_fallback(slot(2), 7);
+    assert_eq!(put.add_fallback(7, ReplicaAck::Unknown), Some(slot(2)));
+    assert_eq!(put.status(), QuorumStatus::Pending);
+    put.mark_fallbacks_exhausted(slot(2));
+    assert_eq!(put.status(), QuorumStatus::Failed);
 }
 
 #[test]
 fn empty_answer_of_a_stand_in_does_not_count() {
     let mut get = get(2);
-    get.expect_stand_ins(true);
+    get.expect_fallbacks(true);
     get.add_result(slot(0), copy(item(1)));
-    get.add_result(slot(1), Replied::Unknown);
-    get.add_result(slot(2), Replied::Unknown);
-    assert_eq!(get.enough(), Enough::Wait);
-    get.add_stand_in(&Siblings::default());
+    get.add_result(slot(1), ReplicaRead::Unknown);
+    get.add_result(slot(2), ReplicaRead::Unknown);
+    assert_eq!(get.status(), QuorumStatus::Pending);
+    get.add_fallback(&Siblings::default());
     assert_eq!(get.answers(), 1);
-    get.add_stand_in(&item(1));
-    assert_eq!(get.enough(), Enough::Met);
+    get.add_fallback(&item(1));
+    assert_eq!(get.status(), QuorumStatus::Met);
 }
 
 proptest! {
@@ -172,48 +173,53 @@ proptest! {
         answers in prop::collection::vec((0_usize..6, any::<bool>()), 0..20),
     ) {
         prop_assume!(quorum <= n);
-        let mut get = Get::new(n, quorum, ConflictPolicy::Siblings);
-        let mut put = Put::new(n, quorum, Strictness::Strict);
+        let mut get = ReadQuorum::new(n, quorum, ConflictPolicy::Siblings);
+        let mut put = WriteQuorum::new(n, quorum, Strictness::Strict);
         let mut first = std::collections::BTreeMap::new();
         for (at, useful) in answers.into_iter().filter(|(at, _)| *at < usize::from(n)) {
             if first.contains_key(&at) {
                 continue;
             }
             first.insert(at, useful);
-            get.add_result(slot(at), if useful { copy(item(1)) } else { Replied::Unknown });
-            put.add_result(slot(at), if useful { Copied::Stored { fsynced: false } } else { Copied::Unknown });
+            get.add_result(slot(at), if useful { copy(item(1)) } else { ReplicaRead::Unknown });
+            put.add_result(slot(at), if useful { ReplicaAck::Stored { fsynced: false } } else { ReplicaAck::Unknown });
             let good = first.values().filter(|useful| **useful).count();
             let open = usize::from(n) - first.len();
             let expected = if good >= usize::from(quorum) {
-                Enough::Met
+                QuorumStatus::Met
             } else if good + open < usize::from(quorum) {
-                Enough::Failed
+                QuorumStatus::Failed
             } else {
-                Enough::Wait
+                QuorumStatus::Pending
             };
-            prop_assert_eq!(get.enough(), expected);
-            prop_assert_eq!(put.enough(), expected);
+            prop_assert_eq!(get.status(), expected);
+            prop_assert_eq!(put.status(), expected);
         }
     }
 }
 
 /// What became of one owner's copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum SlotOutcome {
     Stored,
     Unknown,
     /// The owner does not answer, a stand-in holds the item.
-    StoodIn,
+    OnFallback,
     /// The owner does not answer, and nobody is left to stand in.
-    GivenUp,
+    Exhausted,
 }
 
-fn any_fate() -> impl Strategy<Value = Fate> {
-    prop_oneof![Just(Fate::Stored), Just(Fate::Unknown), Just(Fate::StoodIn), Just(Fate::GivenUp)]
+fn any_outcome() -> impl Strategy<Value = SlotOutcome> {
+    prop_oneof![
+        Just(SlotOutcome::Stored),
+        Just(SlotOutcome::Unknown),
+        Just(SlotOutcome::OnFallback),
+        Just(SlotOutcome::Exhausted)
+    ]
 }
 
 /// A few different nodes.
-fn crew() -> impl Strategy<Value = Vec<usize>> {
+fn any_replica_set() -> impl Strategy<Value = Vec<usize>> {
     prop::sample::subsequence((0..7).collect::<Vec<usize>>(), 1..5)
 }
 
@@ -222,66 +228,66 @@ proptest! {
     /// stand-in's counts for the owner that it stands for.
     #[test]
     fn an_operation_needs_its_quorum_in_every_crew(
-        crews in prop::collection::vec(crew(), 1..4),
-        fates in prop::collection::vec((0_usize..7, any_fate()), 0..12),
-        wanted in 1_u8..5,
+        replica_sets in prop::collection::vec(any_replica_set(), 1..4),
+        fates in prop::collection::vec((0_usize..7, any_outcome()), 0..12),
+        required in 1_u8..5,
         sloppy in any::<bool>(),
     ) {
-        let slots = |crew: &Vec<usize>| crew.iter().copied().map(slot).collect::<Slots>();
-        let quorums = Quorums::of_each(wanted, slots(&crews[0]), crews[1..].iter().map(slots).collect());
+        let slots = |replica_set: &Vec<usize>| replica_set.iter().copied().map(slot).collect::<SlotSet>();
+        let quorums = JointQuorum::joint(required, slots(&replica_sets[0]), replica_sets[1..].iter().map(slots).collect());
         let strictness = if sloppy { Strictness::Sloppy } else { Strictness::Strict };
-        let mut put = Put::joint(quorums.clone(), strictness);
-        let mut get = Get::joint(quorums, ConflictPolicy::Siblings);
-        let mut known: [Option<Fate>; 7] = [None; 7];
-        for (at, fate) in fates {
-            if known[at].is_some() || !crews.iter().any(|crew| crew.contains(&at)) {
+        let mut put = WriteQuorum::joint(quorums.clone(), strictness);
+        let mut get = ReadQuorum::joint(quorums, ConflictPolicy::Siblings);
+        let mut known: [Option<SlotOutcome>; 7] = [None; 7];
+        for (at, outcome) in fates {
+            if known[at].is_some() || !replica_sets.iter().any(|replica_set| replica_set.contains(&at)) {
                 continue;
             }
-            known[at] = Some(fate);
-            let stored = Copied::Stored { fsynced: true };
-            match fate {
-                Fate::Stored => put.add_result(slot(at), stored),
-                Fate::Unknown => put.add_result(slot(at), Copied::Unknown),
-                Fate::StoodIn => {
-                    put.add_result(slot(at), Copied::Unknown);
-                    put.ask_stand_in(slot(at), 70);
-                    prop_assert_eq!(put.add_stand_in(70, stored), None);
+            known[at] = Some(outcome);
+            let stored = ReplicaAck::Stored { fsynced: true };
+            match outcome {
+                SlotOutcome::Stored => put.add_result(slot(at), stored),
+                SlotOutcome::Unknown => put.add_result(slot(at), ReplicaAck::Unknown),
+                SlotOutcome::OnFallback => {
+                    put.add_result(slot(at), ReplicaAck::Unknown);
+                    put.assign_fallback(slot(at), 70);
+                    prop_assert_eq!(put.add_fallback(70, stored), None);
                 }
-                Fate::GivenUp => {
-                    put.add_result(slot(at), Copied::Unknown);
-                    put.exhaust_stand_ins(slot(at));
+                SlotOutcome::Exhausted => {
+                    put.add_result(slot(at), ReplicaAck::Unknown);
+                    put.mark_fallbacks_exhausted(slot(at));
                 }
             }
-            get.add_result(slot(at), if fate == Fate::Stored { copy(item(1)) } else { Replied::Unknown });
-            let everybody: BTreeSet<usize> = crews.iter().flatten().copied().collect();
-            let expected = |has: &dyn Fn(Fate) -> bool, never_will: &dyn Fn(Fate) -> bool, lends: bool| {
-                let of_crew = |crew: &Vec<usize>| {
-                    let wanted = usize::from(wanted).min(crew.len());
-                    let having = crew.iter().filter(|at| known[**at].is_some_and(has)).count();
-                    let hopeless = crew.iter().filter(|at| known[**at].is_some_and(never_will)).count();
+            get.add_result(slot(at), if outcome == SlotOutcome::Stored { copy(item(1)) } else { ReplicaRead::Unknown });
+            let all_nodes: BTreeSet<usize> = replica_sets.iter().flatten().copied().collect();
+            let expected = |has: &dyn Fn(SlotOutcome) -> bool, never_will: &dyn Fn(SlotOutcome) -> bool, lends: bool| {
+                let of_set = |replica_set: &Vec<usize>| {
+                    let required = usize::from(required).min(replica_set.len());
+                    let having = replica_set.iter().filter(|at| known[**at].is_some_and(has)).count();
+                    let failed_slots = replica_set.iter().filter(|at| known[**at].is_some_and(never_will)).count();
                     // In place of the hopeless, where that is allowed.
-                    let others = || everybody.iter().filter(|at| !crew.contains(at));
-                    let lent = |count: usize| if lends { count.min(hopeless) } else { 0 };
+                    let others = || all_nodes.iter().filter(|at| !replica_set.contains(at));
+                    let lent = |count: usize| if lends { count.min(failed_slots) } else { 0 };
                     let have = lent(others().filter(|at| known[**at].is_some_and(has)).count());
                     let may = lent(others().filter(|at| !known[**at].is_some_and(never_will)).count());
-                    (having + have >= wanted, crew.len() - hopeless + may < wanted)
+                    (having + have >= required, replica_set.len() - failed_slots + may < required)
                 };
-                let all: Vec<(bool, bool)> = crews.iter().map(of_crew).collect();
+                let all: Vec<(bool, bool)> = replica_sets.iter().map(of_set).collect();
                 match (all.iter().all(|(is_met, _)| *is_met), all.iter().any(|(_, is_lost)| *is_lost)) {
-                    (true, _) => Enough::Met,
-                    (_, true) => Enough::Failed,
-                    (false, false) => Enough::Wait,
+                    (true, _) => QuorumStatus::Met,
+                    (_, true) => QuorumStatus::Failed,
+                    (false, false) => QuorumStatus::Pending,
                 }
             };
-            let is_stored = |fate| fate == Fate::Stored || sloppy && fate == Fate::StoodIn;
-            let is_lost = |fate| fate == Fate::GivenUp || !sloppy && matches!(fate, Fate::Unknown | Fate::StoodIn);
-            prop_assert_eq!(put.enough(), expected(&is_stored, &is_lost, sloppy));
+            let is_stored = |outcome| outcome == SlotOutcome::Stored || sloppy && outcome == SlotOutcome::OnFallback;
+            let is_lost = |outcome| outcome == SlotOutcome::Exhausted || !sloppy && matches!(outcome, SlotOutcome::Unknown | SlotOutcome::OnFallback);
+            prop_assert_eq!(put.status(), expected(&is_stored, &is_lost, sloppy));
             if let PutResponse::Reply { copies } = put.response() {
-                let owners_suffice = expected(&|fate| fate == Fate::Stored, &|_| false, false) == Enough::Met;
-                prop_assert!(owners_suffice || copies.iter().any(|copy| copy.holder != Holder::Owner));
+                let owners_suffice = expected(&|outcome| outcome == SlotOutcome::Stored, &|_| false, false) == QuorumStatus::Met;
+                prop_assert!(owners_suffice || copies.iter().any(|copy| copy.holder != CopyHolder::Owner));
             }
-            let has_answered = |fate| fate == Fate::Stored;
-            prop_assert_eq!(get.enough(), expected(&has_answered, &|fate| !has_answered(fate), false));
+            let has_answered = |outcome| outcome == SlotOutcome::Stored;
+            prop_assert_eq!(get.status(), expected(&has_answered, &|outcome| !has_answered(outcome), false));
         }
     }
 }
@@ -289,36 +295,42 @@ proptest! {
 /// A partition moves from a b c to a b m, b is away and m is slow: nobody else is left to stand in.
 #[test]
 fn owner_of_another_crew_stands_in_where_nobody_else_is_left() {
-    let crews = || {
-        Quorums::of_each(2, [0, 1, 2].map(slot).into_iter().collect(), vec![[0, 1, 3].map(slot).into_iter().collect()])
+    let replica_sets = || {
+        JointQuorum::joint(
+            2,
+            [0, 1, 2].map(slot).into_iter().collect(),
+            vec![[0, 1, 3].map(slot).into_iter().collect()],
+        )
     };
-    for (strictness, expected) in [(Strictness::Sloppy, Enough::Met), (Strictness::Strict, Enough::Failed)] {
-        let mut put = Put::joint(crews(), strictness);
+    for (strictness, expected) in [(Strictness::Sloppy, QuorumStatus::Met), (Strictness::Strict, QuorumStatus::Failed)]
+    {
+        let mut put = WriteQuorum::joint(replica_sets(), strictness);
         for at in [0, 2] {
-            put.add_result(slot(at), Copied::Stored { fsynced: true });
+            put.add_result(slot(at), ReplicaAck::Stored { fsynced: true });
         }
-        assert_eq!(put.enough(), Enough::Wait);
+        assert_eq!(put.status(), QuorumStatus::Pending);
         for at in [1, 3] {
-            put.add_result(slot(at), Copied::Unknown);
-            put.exhaust_stand_ins(slot(at));
+            put.add_result(slot(at), ReplicaAck::Unknown);
+            put.mark_fallbacks_exhausted(slot(at));
         }
-        assert_eq!(put.enough(), expected);
+        assert_eq!(put.status(), expected);
         // The client is told that no quorum of a b m has it: a strict read may miss it.
-        let stored = |at, holder| Copy { slot: slot(at), holder, fsynced: true };
+        let stored = |at, holder| AckedCopy { slot: slot(at), holder, fsynced: true };
         assert_eq!(
             put.response(),
             match strictness {
                 Strictness::Sloppy =>
-                    PutResponse::Reply { copies: vec![stored(0, Holder::Owner), stored(2, Holder::Lent)] },
+                    PutResponse::Reply { copies: vec![stored(0, CopyHolder::Owner), stored(2, CopyHolder::Lent)] },
                 Strictness::Strict =>
-                    PutResponse::Fail { copies: vec![stored(0, Holder::Owner), stored(2, Holder::Owner)] },
+                    PutResponse::Fail { copies: vec![stored(0, CopyHolder::Owner), stored(2, CopyHolder::Owner)] },
             }
         );
-        let mut get = Get::joint(crews(), ConflictPolicy::Siblings).lending(strictness == Strictness::Sloppy);
+        let mut get =
+            ReadQuorum::joint(replica_sets(), ConflictPolicy::Siblings).with_lending(strictness == Strictness::Sloppy);
         for at in 0..4 {
-            get.add_result(slot(at), if at % 2 == 0 { copy(item(1)) } else { Replied::Unknown });
+            get.add_result(slot(at), if at % 2 == 0 { copy(item(1)) } else { ReplicaRead::Unknown });
         }
-        assert_eq!(get.enough(), expected);
+        assert_eq!(get.status(), expected);
     }
 }
 
@@ -331,8 +343,8 @@ fn version(actor: u64, counter: u64) -> Version {
         write_id: WriteId::new(u128::from(actor) << 64 | u128::from(counter)),
         tombstone: false,
         expires_at: Expiry::NEVER,
-        seen: 0,
-        turned: false,
+        context_hash: 0,
+        policy_flipped: false,
         checksum: actor << 32 | counter,
         value,
     }
@@ -347,9 +359,9 @@ fn copies(steps: &[(usize, usize, u8)], policy: ConflictPolicy) -> [Siblings; 3]
         let item = &mut all[*at];
         match what {
             0 => drop(item.join(&other, policy)),
-            1 => item.put(&Context::default(), version(*at as u64 + 1, counter), policy),
+            1 => item.put(&CausalContext::default(), version(*at as u64 + 1, counter), policy),
             _ => {
-                let context = Context::of(item);
+                let context = CausalContext::of(item);
                 item.put(&context, version(*at as u64 + 1, counter), policy);
             }
         }
@@ -357,10 +369,10 @@ fn copies(steps: &[(usize, usize, u8)], policy: ConflictPolicy) -> [Siblings; 3]
     all
 }
 
-fn head(item: &Siblings, unverified: bool) -> Replied {
-    let bytes = crate::version::Head::of(&item.to_record()).unwrap();
-    let (item, lacking) = crate::version::Head::decode(&bytes).unwrap().into_parts();
-    Replied::Head { item, lacking, unverified }
+fn header_reply(item: &Siblings, unverified: bool) -> ReplicaRead {
+    let bytes = crate::version::ItemHeader::extract(&item.to_record()).unwrap();
+    let (item, missing_values) = crate::version::ItemHeader::decode(&bytes).unwrap().into_parts();
+    ReplicaRead::Header { item, missing_values, unverified }
 }
 
 proptest! {
@@ -376,27 +388,27 @@ proptest! {
     ) {
         let policy = if latest { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
         let items = copies(&steps, policy);
-        let mut whole = Get::new(3, 3, policy);
-        let mut mixed = Get::new(3, 3, policy);
+        let mut full = ReadQuorum::new(3, 3, policy);
+        let mut mixed = ReadQuorum::new(3, 3, policy);
         for at in order {
-            whole.add_result(slot(at), copy(items[at].clone()));
-            let reply = if heads[at] { head(&items[at], false) } else { copy(items[at].clone()) };
+            full.add_result(slot(at), copy(items[at].clone()));
+            let reply = if heads[at] { header_reply(&items[at], false) } else { copy(items[at].clone()) };
             mixed.add_result(slot(at), reply);
         }
-        prop_assert!(whole.is_complete());
-        prop_assert!(mixed.merged().is_alike(whole.merged()));
+        prop_assert!(full.is_complete());
+        prop_assert!(mixed.merged().same_metadata(full.merged()));
         let mut asked = 0;
-        while let Some((from, wanted)) = mixed.next_fetch() {
+        while let Some((from, required)) = mixed.next_fetch() {
             prop_assert!(heads[from.as_index()]);
-            let shown = |dot: &Dot| whole.merged().versions().iter().any(|version| version.dot == *dot);
-            prop_assert!(wanted.iter().all(shown), "{wanted:?} is shown to nobody");
+            let visible = |dot: &Dot| full.merged().versions().iter().any(|version| version.dot == *dot);
+            prop_assert!(required.iter().all(visible), "{required:?} is shown to nobody");
             asked += 1;
             prop_assert!(asked <= 3);
             if late && asked == 1 {
-                mixed.give_up_waiting();
+                mixed.mark_fetches_slow();
                 continue;
             }
-            mixed.add_values(from, &items[from.as_index()].only(&wanted));
+            mixed.add_values(from, &items[from.as_index()].select(&required));
         }
         if late && !mixed.is_complete() {
             // Nobody else has them: the late one answers after all.
@@ -404,9 +416,9 @@ proptest! {
             mixed.add_values(from, &items[from.as_index()]);
         }
         prop_assert!(mixed.is_complete());
-        prop_assert_eq!(mixed.merged(), whole.merged());
-        prop_assert_eq!(mixed.response(), whole.response());
-        prop_assert_eq!(mixed.final_action(), whole.final_action());
+        prop_assert_eq!(mixed.merged(), full.merged());
+        prop_assert_eq!(mixed.response(), full.response());
+        prop_assert_eq!(mixed.final_action(), full.final_action());
     }
 
     /// A head whose sender cannot send the values is as good as no answer.
@@ -415,15 +427,15 @@ proptest! {
         steps in prop::collection::vec((0_usize..3, 0_usize..3, 0_u8..3), 1..12),
     ) {
         let items = copies(&steps, ConflictPolicy::Siblings);
-        let mut get = Get::new(3, 2, ConflictPolicy::Siblings);
+        let mut get = ReadQuorum::new(3, 2, ConflictPolicy::Siblings);
         get.add_result(slot(0), copy(items[0].clone()));
-        get.add_result(slot(1), head(&items[1], false));
+        get.add_result(slot(1), header_reply(&items[1], false));
         let Some((from, _)) = get.next_fetch() else { return Ok(()) };
         prop_assert!(!get.is_complete());
-        get.add_result(from, Replied::Unknown);
+        get.add_result(from, ReplicaRead::Unknown);
         prop_assert!(get.is_complete());
         prop_assert_eq!(get.merged(), &items[0]);
-        prop_assert_eq!((get.answers(), get.enough()), (1, Enough::Wait));
+        prop_assert_eq!((get.answers(), get.status()), (1, QuorumStatus::Pending));
         get.add_result(slot(2), copy(items[2].clone()));
         let mut expected = items[0].clone();
         expected.join(&items[2], ConflictPolicy::Siblings);

@@ -2,7 +2,7 @@
 //!
 //! A directory that comes back as it once was looks whole: it has forgotten writes, and nothing in it says so. Two
 //! things can tell. The process itself sees whether the directory still lies where the last one left it, and how that
-//! one ended ([`Found`]). And the other members remember: each process on a directory is a *life* of it, with a number
+//! one ended ([`DiskStatus`]). And the other members remember: each process on a directory is a *life* of it, with a number
 //! drawn at random and a count that goes up while it writes.
 //!
 //! ```text
@@ -25,7 +25,7 @@
 //! number of them makes a directory look newer than it is. A member forgets a life only for a directory that knows it.
 //! So neither an answer that gets lost nor a sudden end in between makes an old directory pass for a whole one.
 //!
-//! *Caveats.* The count is renewed every few seconds (`RENEW_EVERY`). That a directory was moved is seen by files that
+//! *Caveats.* The count is renewed every few seconds (`RENEW_INTERVAL`). That a directory was moved is seen by files that
 //! a copy has anew; a *snapshot of the volume* that is put back has them all. Then only the members can tell, and when
 //! the one that remembers more is away they cannot either: a power cut after which one machine stays dark looks the
 //! same to those that come back, and they must serve. Whoever puts such a snapshot back removes the file `lock` in it.
@@ -38,139 +38,139 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-pub use self::history::LIVES_MAX;
-use self::history::{Line, knows};
-pub use self::verification::{Doubt, Found, Verification};
+pub use self::history::EPOCH_HISTORY_MAX;
+use self::history::{EpochHistory, covers_epoch};
+pub use self::verification::{DiskStatus, UnverifiedReason, Verification};
 use crate::types::{Instant, NodeId};
-use crate::wire::{Absent, Life, Vouch, Vouched, WireError, decode_control, encode_control};
+use crate::wire::{AbsentMember, DiskEpoch, EpochCheck, EpochCheckReply, WireError, decode_control, encode_control};
 
 /// How often a life is renewed while the node writes: one fsync and a small frame to each member.
-const RENEW_EVERY: Duration = Duration::from_secs(5);
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// A question is asked again after so long: its answer is an fsync away.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Who has no connection for so long is gone, or comes later: nobody waits for its word. Longer makes a cluster that
 /// starts without one of its nodes serve later; shorter may miss one that is only slow to start.
-const GONE_AFTER: Duration = Duration::from_secs(2);
+const DOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Lives remembered of one member: one, and what others say of it while it is away.
-const REMEMBERED_MAX: usize = 16;
+const PEER_EPOCHS_MAX: usize = 16;
 
 /// What is kept on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Record {
+pub enum EpochRecordKind {
     /// How the node stands toward its disk.
     Verification,
     /// The directory's own lives.
-    Line,
+    History,
     /// Those that are remembered of the other members.
     Members,
 }
 
 /// What a process finds of these records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Records {
-    /// [`Record::Verification`].
+pub struct EpochRecords {
+    /// [`EpochRecordKind::Verification`].
     pub verification: Option<Bytes>,
-    /// [`Record::Line`].
-    pub line: Option<Bytes>,
-    /// [`Record::Members`].
+    /// [`EpochRecordKind::History`].
+    pub history: Option<Bytes>,
+    /// [`EpochRecordKind::Members`].
     pub members: Option<Bytes>,
 }
 
-impl Records {
+impl EpochRecords {
     /// A record was kept.
-    pub fn put(&mut self, record: Record, bytes: Bytes) {
-        let place = match record {
-            Record::Verification => &mut self.verification,
-            Record::Line => &mut self.line,
-            Record::Members => &mut self.members,
+    pub fn put(&mut self, record: EpochRecordKind, bytes: Bytes) {
+        let field = match record {
+            EpochRecordKind::Verification => &mut self.verification,
+            EpochRecordKind::History => &mut self.history,
+            EpochRecordKind::Members => &mut self.members,
         };
-        *place = Some(bytes);
+        *field = Some(bytes);
     }
 }
 
 /// Something to do, in this order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LivesOutput {
+pub enum EpochOutput {
     /// Put a record on the disk, and go on once it is safe there.
-    Keep(Record, Bytes),
+    Persist(EpochRecordKind, Bytes),
     /// Ask a member to vouch.
-    Ask(NodeId, Vouch),
+    SendCheck(NodeId, EpochCheck),
     /// The node stands otherwise toward its disk; why, when it has to be doubted.
-    Stand(Verification, Option<Doubt>),
+    SetVerification(Verification, Option<UnverifiedReason>),
 }
 
 /// Another member.
 #[derive(Debug, Clone, Copy)]
-struct Other {
+struct PeerEpochState {
     up: bool,
     /// Since when it is up, or away.
     since: Instant,
     /// It owes an answer since.
-    asked: Option<Instant>,
+    check_sent_at: Option<Instant>,
     /// It has vouched to this process.
-    vouched: bool,
+    confirmed: bool,
     /// A member that answers says that it is gone.
-    gone: bool,
+    reported_down: bool,
 }
 
 /// The lives of a node's own directory and of all other members', as one process sees them.
 #[derive(Debug)]
-pub struct Lives {
+pub struct EpochTracker {
     verification: Verification,
-    line: Line,
+    history: EpochHistory,
     /// The present life is on the disk, and somebody may have heard of it.
-    told: bool,
-    others: BTreeMap<NodeId, Other>,
-    remembered: BTreeMap<NodeId, Vec<Life>>,
-    renewed: Instant,
+    announced: bool,
+    peers: BTreeMap<NodeId, PeerEpochState>,
+    peer_epochs: BTreeMap<NodeId, Vec<DiskEpoch>>,
+    renewed_at: Instant,
     /// What had been written when the life was renewed, its own records included.
     written: u64,
-    outputs: VecDeque<LivesOutput>,
+    outputs: VecDeque<EpochOutput>,
 }
 
-impl Lives {
+impl EpochTracker {
     /// A process takes over a directory.
     ///
     /// # Errors
     /// A record is not what this version writes.
-    pub fn begin(now: Instant, found: &Found, records: &Records) -> Result<Self, WireError> {
-        let past = records.line.as_ref().map(|record| decode_control(record, "lives")).transpose()?;
+    pub fn new(now: Instant, disk_status: &DiskStatus, records: &EpochRecords) -> Result<Self, WireError> {
+        let previous = records.history.as_ref().map(|record| decode_control(record, "lives")).transpose()?;
         let members = records.members.as_ref().map(|record| decode_control(record, "members' lives")).transpose()?;
-        let mut lives = Self {
+        let mut tracker = Self {
             verification: Verification::from_record(records.verification.as_deref()),
-            line: Line::begin(past.unwrap_or_default(), found.process),
-            told: false,
-            others: BTreeMap::new(),
-            remembered: members.unwrap_or_default(),
-            renewed: now,
+            history: EpochHistory::new(previous.unwrap_or_default(), disk_status.process),
+            announced: false,
+            peers: BTreeMap::new(),
+            peer_epochs: members.unwrap_or_default(),
+            renewed_at: now,
             written: 0,
             outputs: VecDeque::new(),
         };
-        match (lives.verification, found.doubt()) {
-            (Verification::Verified, None) => lives.verification = Verification::Resumed,
-            (_, _) if found.accept_loss => lives.stand(Verification::Verified, None),
-            (_, Some(doubt)) => lives.stand(Verification::Lost, Some(doubt)),
+        match (tracker.verification, disk_status.unverified_reason()) {
+            (Verification::Verified, None) => tracker.verification = Verification::Resumed,
+            (_, _) if disk_status.accept_loss => tracker.set_verification(Verification::Verified, None),
+            (_, Some(reason)) => tracker.set_verification(Verification::Lost, Some(reason)),
             (_, None) => {}
         }
-        Ok(lives)
+        Ok(tracker)
     }
 
     /// The node belongs to a cluster with these other members. `created` says that it did not before this moment: there
     /// is nothing on its disk, though it may have had another one.
-    pub fn join(&mut self, now: Instant, others: impl IntoIterator<Item = NodeId>, created: bool) {
-        self.others.clear();
+    pub fn join(&mut self, now: Instant, peers: impl IntoIterator<Item = NodeId>, created: bool) {
+        self.peers.clear();
         if created {
-            self.stand(Verification::Fresh, None);
+            self.set_verification(Verification::Fresh, None);
         }
-        self.set_others(now, others);
+        self.set_peers(now, peers);
     }
 
     /// The other members are these from now on. What is known of those that stay, stays.
-    pub fn set_others(&mut self, now: Instant, others: impl IntoIterator<Item = NodeId>) {
-        let new = Other { up: false, since: now, asked: None, vouched: false, gone: false };
-        let before = std::mem::take(&mut self.others);
-        self.others = others.into_iter().map(|node| (node, before.get(&node).copied().unwrap_or(new))).collect();
-        self.settle(now);
+    pub fn set_peers(&mut self, now: Instant, peers: impl IntoIterator<Item = NodeId>) {
+        let new = PeerEpochState { up: false, since: now, check_sent_at: None, confirmed: false, reported_down: false };
+        let before = std::mem::take(&mut self.peers);
+        self.peers = peers.into_iter().map(|node| (node, before.get(&node).copied().unwrap_or(new))).collect();
+        self.try_verify(now);
     }
 
     /// How the node stands toward its disk.
@@ -182,176 +182,182 @@ impl Lives {
     /// How often the present life was renewed.
     #[must_use]
     pub const fn renewals(&self) -> u32 {
-        self.line.now.count
+        self.history.current.counter
     }
 
     /// The connection to a member is up, or is not. Saying it again changes nothing.
     pub fn handle_link(&mut self, now: Instant, node: NodeId, up: bool) {
-        let Some(other) = self.others.get_mut(&node).filter(|other| other.up != up) else { return };
-        (other.up, other.since, other.asked) = (up, now, None);
+        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.up != up) else { return };
+        (peer.up, peer.since, peer.check_sent_at) = (up, now, None);
         if up {
-            other.gone = false;
-            self.ask(now, node);
+            peer.reported_down = false;
+            self.send_check(now, node);
         }
     }
 
     /// A member comes with a directory. What it is told, once all that is to be kept is kept.
-    pub fn handle_vouch(&mut self, now: Instant, from: NodeId, vouch: &Vouch) -> Vouched {
-        let remembered = self.remembered.get(&from).map(Vec::as_slice).unwrap_or_default();
-        let unknown: Vec<Life> =
-            remembered.iter().copied().filter(|life| !knows(vouch.now, &vouch.past, *life)).collect();
+    pub fn handle_check(&mut self, now: Instant, from: NodeId, check: &EpochCheck) -> EpochCheckReply {
+        let peer_epochs = self.peer_epochs.get(&from).map(Vec::as_slice).unwrap_or_default();
+        let unknown: Vec<DiskEpoch> =
+            peer_epochs.iter().copied().filter(|epoch| !covers_epoch(check.current, &check.previous, *epoch)).collect();
         if unknown.is_empty() {
             // A renewal is kept with the next own one: should it be forgotten, the directory still knows what is left.
-            let known = matches!(remembered, [life] if life.process == vouch.now.process);
-            self.remembered.insert(from, vec![vouch.now]);
+            let known = matches!(peer_epochs, [epoch] if epoch.process == check.current.process);
+            self.peer_epochs.insert(from, vec![check.current]);
             if !known {
-                self.keep_members();
+                self.persist_peer_epochs();
             }
         }
-        Vouched { unknown, absent: self.absent(now, from) }
+        EpochCheckReply { unknown, absent: self.absent_members(now, from) }
     }
 
-    fn absent(&self, now: Instant, asker: NodeId) -> Vec<Absent> {
-        let away = self.others.iter().filter(|(node, other)| !other.up && **node != asker);
-        let absent = |(node, other): (&NodeId, &Other)| Absent {
+    fn absent_members(&self, now: Instant, requester: NodeId) -> Vec<AbsentMember> {
+        let disconnected = self.peers.iter().filter(|(node, peer)| !peer.up && **node != requester);
+        let absent = |(node, peer): (&NodeId, &PeerEpochState)| AbsentMember {
             node: *node,
-            gone: now.since(other.since) >= GONE_AFTER,
-            lives: self.remembered.get(node).cloned().unwrap_or_default(),
+            timed_out: now.since(peer.since) >= DOWN_TIMEOUT,
+            epochs: self.peer_epochs.get(node).cloned().unwrap_or_default(),
         };
-        away.map(absent).collect()
+        disconnected.map(absent).collect()
     }
 
     /// A member said what it remembers of this node's directory.
-    pub fn handle_vouched(&mut self, now: Instant, by: NodeId, vouched: &Vouched) {
-        let Some(other) = self.others.get_mut(&by) else { return };
-        other.asked = None;
-        other.vouched |= vouched.unknown.is_empty();
-        let has_vouched = other.vouched;
-        self.hear_of_absent(&vouched.absent);
-        let unknown: Vec<Life> = vouched.unknown.iter().copied().filter(|life| !self.line.knows(*life)).collect();
+    pub fn handle_check_reply(&mut self, now: Instant, from: NodeId, reply: &EpochCheckReply) {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        peer.check_sent_at = None;
+        peer.confirmed |= reply.unknown.is_empty();
+        let confirmed = peer.confirmed;
+        self.merge_absent(&reply.absent);
+        let unknown: Vec<DiskEpoch> =
+            reply.unknown.iter().copied().filter(|epoch| !self.history.covers(*epoch)).collect();
         if unknown.is_empty() {
             // An answer to an earlier question names what is known by now; there may be no other.
-            if !has_vouched {
-                self.ask(now, by);
+            if !confirmed {
+                self.send_check(now, from);
             }
-            return self.settle(now);
+            return self.try_verify(now);
         }
         // On the disk before the members may forget what this directory does not have.
         if self.verification != Verification::Lost {
-            self.stand(Verification::Lost, Some(Doubt::Older));
+            self.set_verification(Verification::Lost, Some(UnverifiedReason::RolledBack));
         }
         // Nobody remembers more of a member.
-        for life in unknown.into_iter().take(REMEMBERED_MAX) {
-            self.line.note_lacking(life);
+        for epoch in unknown.into_iter().take(PEER_EPOCHS_MAX) {
+            self.history.record_missing(epoch);
         }
-        self.keep_line();
-        self.ask_all(now);
+        self.persist_history();
+        self.send_checks(now);
     }
 
     /// Those who are up speak for themselves.
-    fn hear_of_absent(&mut self, absent: &[Absent]) {
-        let mut news = false;
-        for Absent { node, gone, lives } in absent {
-            let Some(other) = self.others.get_mut(node).filter(|other| !other.up) else { continue };
-            other.gone |= gone;
-            let remembered = self.remembered.entry(*node).or_default();
-            for life in lives {
-                if let Some(known) = remembered.iter_mut().find(|known| known.process == life.process) {
-                    known.count = known.count.max(life.count);
-                } else if remembered.len() < REMEMBERED_MAX {
-                    remembered.push(*life);
-                    news = true;
+    fn merge_absent(&mut self, absent: &[AbsentMember]) {
+        let mut changed = false;
+        for AbsentMember { node, timed_out: down, epochs } in absent {
+            let Some(peer) = self.peers.get_mut(node).filter(|peer| !peer.up) else { continue };
+            peer.reported_down |= down;
+            let peer_epochs = self.peer_epochs.entry(*node).or_default();
+            for epoch in epochs {
+                if let Some(known) = peer_epochs.iter_mut().find(|known| known.process == epoch.process) {
+                    known.counter = known.counter.max(epoch.counter);
+                } else if peer_epochs.len() < PEER_EPOCHS_MAX {
+                    peer_epochs.push(*epoch);
+                    changed = true;
                 }
             }
         }
-        if news {
-            self.keep_members();
+        if changed {
+            self.persist_peer_epochs();
         }
     }
 
     /// All copies of this node were compared with all their other owners', and lack nothing that those have.
-    pub fn handle_compared(&mut self) {
+    pub fn handle_verified(&mut self) {
         if self.verification != Verification::Verified {
-            self.stand(Verification::Verified, None);
+            self.set_verification(Verification::Verified, None);
         }
     }
 
     /// Time passes: a few times a second. `written` is a number that goes up with every record that is written, those
     /// of this machine included.
     pub fn handle_tick(&mut self, now: Instant, written: u64) {
-        let late = |other: &Other| other.asked.is_some_and(|asked| now.since(asked) >= ASK_AGAIN);
-        let late: Vec<NodeId> = self.others.iter().filter(|(_, other)| late(other)).map(|(node, _)| *node).collect();
+        let late = |peer: &PeerEpochState| {
+            peer.check_sent_at.is_some_and(|sent_at| now.since(sent_at) >= CHECK_RETRY_INTERVAL)
+        };
+        let late: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| late(peer)).map(|(node, _)| *node).collect();
         for node in late {
-            self.ask(now, node);
+            self.send_check(now, node);
         }
-        self.settle(now);
+        self.try_verify(now);
         // Before anybody has heard of the life there is nothing to renew.
-        if self.told && written > self.written && now.since(self.renewed) >= RENEW_EVERY {
-            (self.renewed, self.written) = (now, written);
-            self.line.now.count = self.line.now.count.saturating_add(1);
-            self.keep_members();
-            self.keep_line();
-            self.ask_all(now);
+        if self.announced && written > self.written && now.since(self.renewed_at) >= RENEW_INTERVAL {
+            (self.renewed_at, self.written) = (now, written);
+            self.history.current.counter = self.history.current.counter.saturating_add(1);
+            self.persist_peer_epochs();
+            self.persist_history();
+            self.send_checks(now);
         }
     }
 
     /// What is to be done.
-    pub fn drain(&mut self) -> impl Iterator<Item = LivesOutput> {
+    pub fn drain(&mut self) -> impl Iterator<Item = EpochOutput> {
         self.outputs.drain(..)
     }
 
     /// Whether those have vouched whose word this directory needs.
-    fn settle(&mut self, now: Instant) {
-        let mut others = self.others.values();
+    fn try_verify(&mut self, now: Instant) {
+        let mut peers = self.peers.values();
         match self.verification {
-            Verification::Fresh if others.all(|other| other.vouched) => self.stand(Verification::Verified, None),
+            Verification::Fresh if peers.all(|peer| peer.confirmed) => {
+                self.set_verification(Verification::Verified, None)
+            }
             Verification::Resumed => {
-                let gone = |other: &Other| !other.up && (other.gone || now.since(other.since) >= GONE_AFTER);
-                if others.all(|other| other.vouched || gone(other)) {
-                    self.stand(Verification::Verified, None);
+                let down =
+                    |peer: &PeerEpochState| !peer.up && (peer.reported_down || now.since(peer.since) >= DOWN_TIMEOUT);
+                if peers.all(|peer| peer.confirmed || down(peer)) {
+                    self.set_verification(Verification::Verified, None);
                 }
             }
             Verification::Verified | Verification::Fresh | Verification::Lost => {}
         }
     }
 
-    fn stand(&mut self, verification: Verification, doubt: Option<Doubt>) {
+    fn set_verification(&mut self, verification: Verification, reason: Option<UnverifiedReason>) {
         // Each start finds out anew that it goes on where the last one ended.
         if self.verification != Verification::Resumed || verification != Verification::Verified {
-            self.keep(Record::Verification, Bytes::from_static(verification.as_str().as_bytes()));
+            self.persist(EpochRecordKind::Verification, Bytes::from_static(verification.as_str().as_bytes()));
         }
         self.verification = verification;
-        self.outputs.push_back(LivesOutput::Stand(verification, doubt));
+        self.outputs.push_back(EpochOutput::SetVerification(verification, reason));
     }
 
-    fn ask_all(&mut self, now: Instant) {
-        let up: Vec<NodeId> = self.others.iter().filter(|(_, other)| other.up).map(|(node, _)| *node).collect();
+    fn send_checks(&mut self, now: Instant) {
+        let up: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| peer.up).map(|(node, _)| *node).collect();
         for node in up {
-            self.ask(now, node);
+            self.send_check(now, node);
         }
     }
 
-    fn ask(&mut self, now: Instant, node: NodeId) {
-        let Some(other) = self.others.get_mut(&node) else { return };
-        other.asked = Some(now);
-        if !self.told {
-            self.told = true;
-            self.keep_line();
+    fn send_check(&mut self, now: Instant, node: NodeId) {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        peer.check_sent_at = Some(now);
+        if !self.announced {
+            self.announced = true;
+            self.persist_history();
         }
-        self.outputs.push_back(LivesOutput::Ask(node, self.line.vouch()));
+        self.outputs.push_back(EpochOutput::SendCheck(node, self.history.to_check()));
     }
 
-    fn keep_line(&mut self) {
-        self.keep(Record::Line, encode_control(&self.line.whole()));
+    fn persist_history(&mut self) {
+        self.persist(EpochRecordKind::History, encode_control(&self.history.all_epochs()));
     }
 
-    fn keep_members(&mut self) {
-        self.keep(Record::Members, encode_control(&self.remembered));
+    fn persist_peer_epochs(&mut self) {
+        self.persist(EpochRecordKind::Members, encode_control(&self.peer_epochs));
     }
 
-    fn keep(&mut self, record: Record, bytes: Bytes) {
+    fn persist(&mut self, record: EpochRecordKind, bytes: Bytes) {
         self.written = self.written.saturating_add(1);
-        self.outputs.push_back(LivesOutput::Keep(record, bytes));
+        self.outputs.push_back(EpochOutput::Persist(record, bytes));
     }
 }
 

@@ -43,7 +43,7 @@ impl Verification {
 
 /// Why a node's copies may lack what it acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doubt {
+pub enum UnverifiedReason {
     /// The directory was put where it is after it was written last.
     Moved,
     /// The machine went down without a sync of all that was acknowledged.
@@ -51,10 +51,10 @@ pub enum Doubt {
     /// The disk failed to keep what was acknowledged.
     DiskFailed,
     /// A member remembers a later state of the directory, or another one.
-    Older,
+    RolledBack,
 }
 
-impl fmt::Display for Doubt {
+impl fmt::Display for UnverifiedReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Moved => {
@@ -62,7 +62,7 @@ impl fmt::Display for Doubt {
             }
             Self::PowerLoss => "the machine went down, and the node ran without `sync` durability then",
             Self::DiskFailed => "an fsync failed while the node ran without `sync` durability",
-            Self::Older => "this node had another disk before, or this is an older copy of it",
+            Self::RolledBack => "this node had another disk before, or this is an older copy of it",
         })
     }
 }
@@ -70,15 +70,15 @@ impl fmt::Display for Doubt {
 /// What a process finds out about its data directory before it says a word to anybody.
 #[expect(clippy::struct_excessive_bools, reason = "things to see, each of which may be so or not")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Found {
+pub struct DiskStatus {
     /// Drawn by this process.
     pub process: u64,
     /// The process before it closed the store.
-    pub clean: bool,
+    pub clean_shutdown: bool,
     /// The operating system has been up since.
     pub same_kernel_boot: bool,
     /// An fsync has failed.
-    pub unsynced: bool,
+    pub fsync_failed: bool,
     /// The directory lies elsewhere than the process before it had it.
     pub moved: bool,
     /// What the process before it did before it acknowledged a write. This one's own configuration says nothing of
@@ -88,15 +88,15 @@ pub struct Found {
     pub accept_loss: bool,
 }
 
-impl Found {
+impl DiskStatus {
     /// Why the directory may lack acknowledged writes, as far as can be told from it alone.
     #[must_use]
-    pub fn doubt(&self) -> Option<Doubt> {
-        let lost_power = !self.clean && !self.same_kernel_boot;
+    pub fn unverified_reason(&self) -> Option<UnverifiedReason> {
+        let lost_power = !self.clean_shutdown && !self.same_kernel_boot;
         match self.durability {
-            _ if self.moved => Some(Doubt::Moved),
-            Durability::Interval | Durability::Os if lost_power => Some(Doubt::PowerLoss),
-            Durability::Interval | Durability::Os if self.unsynced => Some(Doubt::DiskFailed),
+            _ if self.moved => Some(UnverifiedReason::Moved),
+            Durability::Interval | Durability::Os if lost_power => Some(UnverifiedReason::PowerLoss),
+            Durability::Interval | Durability::Os if self.fsync_failed => Some(UnverifiedReason::DiskFailed),
             // What was acknowledged had been fsynced.
             Durability::Sync | Durability::Interval | Durability::Os => None,
         }

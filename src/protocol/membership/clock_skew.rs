@@ -21,65 +21,65 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
 
 /// What members' wall clocks have said.
 #[derive(Debug, Clone, Default)]
-pub struct Walls {
+pub struct ClockSkew {
     /// Milliseconds since 1970 when this node's stopwatch was at zero, by member.
-    of: BTreeMap<NodeId, i64>,
+    origins: BTreeMap<NodeId, i64>,
 }
 
 /// Between which readings a wall clock agrees with most members, each in milliseconds since 1970 when the stopwatch was
 /// at zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WallBounds {
+pub struct ClockBounds {
     earliest: i64,
     latest: i64,
 }
 
-impl Walls {
-    /// A member that was asked at `asked` has answered `now` with the time on its wall. An answer that was long on its
+impl ClockSkew {
+    /// A member that was asked at `sent_at` has answered `now` with the time on its wall. An answer that was long on its
     /// way, or lay unread while this process slept, says too little.
-    pub fn hear(&mut self, member: NodeId, wall: WallTime, asked: Instant, now: Instant) {
-        if now.since(asked) > ROUND_TRIP_MAX {
+    pub fn record_sample(&mut self, member: NodeId, wall_time: WallTime, sent_at: Instant, now: Instant) {
+        if now.since(sent_at) > ROUND_TRIP_MAX {
             return;
         }
-        let middle = asked.after(now.since(asked) / 2);
-        self.of.insert(member, at_zero(middle, wall));
+        let middle = sent_at.after(now.since(sent_at) / 2);
+        self.origins.insert(member, clock_origin(middle, wall_time));
     }
 
     /// Where a wall clock has to be.
     #[must_use]
-    pub fn bounds(&self) -> WallBounds {
-        let mut others: Vec<i64> = self.of.values().copied().collect();
+    pub fn bounds(&self) -> ClockBounds {
+        let mut others: Vec<i64> = self.origins.values().copied().collect();
         others.sort_unstable();
         // Of an odd number of others, this node included, the median has two neighbours that are as good.
         let (below, above) = (others.len() / 2, others.len().div_ceil(2));
-        WallBounds {
+        ClockBounds {
             earliest: below.checked_sub(1).and_then(|at| others.get(at)).copied().unwrap_or(i64::MIN),
             latest: others.get(above).copied().unwrap_or(i64::MAX),
         }
     }
 }
 
-impl WallBounds {
+impl ClockBounds {
     /// Nobody has said anything: every clock is right.
     pub const NONE: Self = Self { earliest: i64::MIN, latest: i64::MAX };
 
     /// Milliseconds that this wall clock is ahead of most members', or behind them when negative; 0 within the bounds.
     #[must_use]
-    pub fn error(&self, instant: Instant, wall: WallTime) -> i64 {
-        let ours = at_zero(instant, wall);
+    pub fn error(&self, instant: Instant, wall_time: WallTime) -> i64 {
+        let ours = clock_origin(instant, wall_time);
         ours.saturating_sub(ours.clamp(self.earliest, self.latest))
     }
 }
 
-impl Default for WallBounds {
+impl Default for ClockBounds {
     fn default() -> Self {
         Self::NONE
     }
 }
 
-fn at_zero(instant: Instant, wall: WallTime) -> i64 {
-    let ran = i64::try_from(instant.as_nanos() / 1_000_000).unwrap_or(i64::MAX);
-    i64::try_from(wall.as_millis()).unwrap_or(i64::MAX).saturating_sub(ran)
+fn clock_origin(instant: Instant, wall_time: WallTime) -> i64 {
+    let elapsed = i64::try_from(instant.as_nanos() / 1_000_000).unwrap_or(i64::MAX);
+    i64::try_from(wall_time.as_millis()).unwrap_or(i64::MAX).saturating_sub(elapsed)
 }
 
 #[cfg(test)]
@@ -92,18 +92,18 @@ mod tests {
         Instant::from_nanos(seconds * 1_000_000_000)
     }
 
-    fn wall(ahead: i64) -> WallTime {
+    fn wall_clock(ahead: i64) -> WallTime {
         WallTime::from_millis(u64::try_from(1_700_000_000_000 + ahead).unwrap())
     }
 
     /// What a node finds whose clock is so far ahead of the right time, when the others' are so.
     fn error_of(ours: i64, others: &[i64]) -> i64 {
-        let mut walls = Walls::default();
+        let mut skew = ClockSkew::default();
         for (id, ahead) in (1..).zip(others) {
-            walls.hear(NodeId::new(id), wall(*ahead), at(100), at(100));
+            skew.record_sample(NodeId::new(id), wall_clock(*ahead), at(100), at(100));
         }
         // Later, and the others are not asked again.
-        walls.bounds().error(at(160), wall(ours + 60_000))
+        skew.bounds().error(at(160), wall_clock(ours + 60_000))
     }
 
     #[test]
@@ -130,25 +130,25 @@ mod tests {
 
     #[test]
     fn half_of_the_round_trip_is_taken_off() {
-        let mut walls = Walls::default();
+        let mut skew = ClockSkew::default();
         for id in [1, 2] {
-            walls.hear(NodeId::new(id), wall(1_000), at(10), at(12));
+            skew.record_sample(NodeId::new(id), wall_clock(1_000), at(10), at(12));
         }
-        assert_eq!(walls.bounds().error(at(11), wall(1_000)), 0);
-        assert_eq!(walls.bounds().error(at(12), wall(2_500)), 500);
+        assert_eq!(skew.bounds().error(at(11), wall_clock(1_000)), 0);
+        assert_eq!(skew.bounds().error(at(12), wall_clock(2_500)), 500);
         // This process was stopped for an hour before it read the answers.
         for id in [1, 2] {
-            walls.hear(NodeId::new(id), wall(21_000), at(20), at(3_620));
+            skew.record_sample(NodeId::new(id), wall_clock(21_000), at(20), at(3_620));
         }
-        assert_eq!(walls.bounds().error(at(3_620), wall(3_610_000)), 0);
+        assert_eq!(skew.bounds().error(at(3_620), wall_clock(3_610_000)), 0);
     }
 
     #[test]
     fn clocks_at_the_ends_of_time_are_compared_without_overflow() {
-        let mut walls = Walls::default();
+        let mut skew = ClockSkew::default();
         for id in [1, 2] {
-            walls.hear(NodeId::new(id), WallTime::from_millis(u64::MAX), at(0), at(1));
+            skew.record_sample(NodeId::new(id), WallTime::from_millis(u64::MAX), at(0), at(1));
         }
-        assert!(walls.bounds().error(Instant::from_nanos(u64::MAX), WallTime::from_millis(0)) < 0);
+        assert!(skew.bounds().error(Instant::from_nanos(u64::MAX), WallTime::from_millis(0)) < 0);
     }
 }

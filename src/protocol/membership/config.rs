@@ -11,13 +11,13 @@ pub const MEMBERS_MAX: usize = 10_000;
 
 /// How often members are probed and told, and how long a silence is forgiven. The default is memberlist's LAN profile.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
+pub struct MembershipConfig {
     /// From one probe to the next. Longer is cheaper and notices later.
     pub probe_interval: Duration,
     /// How long a direct answer may take before others are asked to try. Below `probe_interval`.
     pub probe_timeout: Duration,
     /// How many others are asked to try.
-    pub helpers: usize,
+    pub indirect_probes: usize,
     /// A suspicion lasts at least this many times `log10(members)` probe intervals.
     pub suspicion_multiplier: u32,
     /// Without confirmations it lasts this many times as long.
@@ -29,11 +29,11 @@ pub struct Config {
     /// Members told in one round.
     pub gossip_targets: usize,
     /// A rumour is told `retransmits * ceil(log10(members + 1))` times.
-    pub retransmits: u32,
+    pub retransmit_multiplier: u32,
     /// Worst value of the local health score.
     pub health_max: u32,
     /// How long a link may be down before that counts as a failed probe: a handshake and its retries.
-    pub link_limit: Duration,
+    pub link_timeout: Duration,
     /// First wait between two pings to an unreachable member.
     pub retry_min: Duration,
     /// Longest wait between two pings to an unreachable member.
@@ -43,38 +43,38 @@ pub struct Config {
     /// From one fetch of the same matter to the next.
     pub fetch_interval: Duration,
     /// A table that changed within this time is still being told about, so a difference is not yet worth a fetch.
-    pub quiet: Duration,
+    pub quiet_period: Duration,
     /// A difference that has lasted so long is worth a fetch even if the table never rests.
-    pub patience: Duration,
+    pub divergence_timeout: Duration,
 }
 
-impl Default for Config {
+impl Default for MembershipConfig {
     fn default() -> Self {
         Self {
             probe_interval: Duration::from_secs(1),
             probe_timeout: Duration::from_millis(500),
-            helpers: 3,
+            indirect_probes: 3,
             suspicion_multiplier: 4,
             suspicion_multiplier_max: 6,
             confirmations: 2,
             gossip_interval: Duration::from_millis(200),
             gossip_targets: 3,
-            retransmits: 4,
+            retransmit_multiplier: 4,
             health_max: 8,
-            link_limit: Duration::from_secs(5),
+            link_timeout: Duration::from_secs(5),
             retry_min: Duration::from_secs(1),
             retry_max: Duration::from_secs(30),
             compare_interval: Duration::from_secs(10),
             fetch_interval: Duration::from_secs(5),
-            quiet: Duration::from_secs(3),
-            patience: Duration::from_secs(30),
+            quiet_period: Duration::from_secs(3),
+            divergence_timeout: Duration::from_secs(30),
         }
     }
 }
 
-impl Config {
+impl MembershipConfig {
     /// Stops on figures that contradict each other: they come from the programmer, never from a peer.
-    pub(super) fn check(&self) {
+    pub(super) fn validate(&self) {
         assert!(!self.probe_timeout.is_zero(), "an answer needs time");
         assert!(self.probe_timeout < self.probe_interval, "the helpers need the rest of the interval");
         assert!(!self.gossip_interval.is_zero(), "rumours need an interval");
@@ -87,13 +87,13 @@ impl Config {
 
     /// How often a rumour is told among so many members: `retransmits * ceil(log10(members + 1))`.
     #[must_use]
-    pub fn tellings(&self, members: usize) -> u32 {
+    pub fn transmit_limit(&self, members: usize) -> u32 {
         let mut digits = 0;
         let mut reach = 1_usize;
         while reach < members.saturating_add(1) {
             reach = reach.saturating_mul(10);
             digits += 1;
         }
-        self.retransmits * digits.max(1)
+        self.retransmit_multiplier * digits.max(1)
     }
 }

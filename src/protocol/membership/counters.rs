@@ -12,15 +12,15 @@ pub struct GossipCounters {
     /// Datagrams taken that made sense.
     pub received: u64,
     /// Datagrams and records that made no sense.
-    pub garbage: u64,
+    pub malformed: u64,
     /// Datagrams, news and accusers of nodes that are not on the roster.
     pub unknown: u64,
     /// Probes begun.
     pub probes: u64,
     /// Probes that an answer to some request replaced.
-    pub probes_spared: u64,
+    pub probes_skipped: u64,
     /// Probes put off because the link was not up yet.
-    pub probes_waiting: u64,
+    pub probes_deferred: u64,
     /// Probes that neither the member nor a helper answered.
     pub probes_failed: u64,
     /// Probes that only a helper's word saved: the direct way is broken.
@@ -30,7 +30,7 @@ pub struct GossipCounters {
     /// Nacks that did not come.
     pub nacks_missing: u64,
     /// Requests to probe for others that were refused because too many were open.
-    pub relays_refused: u64,
+    pub relays_rejected: u64,
     /// Suspicions begun here, by own probe or by hearsay.
     pub suspicions: u64,
     /// Suspicions that became a verdict here or were told as one.
@@ -42,7 +42,7 @@ pub struct GossipCounters {
     /// Ticks that came so late that the lateness was forgiven to everybody.
     pub stalls: u64,
     /// Rumours dropped because too many waited.
-    pub rumours_dropped: u64,
+    pub broadcasts_dropped: u64,
     /// Pings to unreachable members.
     pub retries: u64,
     /// Fetches asked of the caller.
@@ -54,7 +54,7 @@ pub struct GossipCounters {
     /// Members unreachable now.
     pub unreachable_now: u64,
     /// Rumours being told now.
-    pub rumours_now: u64,
+    pub broadcasts_now: u64,
     /// Members that have another roster or layout than this node now.
     pub differing_now: u64,
     /// The local health score now: 0 is well.

@@ -13,170 +13,170 @@
 
 use slab::Slab;
 
-use super::table::Place;
+use super::table::MemberIndex;
 
 /// Rumours waiting at once: news of 4,096 members is 113 datagrams, seven seconds of telling at full rate. What is
 /// dropped beyond, the most often told first, is found by comparing digests.
-pub(super) const RUMOURS_MAX: usize = 4_096;
+pub(super) const BROADCASTS_MAX: usize = 4_096;
 
 /// No rumour: the end of a list.
 const NONE: u32 = u32::MAX;
 
 #[derive(Debug, Clone, Copy)]
-struct Rumour {
-    about: Place,
+struct Broadcast {
+    subject: MemberIndex,
     /// Who accuses it; matters only while it is a suspect.
-    accuser: Place,
-    told: u32,
-    before: u32,
-    after: u32,
+    accuser: MemberIndex,
+    transmits: u32,
+    prev: u32,
+    next: u32,
 }
 
 /// The rumours that were told equally often.
 #[derive(Debug, Clone, Copy)]
-struct Row {
-    first: u32,
-    last: u32,
+struct BroadcastList {
+    head: u32,
+    tail: u32,
 }
 
 /// The rumours that are still being told.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Rumours {
-    held: Slab<Rumour>,
+pub(super) struct BroadcastQueue {
+    entries: Slab<Broadcast>,
     /// By how often they were told.
-    rows: Vec<Row>,
+    lists: Vec<BroadcastList>,
     /// By place of the member that they are about.
-    about: Vec<u32>,
+    by_member: Vec<u32>,
 }
 
-impl Rumours {
+impl BroadcastQueue {
     pub(super) fn is_empty(&self) -> bool {
-        self.held.is_empty()
+        self.entries.is_empty()
     }
 
     pub(super) fn len(&self) -> usize {
-        self.held.len()
+        self.entries.len()
     }
 
     /// There is news about a member. False when another rumour had to go.
-    pub(super) fn push(&mut self, about: Place, accuser: Place) -> bool {
-        self.remove(about);
-        let full = self.len() == RUMOURS_MAX;
-        if full && let Some(row) = self.rows.iter().rev().find(|row| row.last != NONE) {
-            let about = self.at(row.last).about;
-            self.remove(about);
+    pub(super) fn push(&mut self, subject: MemberIndex, accuser: MemberIndex) -> bool {
+        self.remove(subject);
+        let full = self.len() == BROADCASTS_MAX;
+        if full && let Some(list) = self.lists.iter().rev().find(|list| list.tail != NONE) {
+            let subject = self.get(list.tail).subject;
+            self.remove(subject);
         }
-        let slot = self.insert(Rumour { about, accuser, told: 0, before: NONE, after: NONE });
-        let row = self.row(0);
-        let second = std::mem::replace(&mut row.first, slot);
+        let slot = self.insert(Broadcast { subject, accuser, transmits: 0, prev: NONE, next: NONE });
+        let list = self.list_mut(0);
+        let second = std::mem::replace(&mut list.head, slot);
         match second {
-            NONE => row.last = slot,
-            _ => self.at_mut(second).before = slot,
+            NONE => list.tail = slot,
+            _ => self.get_mut(second).prev = slot,
         }
-        self.at_mut(slot).after = second;
+        self.get_mut(slot).next = second;
         !full
     }
 
-    pub(super) fn remove(&mut self, about: Place) {
-        let Some(slot) = self.about.get(about.as_index()).copied().filter(|slot| *slot != NONE) else { return };
+    pub(super) fn remove(&mut self, subject: MemberIndex) {
+        let Some(slot) = self.by_member.get(subject.as_index()).copied().filter(|slot| *slot != NONE) else { return };
         self.unlink(slot);
-        self.about[about.as_index()] = NONE;
-        self.held.remove(index(slot));
+        self.by_member[subject.as_index()] = NONE;
+        self.entries.remove(index(slot));
     }
 
     /// Offers the rumours in turn until one is not taken, and counts those that were; one told often enough is
     /// forgotten.
-    pub(super) fn tell(&mut self, tellings: u32, mut take: impl FnMut(Place, Place) -> bool) {
-        let mut told = Vec::new();
-        'rows: for row in &self.rows {
-            let mut slot = row.first;
+    pub(super) fn transmit(&mut self, transmit_limit: u32, mut take: impl FnMut(MemberIndex, MemberIndex) -> bool) {
+        let mut sent = Vec::new();
+        'rows: for list in &self.lists {
+            let mut slot = list.head;
             while slot != NONE {
-                let rumour = self.at(slot);
-                if !take(rumour.about, rumour.accuser) {
+                let broadcast = self.get(slot);
+                if !take(broadcast.subject, broadcast.accuser) {
                     break 'rows;
                 }
-                told.push(slot);
-                slot = rumour.after;
+                sent.push(slot);
+                slot = broadcast.next;
             }
         }
         // Only now: nothing is told twice in one message.
-        for slot in told {
-            let rumour = *self.at(slot);
-            if rumour.told + 1 >= tellings {
-                self.remove(rumour.about);
+        for slot in sent {
+            let broadcast = *self.get(slot);
+            if broadcast.transmits + 1 >= transmit_limit {
+                self.remove(broadcast.subject);
             } else {
                 self.unlink(slot);
-                self.at_mut(slot).told += 1;
+                self.get_mut(slot).transmits += 1;
                 self.append(slot);
             }
         }
     }
 
     /// Moves everything to the places of another roster.
-    pub(super) fn remap(&mut self, to: impl Fn(Place) -> Option<Place>) {
+    pub(super) fn remap(&mut self, to: impl Fn(MemberIndex) -> Option<MemberIndex>) {
         let before = std::mem::take(self);
-        for row in &before.rows {
-            let mut slot = row.first;
+        for list in &before.lists {
+            let mut slot = list.head;
             while slot != NONE {
-                let rumour = *before.at(slot);
-                slot = rumour.after;
-                let (Some(about), Some(accuser)) = (to(rumour.about), to(rumour.accuser)) else { continue };
-                let slot = self.insert(Rumour { about, accuser, ..rumour });
+                let broadcast = *before.get(slot);
+                slot = broadcast.next;
+                let (Some(subject), Some(accuser)) = (to(broadcast.subject), to(broadcast.accuser)) else { continue };
+                let slot = self.insert(Broadcast { subject, accuser, ..broadcast });
                 self.append(slot);
             }
         }
     }
 
-    fn insert(&mut self, rumour: Rumour) -> u32 {
-        let place = rumour.about.as_index();
-        if self.about.len() <= place {
-            self.about.resize(place + 1, NONE);
+    fn insert(&mut self, broadcast: Broadcast) -> u32 {
+        let member = broadcast.subject.as_index();
+        if self.by_member.len() <= member {
+            self.by_member.resize(member + 1, NONE);
         }
-        let slot = u32::try_from(self.held.insert(rumour)).expect("at most RUMOURS_MAX");
-        self.about[place] = slot;
+        let slot = u32::try_from(self.entries.insert(broadcast)).expect("at most RUMOURS_MAX");
+        self.by_member[member] = slot;
         slot
     }
 
     /// Puts a rumour behind those that were told as often.
     fn append(&mut self, slot: u32) {
-        let told = self.at(slot).told;
-        let row = self.row(told);
-        let last = std::mem::replace(&mut row.last, slot);
+        let transmits = self.get(slot).transmits;
+        let list = self.list_mut(transmits);
+        let last = std::mem::replace(&mut list.tail, slot);
         match last {
-            NONE => row.first = slot,
-            _ => self.at_mut(last).after = slot,
+            NONE => list.head = slot,
+            _ => self.get_mut(last).next = slot,
         }
-        let rumour = self.at_mut(slot);
-        rumour.before = last;
-        rumour.after = NONE;
+        let broadcast = self.get_mut(slot);
+        broadcast.prev = last;
+        broadcast.next = NONE;
     }
 
     fn unlink(&mut self, slot: u32) {
-        let Rumour { told, before, after, .. } = *self.at(slot);
-        match before {
-            NONE => self.row(told).first = after,
-            _ => self.at_mut(before).after = after,
+        let Broadcast { transmits, prev, next, .. } = *self.get(slot);
+        match prev {
+            NONE => self.list_mut(transmits).head = next,
+            _ => self.get_mut(prev).next = next,
         }
-        match after {
-            NONE => self.row(told).last = before,
-            _ => self.at_mut(after).before = before,
+        match next {
+            NONE => self.list_mut(transmits).tail = prev,
+            _ => self.get_mut(next).prev = prev,
         }
     }
 
-    fn row(&mut self, told: u32) -> &mut Row {
-        let told = index(told);
-        if self.rows.len() <= told {
-            self.rows.resize(told + 1, Row { first: NONE, last: NONE });
+    fn list_mut(&mut self, transmits: u32) -> &mut BroadcastList {
+        let transmits = index(transmits);
+        if self.lists.len() <= transmits {
+            self.lists.resize(transmits + 1, BroadcastList { head: NONE, tail: NONE });
         }
-        &mut self.rows[told]
+        &mut self.lists[transmits]
     }
 
-    fn at(&self, slot: u32) -> &Rumour {
-        &self.held[index(slot)]
+    fn get(&self, slot: u32) -> &Broadcast {
+        &self.entries[index(slot)]
     }
 
-    fn at_mut(&mut self, slot: u32) -> &mut Rumour {
-        &mut self.held[index(slot)]
+    fn get_mut(&mut self, slot: u32) -> &mut Broadcast {
+        &mut self.entries[index(slot)]
     }
 }
 
@@ -192,85 +192,85 @@ mod tests {
     use super::*;
 
     /// What a message with so much room tells.
-    fn told(rumours: &mut Rumours, tellings: u32, room: usize) -> Vec<usize> {
-        let mut told = Vec::new();
-        rumours.tell(tellings, |about, _| {
-            let fits = told.len() < room;
+    fn transmit(broadcasts: &mut BroadcastQueue, transmit_limit: u32, capacity: usize) -> Vec<usize> {
+        let mut sent = Vec::new();
+        broadcasts.transmit(transmit_limit, |subject, _| {
+            let fits = sent.len() < capacity;
             if fits {
-                told.push(about.as_index());
+                sent.push(subject.as_index());
             }
             fits
         });
-        told
+        sent
     }
 
     #[test]
     fn least_told_goes_first_then_the_newest() {
-        let mut rumours = Rumours::default();
-        for about in 1..=3 {
-            rumours.push(Place::new(about), Place::new(0));
+        let mut broadcasts = BroadcastQueue::default();
+        for subject in 1..=3 {
+            broadcasts.push(MemberIndex::new(subject), MemberIndex::new(0));
         }
-        assert_eq!(told(&mut rumours, 3, 2), [3, 2]);
-        assert_eq!(told(&mut rumours, 3, 2), [1, 3]);
-        rumours.push(Place::new(4), Place::new(0));
-        assert_eq!(told(&mut rumours, 3, 9), [4, 2, 1, 3]);
+        assert_eq!(transmit(&mut broadcasts, 3, 2), [3, 2]);
+        assert_eq!(transmit(&mut broadcasts, 3, 2), [1, 3]);
+        broadcasts.push(MemberIndex::new(4), MemberIndex::new(0));
+        assert_eq!(transmit(&mut broadcasts, 3, 9), [4, 2, 1, 3]);
         // 3 was told three times; news of a member that is already talked about counts anew.
-        rumours.push(Place::new(2), Place::new(0));
-        assert_eq!(told(&mut rumours, 3, 9), [2, 4, 1]);
-        assert_eq!(told(&mut rumours, 3, 9), [2, 4]);
-        assert_eq!(told(&mut rumours, 3, 9), [2]);
-        assert!(rumours.is_empty());
+        broadcasts.push(MemberIndex::new(2), MemberIndex::new(0));
+        assert_eq!(transmit(&mut broadcasts, 3, 9), [2, 4, 1]);
+        assert_eq!(transmit(&mut broadcasts, 3, 9), [2, 4]);
+        assert_eq!(transmit(&mut broadcasts, 3, 9), [2]);
+        assert!(broadcasts.is_empty());
     }
 
     #[test]
     fn beyond_the_bound_the_most_often_told_is_dropped() {
-        let mut rumours = Rumours::default();
-        assert!(rumours.push(Place::new(0), Place::new(0)));
-        told(&mut rumours, 9, 1);
-        for about in 1..RUMOURS_MAX {
-            assert!(rumours.push(Place::new(about), Place::new(0)));
+        let mut broadcasts = BroadcastQueue::default();
+        assert!(broadcasts.push(MemberIndex::new(0), MemberIndex::new(0)));
+        transmit(&mut broadcasts, 9, 1);
+        for subject in 1..BROADCASTS_MAX {
+            assert!(broadcasts.push(MemberIndex::new(subject), MemberIndex::new(0)));
         }
-        assert!(!rumours.push(Place::new(RUMOURS_MAX), Place::new(0)));
-        assert_eq!(rumours.len(), RUMOURS_MAX);
-        let all = told(&mut rumours, 1, usize::MAX);
-        assert_eq!(all, (1..=RUMOURS_MAX).rev().collect::<Vec<_>>());
+        assert!(!broadcasts.push(MemberIndex::new(BROADCASTS_MAX), MemberIndex::new(0)));
+        assert_eq!(broadcasts.len(), BROADCASTS_MAX);
+        let all = transmit(&mut broadcasts, 1, usize::MAX);
+        assert_eq!(all, (1..=BROADCASTS_MAX).rev().collect::<Vec<_>>());
     }
 
     proptest! {
         /// Against a plain list that is sorted by how often each was told.
         #[test]
         fn rumours_are_told_as_often_as_they_should(steps in vec((0_usize..12, 0_u8..4, 0_usize..5), 1..200)) {
-            let mut rumours = Rumours::default();
+            let mut broadcasts = BroadcastQueue::default();
             let mut model: Vec<(usize, u32)> = Vec::new();
-            for (about, action, room) in steps {
+            for (subject, action, capacity) in steps {
                 match action {
                     0 => {
-                        rumours.push(Place::new(about), Place::new(0));
-                        model.retain(|(member, _)| *member != about);
-                        model.push((about, 0));
+                        broadcasts.push(MemberIndex::new(subject), MemberIndex::new(0));
+                        model.retain(|(member, _)| *member != subject);
+                        model.push((subject, 0));
                     }
                     1 => {
-                        rumours.remove(Place::new(about));
-                        model.retain(|(member, _)| *member != about);
+                        broadcasts.remove(MemberIndex::new(subject));
+                        model.retain(|(member, _)| *member != subject);
                     }
-                    2 => rumours.remap(Some),
+                    2 => broadcasts.remap(Some),
                     _ => {
-                        let mut least: Vec<u32> = model.iter().map(|(_, told)| *told).collect();
+                        let mut least: Vec<u32> = model.iter().map(|(_, transmits)| *transmits).collect();
                         least.sort_unstable();
-                        least.truncate(room);
-                        let mut told_before = Vec::new();
-                        for about in told(&mut rumours, 3, room) {
-                            let at = model.iter().position(|(member, _)| *member == about);
+                        least.truncate(capacity);
+                        let mut previous_counts = Vec::new();
+                        for subject in transmit(&mut broadcasts, 3, capacity) {
+                            let at = model.iter().position(|(member, _)| *member == subject);
                             let (_, times) = model.remove(at.expect("one that waits"));
-                            told_before.push(times);
+                            previous_counts.push(times);
                             if times + 1 < 3 {
-                                model.push((about, times + 1));
+                                model.push((subject, times + 1));
                             }
                         }
-                        prop_assert_eq!(told_before, least);
+                        prop_assert_eq!(previous_counts, least);
                     }
                 }
-                prop_assert_eq!(rumours.len(), model.len());
+                prop_assert_eq!(broadcasts.len(), model.len());
             }
         }
     }

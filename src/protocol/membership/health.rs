@@ -8,12 +8,12 @@ use std::time::Duration;
 
 /// The local health score: 0 is well.
 #[derive(Debug, Clone)]
-pub(super) struct Health {
+pub(super) struct LocalHealth {
     score: u32,
     max: u32,
 }
 
-impl Health {
+impl LocalHealth {
     pub(super) fn new(max: u32) -> Self {
         Self { score: 0, max }
     }
@@ -22,16 +22,16 @@ impl Health {
         self.score
     }
 
-    pub(super) fn worsen(&mut self, by: u32) {
+    pub(super) fn degrade(&mut self, by: u32) {
         self.score = self.score.saturating_add(by).min(self.max);
     }
 
-    pub(super) fn mend(&mut self) {
+    pub(super) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
     /// A duration, as long as this node needs it.
-    pub(super) fn stretch(&self, duration: Duration) -> Duration {
+    pub(super) fn scale(&self, duration: Duration) -> Duration {
         duration.saturating_mul(self.score + 1)
     }
 }

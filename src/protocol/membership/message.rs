@@ -12,7 +12,7 @@
 
 use bytes::{Buf, BufMut};
 
-use super::table::{Edition, Standing, Table};
+use super::table::{MemberState, MemberTable, MemberVersion};
 use super::{DATAGRAM_BYTES_MAX, MEMBERS_MAX};
 use crate::types::{BootGeneration, NodeId};
 
@@ -21,8 +21,8 @@ const FORMAT: u8 = 1;
 /// Bytes of a datagram before its news, the subject of an Ask included.
 const HEADER_BYTES_MAX: usize = 58;
 /// Bytes of news of a suspect, the longest.
-const NEWS_BYTES_MAX: usize = 45;
-const _: () = assert!(HEADER_BYTES_MAX + 2 * NEWS_BYTES_MAX <= DATAGRAM_BYTES_MAX);
+const UPDATE_BYTES_MAX: usize = 45;
+const _: () = assert!(HEADER_BYTES_MAX + 2 * UPDATE_BYTES_MAX <= DATAGRAM_BYTES_MAX);
 
 /// Largest record of a table.
 pub const RECORD_BYTES_MAX: usize = 5 + MEMBERS_MAX * 29;
@@ -35,9 +35,9 @@ pub(super) enum MessageKind {
     /// I answer, to the ping of this sequence.
     Ack,
     /// Ping that one for me.
-    Ask(NodeId),
+    PingReq(NodeId),
     /// It answered me, to your Ask of this sequence.
-    RelayedProbe,
+    IndirectAck,
     /// It has not answered me so far; but I am well.
     Nack,
     /// Only news.
@@ -48,7 +48,7 @@ pub(super) enum MessageKind {
 
 /// What two members compare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Digests {
+pub(super) struct GossipDigests {
     pub(super) roster: u64,
     pub(super) layout: u64,
     pub(super) table: u64,
@@ -56,69 +56,69 @@ pub(super) struct Digests {
 
 /// News of one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct News {
+pub(super) struct MemberUpdate {
     pub(super) node: NodeId,
-    pub(super) edition: Edition,
-    pub(super) standing: Standing,
+    pub(super) version: MemberVersion,
+    pub(super) state: MemberState,
     /// Who got no answer; of a suspect only, otherwise the node itself.
     pub(super) accuser: NodeId,
 }
 
 /// A datagram that makes sense.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Message {
+pub(super) struct GossipMessage {
     pub(super) kind: MessageKind,
     pub(super) sequence: u32,
-    pub(super) edition: Edition,
-    pub(super) digests: Digests,
-    pub(super) news: Vec<News>,
+    pub(super) version: MemberVersion,
+    pub(super) digests: GossipDigests,
+    pub(super) updates: Vec<MemberUpdate>,
 }
 
-impl News {
+impl MemberUpdate {
     const fn len(&self) -> usize {
-        match self.standing {
-            Standing::Suspect => NEWS_BYTES_MAX,
-            Standing::Alive | Standing::Unreachable => 29,
+        match self.state {
+            MemberState::Suspect => UPDATE_BYTES_MAX,
+            MemberState::Alive | MemberState::Unreachable => 29,
         }
     }
 }
 
 /// A datagram being written.
 #[derive(Debug)]
-pub(super) struct Draft(Vec<u8>);
+pub(super) struct DatagramBuilder(Vec<u8>);
 
-impl Draft {
-    pub(super) fn new(kind: MessageKind, sequence: u32, edition: Edition, digests: Digests) -> Self {
+impl DatagramBuilder {
+    pub(super) fn new(kind: MessageKind, sequence: u32, version: MemberVersion, digests: GossipDigests) -> Self {
         let mut out = Vec::with_capacity(128);
         out.put_u8(FORMAT);
         out.put_u8(match kind {
             MessageKind::Ping => 1,
             MessageKind::Ack => 2,
-            MessageKind::Ask(_) => 3,
-            MessageKind::RelayedProbe => 4,
+            MessageKind::PingReq(_) => 3,
+            MessageKind::IndirectAck => 4,
             MessageKind::Nack => 5,
             MessageKind::Gossip => 6,
             MessageKind::Compare => 7,
         });
         out.put_u32(sequence);
-        out.put_u64(edition.generation().as_u64());
-        out.put_u32(edition.incarnation());
+        out.put_u64(version.generation().as_u64());
+        out.put_u32(version.incarnation());
         out.put_u64(digests.roster);
         out.put_u64(digests.layout);
         out.put_u64(digests.table);
-        if let MessageKind::Ask(subject) = kind {
+        if let MessageKind::PingReq(subject) = kind {
             out.put_u128(subject.as_u128());
         }
         Self(out)
     }
 
     /// Adds news; false when it no longer fits.
-    pub(super) fn add(&mut self, news: &News) -> bool {
-        let fits = self.0.len() + news.len() <= DATAGRAM_BYTES_MAX;
+    pub(super) fn add(&mut self, update: &MemberUpdate) -> bool {
+        let fits = self.0.len() + update.len() <= DATAGRAM_BYTES_MAX;
         if fits {
-            put_belief(&mut self.0, news.node, news.edition, news.standing);
-            if news.standing == Standing::Suspect {
-                self.0.put_u128(news.accuser.as_u128());
+            put_member(&mut self.0, update.node, update.version, update.state);
+            if update.state == MemberState::Suspect {
+                self.0.put_u128(update.accuser.as_u128());
             }
         }
         fits
@@ -130,15 +130,15 @@ impl Draft {
     }
 }
 
-impl Message {
+impl GossipMessage {
     /// Reads a datagram; none when any byte of it makes no sense.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut rest = bytes;
         (bytes.len() <= DATAGRAM_BYTES_MAX && rest.try_get_u8().ok()? == FORMAT).then_some(())?;
         let code = rest.try_get_u8().ok()?;
         let sequence = rest.try_get_u32().ok()?;
-        let edition = get_edition(&mut rest)?;
-        let digests = Digests {
+        let version = get_version(&mut rest)?;
+        let digests = GossipDigests {
             roster: rest.try_get_u64().ok()?,
             layout: rest.try_get_u64().ok()?,
             table: rest.try_get_u64().ok()?,
@@ -146,69 +146,69 @@ impl Message {
         let kind = match code {
             1 => MessageKind::Ping,
             2 => MessageKind::Ack,
-            3 => MessageKind::Ask(NodeId::new(rest.try_get_u128().ok()?)),
-            4 => MessageKind::RelayedProbe,
+            3 => MessageKind::PingReq(NodeId::new(rest.try_get_u128().ok()?)),
+            4 => MessageKind::IndirectAck,
             5 => MessageKind::Nack,
             6 => MessageKind::Gossip,
             7 => MessageKind::Compare,
             _ => return None,
         };
-        let mut news = Vec::new();
+        let mut updates = Vec::new();
         while !rest.is_empty() {
-            let (node, edition, standing) = get_belief(&mut rest)?;
-            let accuser = match standing {
-                Standing::Suspect => NodeId::new(rest.try_get_u128().ok()?),
-                Standing::Alive | Standing::Unreachable => node,
+            let (node, version, state) = get_member(&mut rest)?;
+            let accuser = match state {
+                MemberState::Suspect => NodeId::new(rest.try_get_u128().ok()?),
+                MemberState::Alive | MemberState::Unreachable => node,
             };
-            news.push(News { node, edition, standing, accuser });
+            updates.push(MemberUpdate { node, version, state, accuser });
         }
-        Some(Self { kind, sequence, edition, digests, news })
+        Some(Self { kind, sequence, version, digests, updates })
     }
 }
 
 /// The record of a whole table.
-pub(super) fn to_record(table: &Table) -> Vec<u8> {
+pub(super) fn to_record(table: &MemberTable) -> Vec<u8> {
     let mut out = Vec::with_capacity(5 + table.len() * 29);
     out.put_u8(FORMAT);
     out.put_u32(u32::try_from(table.len()).expect("a roster has at most MEMBERS_MAX members"));
-    for (id, edition, standing) in table.iter() {
-        put_belief(&mut out, id, edition, standing);
+    for (id, version, state) in table.iter() {
+        put_member(&mut out, id, version, state);
     }
     out
 }
 
 /// Reads a record; none when any byte of it makes no sense.
-pub(super) fn from_record(record: &[u8]) -> Option<Vec<(NodeId, Edition, Standing)>> {
+pub(super) fn from_record(record: &[u8]) -> Option<Vec<(NodeId, MemberVersion, MemberState)>> {
     let mut rest = record;
     (record.len() <= RECORD_BYTES_MAX && rest.try_get_u8().ok()? == FORMAT).then_some(())?;
     let members = usize::try_from(rest.try_get_u32().ok()?).ok()?;
     // Before anything is allocated for them.
     (members.checked_mul(29)? == rest.len()).then_some(())?;
-    (0..members).map(|_| get_belief(&mut rest)).collect()
+    (0..members).map(|_| get_member(&mut rest)).collect()
 }
 
-fn put_belief(out: &mut Vec<u8>, id: NodeId, edition: Edition, standing: Standing) {
-    out.put_u8(match standing {
-        Standing::Alive => 0,
-        Standing::Suspect => 1,
-        Standing::Unreachable => 2,
+fn put_member(out: &mut Vec<u8>, id: NodeId, version: MemberVersion, state: MemberState) {
+    out.put_u8(match state {
+        MemberState::Alive => 0,
+        MemberState::Suspect => 1,
+        MemberState::Unreachable => 2,
     });
     out.put_u128(id.as_u128());
-    out.put_u64(edition.generation().as_u64());
-    out.put_u32(edition.incarnation());
+    out.put_u64(version.generation().as_u64());
+    out.put_u32(version.incarnation());
 }
 
-fn get_belief(rest: &mut &[u8]) -> Option<(NodeId, Edition, Standing)> {
-    let standing = match rest.try_get_u8().ok()? {
-        0 => Standing::Alive,
-        1 => Standing::Suspect,
-        2 => Standing::Unreachable,
+fn get_member(rest: &mut &[u8]) -> Option<(NodeId, MemberVersion, MemberState)> {
+    let state = match rest.try_get_u8().ok()? {
+        0 => MemberState::Alive,
+        1 => MemberState::Suspect,
+        2 => MemberState::Unreachable,
         _ => return None,
     };
-    Some((NodeId::new(rest.try_get_u128().ok()?), get_edition(rest)?, standing))
+    Some((NodeId::new(rest.try_get_u128().ok()?), get_version(rest)?, state))
 }
 
-fn get_edition(rest: &mut &[u8]) -> Option<Edition> {
+fn get_version(rest: &mut &[u8]) -> Option<MemberVersion> {
     let generation = BootGeneration::new(rest.try_get_u64().ok()?);
-    Some(Edition::new(generation, rest.try_get_u32().ok()?))
+    Some(MemberVersion::new(generation, rest.try_get_u32().ok()?))
 }

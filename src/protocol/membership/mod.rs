@@ -23,7 +23,7 @@
 //! cluster unreachable is that of a node that was cut off: its accusations are not taken over.
 //!
 //! Rooms: `config` (figures), `table` (beliefs and their digest), `message` (bytes), `rumour` (what is told),
-//! `suspicion` (time to refute), `health` (trust in oneself), `probe` and `retry` (whom to ask), `round` (what time
+//! `suspicion` (time to refute), `health` (trust in oneself), `probe` and `retry` (whom to ask), `probe_order` (what time
 //! brings), `hearing` (what others bring), `counters`; and, for themselves, `walls` (whose clock is wrong).
 //!
 //! Measured in virtual time, where one datagram in a hundred is lost; `quorate sim --detector` measures ours, `cargo
@@ -57,11 +57,11 @@ mod suspicion;
 mod table;
 mod tick;
 
-pub use clock_skew::{WallBounds, Walls};
-pub use config::{Config, DATAGRAM_BYTES_MAX, MEMBERS_MAX};
+pub use clock_skew::{ClockBounds, ClockSkew};
+pub use config::{DATAGRAM_BYTES_MAX, MEMBERS_MAX, MembershipConfig};
 pub use counters::GossipCounters;
 pub use message::RECORD_BYTES_MAX;
-pub use table::{Edition, MemberIds, Standing};
+pub use table::{MemberIds, MemberState, MemberVersion};
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -70,13 +70,13 @@ use bytes::Bytes;
 use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use self::dissemination::Rumours;
-use self::health::Health;
-use self::message::{Digests, Draft, MessageKind, News};
-use self::probe::{Probe, Relays, Round};
-use self::retry::{Retries, jittered};
-use self::suspicion::{Allowance, Suspicions};
-use self::table::{Place, Table};
+use self::dissemination::BroadcastQueue;
+use self::health::LocalHealth;
+use self::message::{DatagramBuilder, GossipDigests, MemberUpdate, MessageKind};
+use self::probe::{Probe, ProbeOrder, RelayedProbes};
+use self::retry::{RetrySchedule, jittered};
+use self::suspicion::{SuspicionTimeout, Suspicions};
+use self::table::{MemberIndex, MemberTable};
 use crate::types::{BootGeneration, Instant, NodeId};
 
 /// What the caller carries out.
@@ -94,22 +94,22 @@ pub enum GossipOutput {
         /// The member whose standing changed.
         node: NodeId,
         /// What it is now.
-        standing: Standing,
+        state: MemberState,
     },
     /// A member has what this node has not, or the other way round: fetch its record over a stream and merge it.
     Fetch {
         /// The member that is to be asked.
         from: NodeId,
         /// Which record.
-        matter: Matter,
+        topic: SyncTopic,
     },
 }
 
 /// What two members hold alike when nothing is missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Matter {
+pub enum SyncTopic {
     /// The roster, which the caller keeps.
-    MemberIds,
+    Roster,
     /// The layout, which the caller keeps.
     Layout,
     /// The table: `table_record` there, `handle_table` here.
@@ -118,7 +118,7 @@ pub enum Matter {
 
 /// The digests of the records that a member's caller keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct CharterDigests {
+pub struct MetadataDigests {
     /// Of its roster.
     pub roster: u64,
     /// Of its layout.
@@ -128,40 +128,40 @@ pub struct CharterDigests {
 /// Which members answer, as one node sees it.
 #[derive(Debug, Clone)]
 pub struct Membership {
-    config: Config,
+    config: MembershipConfig,
     me: NodeId,
     /// This node's place; none while it is not on the roster, and then it is silent.
-    here: Option<Place>,
-    edition: Edition,
-    records: CharterDigests,
+    local_index: Option<MemberIndex>,
+    version: MemberVersion,
+    metadata_digests: MetadataDigests,
     /// Members whose last message named other records than this node's, and which.
-    differing: BTreeMap<Place, CharterDigests>,
-    table: Table,
-    allowance: Allowance,
-    tellings: u32,
+    differing: BTreeMap<MemberIndex, MetadataDigests>,
+    table: MemberTable,
+    suspicion_timeout: SuspicionTimeout,
+    transmit_limit: u32,
     rng: Xoshiro256PlusPlus,
     sequence: u32,
-    health: Health,
-    round: Round,
+    health: LocalHealth,
+    probe_order: ProbeOrder,
     probe: Option<Probe>,
     probe_at: Instant,
-    relays: Relays,
+    relays: RelayedProbes,
     suspicions: Suspicions,
-    retries: Retries,
+    retries: RetrySchedule,
     /// Before this no unreachable member is pinged.
     retry_at: Instant,
-    rumours: Rumours,
+    broadcasts: BroadcastQueue,
     gossip_at: Instant,
     compare_at: Instant,
     /// Members whose link is down, and since when.
-    down: BTreeMap<Place, Instant>,
+    down_since: BTreeMap<MemberIndex, Instant>,
     /// When members last answered a request of another kind.
-    heard: BTreeMap<Place, Instant>,
+    last_reply_at: BTreeMap<MemberIndex, Instant>,
     /// When there was last news to tell.
     changed_at: Instant,
-    fetched_at: BTreeMap<Matter, Instant>,
+    fetched_at: BTreeMap<SyncTopic, Instant>,
     /// Accusations that may still be sent back before the next round of gossip.
-    reminders: u32,
+    reminder_budget: u32,
     outputs: Vec<GossipOutput>,
     counters: GossipCounters,
 }
@@ -174,160 +174,161 @@ impl Membership {
     /// Figures in `config` contradict each other.
     #[must_use]
     pub fn new(
-        config: Config,
+        config: MembershipConfig,
         me: NodeId,
         generation: BootGeneration,
         roster: MemberIds,
         seed: [u8; 32],
         now: Instant,
     ) -> Self {
-        config.check();
+        config.validate();
         let mut rng = Xoshiro256PlusPlus::from_seed(seed);
         let mut first = |interval: Duration| now.after(jittered(interval, &mut rng).saturating_sub(interval / 2));
         let (probe_at, compare_at) = (first(config.probe_interval * 2), first(config.compare_interval * 2));
-        let mut machine = Self {
+        let mut membership = Self {
             me,
-            here: None,
-            edition: Edition::new(generation, 0),
-            records: CharterDigests::default(),
+            local_index: None,
+            version: MemberVersion::new(generation, 0),
+            metadata_digests: MetadataDigests::default(),
             differing: BTreeMap::new(),
-            table: Table::new(MemberIds::default()),
-            allowance: Allowance::of(&config, 0),
-            tellings: 1,
+            table: MemberTable::new(MemberIds::default()),
+            suspicion_timeout: SuspicionTimeout::new(&config, 0),
+            transmit_limit: 1,
             rng,
             sequence: 0,
-            health: Health::new(config.health_max),
-            round: Round::default(),
+            health: LocalHealth::new(config.health_max),
+            probe_order: ProbeOrder::default(),
             probe: None,
             probe_at,
-            relays: Relays::default(),
+            relays: RelayedProbes::default(),
             suspicions: Suspicions::default(),
-            retries: Retries::default(),
+            retries: RetrySchedule::default(),
             retry_at: now,
-            rumours: Rumours::default(),
+            broadcasts: BroadcastQueue::default(),
             gossip_at: now,
             compare_at,
-            down: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            down_since: BTreeMap::new(),
+            last_reply_at: BTreeMap::new(),
             changed_at: now,
             fetched_at: BTreeMap::new(),
-            reminders: 0,
+            reminder_budget: 0,
             outputs: Vec::new(),
             counters: GossipCounters::default(),
             config,
         };
-        machine.set_roster(now, roster);
-        machine
+        membership.set_roster(now, roster);
+        membership
     }
 
     /// The members are exactly these from now on. What is believed of those that stay, stays.
     pub fn set_roster(&mut self, now: Instant, roster: MemberIds) {
-        let mut table = Table::new(roster);
-        self.allowance = Allowance::of(&self.config, table.len());
-        self.tellings = self.config.tellings(table.len());
+        let mut table = MemberTable::new(roster);
+        self.suspicion_timeout = SuspicionTimeout::new(&self.config, table.len());
+        self.transmit_limit = self.config.transmit_limit(table.len());
         std::mem::swap(&mut self.table, &mut table);
         let before = table;
         let ids = before.roster().ids();
-        let to = |place: Place| ids.get(place.as_index()).and_then(|id| self.table.find(*id));
-        self.differing = self.differing.iter().filter_map(|(place, records)| Some((to(*place)?, *records))).collect();
-        self.suspicions.remap(to);
-        self.retries.remap(to);
-        self.rumours.remap(to);
+        let remap = |member: MemberIndex| ids.get(member.as_index()).and_then(|id| self.table.find(*id));
+        self.differing =
+            self.differing.iter().filter_map(|(member, digests)| Some((remap(*member)?, *digests))).collect();
+        self.suspicions.remap(remap);
+        self.retries.remap(remap);
+        self.broadcasts.remap(remap);
         let ids = self.table.roster().ids().iter().enumerate();
         // Of a new member no link is up yet. Both lists rise, so the map is built at once.
-        let since = |id| before.find(id).map_or(Some(now), |place| self.down.get(&place).copied());
-        self.down = ids.filter_map(|(index, id)| Some((Place::new(index), since(*id)?))).collect();
-        self.heard.clear();
-        for (id, edition, standing) in before.iter() {
-            if let Some(place) = self.table.find(id) {
-                self.table.set(place, edition, standing);
+        let since = |id| before.find(id).map_or(Some(now), |member| self.down_since.get(&member).copied());
+        self.down_since = ids.filter_map(|(index, id)| Some((MemberIndex::new(index), since(*id)?))).collect();
+        self.last_reply_at.clear();
+        for (id, version, state) in before.iter() {
+            if let Some(member) = self.table.find(id) {
+                self.table.set(member, version, state);
             }
         }
         // A sequence names a place of the old roster: better ask again than take one member's answer for another's.
         self.relays.clear();
         self.probe = None;
-        self.round = Round::new(self.table.len());
-        self.here = self.table.find(self.me);
+        self.probe_order = ProbeOrder::new(self.table.len());
+        self.local_index = self.table.find(self.me);
         self.changed_at = now;
-        if let Some(here) = self.here {
-            self.down.remove(&here);
-            self.announce(now, here);
+        if let Some(local_index) = self.local_index {
+            self.down_since.remove(&local_index);
+            self.announce(now, local_index);
         }
     }
 
     /// The digests of the caller's own records, to be compared with every member's. Zero and zero until it is called.
     pub fn set_digests(&mut self, roster: u64, layout: u64) {
-        self.records = CharterDigests { roster, layout };
-        let own = self.records;
+        self.metadata_digests = MetadataDigests { roster, layout };
+        let own = self.metadata_digests;
         self.differing.retain(|_, theirs| *theirs != own);
     }
 
     /// The digests of this node's own records.
     #[must_use]
-    pub fn records(&self) -> CharterDigests {
-        self.records
+    pub fn metadata_digests(&self) -> MetadataDigests {
+        self.metadata_digests
     }
 
     /// Members whose last message named another roster or layout than this node's, and which, in the order of ids.
-    pub fn differing(&self) -> impl Iterator<Item = (NodeId, CharterDigests)> {
-        self.differing.iter().map(|(place, records)| (self.table.id(*place), *records))
+    pub fn differing(&self) -> impl Iterator<Item = (NodeId, MetadataDigests)> {
+        self.differing.iter().map(|(member, digests)| (self.table.id(*member), *digests))
     }
 
     /// The link to a member came up or broke. Only on a link that is up does silence count at once.
     pub fn handle_link(&mut self, now: Instant, node: NodeId, up: bool) {
-        let Some(place) = self.table.find(node).filter(|place| self.here != Some(*place)) else { return };
+        let Some(member) = self.table.find(node).filter(|member| self.local_index != Some(*member)) else { return };
         if !up {
-            self.down.entry(place).or_insert(now);
+            self.down_since.entry(member).or_insert(now);
             // The rest of this probe would measure the link, which has its own limit.
-            if self.probe.as_ref().is_some_and(|probe| probe.target == place) {
+            if self.probe.as_ref().is_some_and(|probe| probe.target == member) {
                 self.probe = None;
                 self.probe_at = self.probe_at.min(now.after(self.config.probe_interval));
             }
-        } else if self.down.remove(&place).is_some() && self.table.standing(place) != Standing::Alive {
-            self.give_time(now, place);
+        } else if self.down_since.remove(&member).is_some() && self.table.state(member) != MemberState::Alive {
+            self.restart_suspicion(now, member);
         }
     }
 
     /// A link comes up by a greeting, which is an answer. Whoever is accused can hear it only now, so its time begins
     /// anew, also after the verdict: it is asked at once, told what to refute, and used meanwhile. Others are not told:
     /// they have links of their own.
-    fn give_time(&mut self, now: Instant, place: Place) {
-        self.retries.end(place);
-        self.suspicions.begin(place, self.here.unwrap_or(place), &self.allowance, now);
-        self.change(place, self.table.edition(place), Standing::Suspect);
+    fn restart_suspicion(&mut self, now: Instant, member: MemberIndex) {
+        self.retries.cancel(member);
+        self.suspicions.start(member, self.local_index.unwrap_or(member), &self.suspicion_timeout, now);
+        self.set_state(member, self.table.version(member), MemberState::Suspect);
         let sequence = self.next_sequence();
-        self.send(place, MessageKind::Ping, sequence);
+        self.send(member, MessageKind::Ping, sequence);
     }
 
     /// A member answered some request of this node, which says as much as an answer to a ping. Traffic that answers
     /// nothing does not: it proves only one direction.
-    pub fn handle_heard(&mut self, now: Instant, node: NodeId) {
-        let Some(place) = self.table.find(node).filter(|place| self.here != Some(*place)) else { return };
-        let before = self.heard.insert(place, now);
-        if self.probe.as_ref().is_some_and(|probe| probe.target == place) {
-            self.succeed(now);
+    pub fn handle_rpc_reply(&mut self, now: Instant, node: NodeId) {
+        let Some(member) = self.table.find(node).filter(|member| self.local_index != Some(*member)) else { return };
+        let before = self.last_reply_at.insert(member, now);
+        if self.probe.as_ref().is_some_and(|probe| probe.target == member) {
+            self.complete_probe(now);
         }
         // It answers: let it know at once that it is accused. Once: requests are many.
         if before.is_none_or(|at| now.since(at) >= self.config.probe_interval) {
-            self.retries.hasten(place, now);
+            self.retries.expedite(member, now);
         }
     }
 
     /// What is believed of a member; none of a node that is not on the roster.
     #[must_use]
-    pub fn standing(&self, node: NodeId) -> Option<Standing> {
-        self.table.find(node).map(|place| self.table.standing(place))
+    pub fn state(&self, node: NodeId) -> Option<MemberState> {
+        self.table.find(node).map(|member| self.table.state(member))
     }
 
     /// The newest edition heard of a member.
     #[must_use]
-    pub fn edition(&self, node: NodeId) -> Option<Edition> {
-        self.table.find(node).map(|place| self.table.edition(place))
+    pub fn version(&self, node: NodeId) -> Option<MemberVersion> {
+        self.table.find(node).map(|member| self.table.version(member))
     }
 
     /// Every member and what is believed of it, this node included, in the order of ids.
-    pub fn members(&self) -> impl Iterator<Item = (NodeId, Standing)> {
-        self.table.iter().map(|(id, _, standing)| (id, standing))
+    pub fn members(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
+        self.table.iter().map(|(id, _, state)| (id, state))
     }
 
     /// The digest of the table: members that believe the same have the same.
@@ -353,7 +354,7 @@ impl Membership {
         GossipCounters {
             suspected_now: self.table.suspect() as u64,
             unreachable_now: self.table.unreachable() as u64,
-            rumours_now: self.rumours.len() as u64,
+            broadcasts_now: self.broadcasts.len() as u64,
             differing_now: self.differing.len() as u64,
             health_now: self.health.score(),
             ..self.counters
@@ -361,48 +362,52 @@ impl Membership {
     }
 
     /// The probe was answered in time.
-    fn succeed(&mut self, now: Instant) {
+    fn complete_probe(&mut self, now: Instant) {
         if let Some(probe) = self.probe.take() {
-            self.counters.probe_times.record_time(now.since(probe.began));
+            self.counters.probe_times.record_time(now.since(probe.started_at));
         }
-        self.health.mend();
+        self.health.improve();
     }
 
     /// Tells everybody this node's own edition.
-    fn announce(&mut self, now: Instant, here: Place) {
-        self.table.set(here, self.edition, Standing::Alive);
-        self.spread(now, here, here);
+    fn announce(&mut self, now: Instant, local_index: MemberIndex) {
+        self.table.set(local_index, self.version, MemberState::Alive);
+        self.broadcast(now, local_index, local_index);
     }
 
     /// There is news to tell of a member.
-    fn spread(&mut self, now: Instant, about: Place, accuser: Place) {
-        if self.rumours.is_empty() {
+    fn broadcast(&mut self, now: Instant, subject: MemberIndex, accuser: MemberIndex) {
+        if self.broadcasts.is_empty() {
             self.gossip_at = self.gossip_at.max(now);
         }
         self.changed_at = now;
-        let dropped = !self.rumours.push(about, accuser);
-        self.counters.rumours_dropped += u64::from(dropped);
+        let dropped = !self.broadcasts.push(subject, accuser);
+        self.counters.broadcasts_dropped += u64::from(dropped);
     }
 
-    fn change(&mut self, place: Place, edition: Edition, standing: Standing) {
-        let before = self.table.standing(place);
-        self.table.set(place, edition, standing);
-        if before != standing {
-            self.outputs.push(GossipOutput::Changed { node: self.table.id(place), standing });
+    fn set_state(&mut self, member: MemberIndex, version: MemberVersion, state: MemberState) {
+        let before = self.table.state(member);
+        self.table.set(member, version, state);
+        if before != state {
+            self.outputs.push(GossipOutput::Changed { node: self.table.id(member), state });
         }
     }
 
-    fn news_of(&self, place: Place, accuser: Place) -> News {
-        News {
-            node: self.table.id(place),
-            edition: self.table.edition(place),
-            standing: self.table.standing(place),
+    fn update_for(&self, member: MemberIndex, accuser: MemberIndex) -> MemberUpdate {
+        MemberUpdate {
+            node: self.table.id(member),
+            version: self.table.version(member),
+            state: self.table.state(member),
             accuser: self.table.id(accuser),
         }
     }
 
-    fn digests(&self) -> Digests {
-        Digests { roster: self.records.roster, layout: self.records.layout, table: self.table.digest() }
+    fn digests(&self) -> GossipDigests {
+        GossipDigests {
+            roster: self.metadata_digests.roster,
+            layout: self.metadata_digests.layout,
+            table: self.table.digest(),
+        }
     }
 
     fn next_sequence(&mut self) -> u32 {
@@ -411,20 +416,21 @@ impl Membership {
     }
 
     /// Sends a message with as much news as fits: first what the receiver is accused of, so that it can refute.
-    fn send(&mut self, to: Place, kind: MessageKind, sequence: u32) {
-        let Some(here) = self.here else { return };
-        let mut draft = Draft::new(kind, sequence, self.edition, self.digests());
-        if self.table.standing(to) != Standing::Alive {
+    fn send(&mut self, to: MemberIndex, kind: MessageKind, sequence: u32) {
+        let Some(local_index) = self.local_index else { return };
+        let mut builder = DatagramBuilder::new(kind, sequence, self.version, self.digests());
+        if self.table.state(to) != MemberState::Alive {
             // Passed on, an accusation names its first accuser; sent back to the accused, its bearer will do.
-            draft.add(&self.news_of(to, here));
+            builder.add(&self.update_for(to, local_index));
         }
         // What an unreachable member is told is probably lost, and would count as told.
-        if self.table.standing(to) != Standing::Unreachable {
-            let mut rumours = std::mem::take(&mut self.rumours);
-            rumours.tell(self.tellings, |about, accuser| draft.add(&self.news_of(about, accuser)));
-            self.rumours = rumours;
+        if self.table.state(to) != MemberState::Unreachable {
+            let mut broadcasts = std::mem::take(&mut self.broadcasts);
+            broadcasts
+                .transmit(self.transmit_limit, |subject, accuser| builder.add(&self.update_for(subject, accuser)));
+            self.broadcasts = broadcasts;
         }
-        let bytes = Bytes::from(draft.finish());
+        let bytes = Bytes::from(builder.finish());
         self.counters.sent += 1;
         self.counters.sent_bytes += bytes.len() as u64;
         self.outputs.push(GossipOutput::Send { to: self.table.id(to), bytes });

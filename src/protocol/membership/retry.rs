@@ -9,66 +9,71 @@ use std::time::Duration;
 
 use rand_core::Rng;
 
-use super::Config;
-use super::table::Place;
+use super::MembershipConfig;
+use super::table::MemberIndex;
 use crate::types::Instant;
 
 /// When to ping which unreachable member.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Retries {
-    waits: BTreeMap<Place, (Instant, Duration)>,
-    due: BTreeSet<(Instant, Place)>,
+pub(super) struct RetrySchedule {
+    waits: BTreeMap<MemberIndex, (Instant, Duration)>,
+    due: BTreeSet<(Instant, MemberIndex)>,
 }
 
-impl Retries {
+impl RetrySchedule {
     /// The member became unreachable.
-    pub(super) fn begin(&mut self, place: Place, config: &Config, rng: &mut impl Rng, now: Instant) {
-        self.end(place);
-        self.schedule(place, config.retry_min, rng, now);
+    pub(super) fn start(&mut self, member: MemberIndex, config: &MembershipConfig, rng: &mut impl Rng, now: Instant) {
+        self.cancel(member);
+        self.schedule(member, config.retry_min, rng, now);
     }
 
     /// There is reason to ping it now; the wait after that is as it was.
-    pub(super) fn hasten(&mut self, place: Place, now: Instant) {
-        if let Some((due, _)) = self.waits.get_mut(&place) {
-            self.due.remove(&(*due, place));
+    pub(super) fn expedite(&mut self, member: MemberIndex, now: Instant) {
+        if let Some((due, _)) = self.waits.get_mut(&member) {
+            self.due.remove(&(*due, member));
             *due = now;
-            self.due.insert((now, place));
+            self.due.insert((now, member));
         }
     }
 
-    pub(super) fn end(&mut self, place: Place) {
-        if let Some((due, _)) = self.waits.remove(&place) {
-            self.due.remove(&(due, place));
+    pub(super) fn cancel(&mut self, member: MemberIndex) {
+        if let Some((due, _)) = self.waits.remove(&member) {
+            self.due.remove(&(due, member));
         }
     }
 
     /// One that is due, its next wait begun.
-    pub(super) fn next_due(&mut self, config: &Config, rng: &mut impl Rng, now: Instant) -> Option<Place> {
-        let (due, place) = self.due.first().copied().filter(|(due, _)| *due <= now)?;
-        self.due.remove(&(due, place));
-        let wait = self.waits.get(&place).map_or(config.retry_min, |(_, wait)| *wait);
-        self.schedule(place, wait.saturating_mul(2).min(config.retry_max), rng, now);
-        Some(place)
+    pub(super) fn next_due(
+        &mut self,
+        config: &MembershipConfig,
+        rng: &mut impl Rng,
+        now: Instant,
+    ) -> Option<MemberIndex> {
+        let (due, member) = self.due.first().copied().filter(|(due, _)| *due <= now)?;
+        self.due.remove(&(due, member));
+        let wait = self.waits.get(&member).map_or(config.retry_min, |(_, wait)| *wait);
+        self.schedule(member, wait.saturating_mul(2).min(config.retry_max), rng, now);
+        Some(member)
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.due.first().map(|(due, _)| *due)
     }
 
-    fn schedule(&mut self, place: Place, wait: Duration, rng: &mut impl Rng, now: Instant) {
+    fn schedule(&mut self, member: MemberIndex, wait: Duration, rng: &mut impl Rng, now: Instant) {
         let due = now.after(jittered(wait, rng));
-        self.waits.insert(place, (due, wait));
-        self.due.insert((due, place));
+        self.waits.insert(member, (due, wait));
+        self.due.insert((due, member));
     }
 
     /// Moves everything to the places of another roster.
-    pub(super) fn remap(&mut self, to: impl Fn(Place) -> Option<Place>) {
+    pub(super) fn remap(&mut self, to: impl Fn(MemberIndex) -> Option<MemberIndex>) {
         let waits = std::mem::take(&mut self.waits);
         self.due.clear();
-        for (place, (due, wait)) in waits {
-            let Some(place) = to(place) else { continue };
-            self.waits.insert(place, (due, wait));
-            self.due.insert((due, place));
+        for (member, (due, wait)) in waits {
+            let Some(member) = to(member) else { continue };
+            self.waits.insert(member, (due, wait));
+            self.due.insert((due, member));
         }
     }
 }

@@ -11,36 +11,36 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Config;
-use super::table::Place;
+use super::MembershipConfig;
+use super::table::MemberIndex;
 use crate::types::Instant;
 
 /// How long a suspicion lasts in a cluster of one size.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Allowance {
-    least: Duration,
-    most: Duration,
+pub(super) struct SuspicionTimeout {
+    min: Duration,
+    max: Duration,
     confirmations: usize,
 }
 
-impl Allowance {
-    pub(super) fn of(config: &Config, members: usize) -> Self {
+impl SuspicionTimeout {
+    pub(super) fn new(config: &MembershipConfig, members: usize) -> Self {
         // Fewer than k others: nobody could confirm, so there is nothing to wait for.
         let confirmations = if members.saturating_sub(2) < config.confirmations { 0 } else { config.confirmations };
         let log10 = (log2(members) * 30_103 / 100_000).max(ONE);
         let nanos = config.probe_interval.as_nanos() * u128::from(config.suspicion_multiplier) * log10 / ONE;
-        let least = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        Self { least, most: least.saturating_mul(config.suspicion_multiplier_max), confirmations }
+        let min = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+        Self { min, max: min.saturating_mul(config.suspicion_multiplier_max), confirmations }
     }
 
     /// How long a suspicion lasts that so many others confirmed.
-    pub(super) fn after(&self, confirmed: usize) -> Duration {
+    pub(super) fn with_confirmations(&self, confirmed: usize) -> Duration {
         if confirmed >= self.confirmations {
-            return self.least;
+            return self.min;
         }
-        let spread = (self.most.saturating_sub(self.least)).as_nanos();
+        let spread = (self.max.saturating_sub(self.min)).as_nanos();
         let less = spread * log2(confirmed + 1) / log2(self.confirmations + 1);
-        self.most.saturating_sub(Duration::from_nanos(u64::try_from(less).unwrap_or(u64::MAX)))
+        self.max.saturating_sub(Duration::from_nanos(u64::try_from(less).unwrap_or(u64::MAX)))
     }
 }
 
@@ -50,9 +50,9 @@ const ONE: u128 = 1 << 10;
 /// The binary logarithm in 1024ths, rounded down; 0 of 0.
 fn log2(n: usize) -> u128 {
     let n = n as u64;
-    let Some(whole) = n.checked_ilog2() else { return 0 };
+    let Some(integer) = n.checked_ilog2() else { return 0 };
     // A number from 1 to 2 with 63 binary places; each squaring yields the next place of the logarithm.
-    let mut x = u128::from(n) << (63 - whole);
+    let mut x = u128::from(n) << (63 - integer);
     let mut fraction = 0;
     for _ in 0..10 {
         x = (x * x) >> 63;
@@ -62,68 +62,74 @@ fn log2(n: usize) -> u128 {
             x >>= 1;
         }
     }
-    u128::from(whole) * ONE + fraction
+    u128::from(integer) * ONE + fraction
 }
 
 /// One member's time to refute.
 #[derive(Debug, Clone)]
 struct Suspicion {
-    began: Instant,
+    started_at: Instant,
     due: Instant,
     /// The first, and up to k that confirmed.
-    accusers: Vec<Place>,
+    accusers: Vec<MemberIndex>,
 }
 
 /// All suspicions that run here.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Suspicions {
-    open: BTreeMap<Place, Suspicion>,
-    due: BTreeSet<(Instant, Place)>,
+    active: BTreeMap<MemberIndex, Suspicion>,
+    due: BTreeSet<(Instant, MemberIndex)>,
 }
 
 impl Suspicions {
     /// Begins a member's time to refute, anew if it was running.
-    pub(super) fn begin(&mut self, place: Place, accuser: Place, allowance: &Allowance, now: Instant) {
-        self.end(place);
-        let due = now.after(allowance.after(0));
-        self.open.insert(place, Suspicion { began: now, due, accusers: vec![accuser] });
-        self.due.insert((due, place));
+    pub(super) fn start(
+        &mut self,
+        member: MemberIndex,
+        accuser: MemberIndex,
+        timeout: &SuspicionTimeout,
+        now: Instant,
+    ) {
+        self.cancel(member);
+        let due = now.after(timeout.with_confirmations(0));
+        self.active.insert(member, Suspicion { started_at: now, due, accusers: vec![accuser] });
+        self.due.insert((due, member));
     }
 
     /// Somebody else came to the same; false when that changes nothing and is not worth telling.
-    pub(super) fn confirm(&mut self, place: Place, accuser: Place, allowance: &Allowance) -> bool {
-        let Some(suspicion) = self.open.get_mut(&place) else { return false };
-        if suspicion.accusers.len() > allowance.confirmations || suspicion.accusers.contains(&accuser) {
+    pub(super) fn confirm(&mut self, member: MemberIndex, accuser: MemberIndex, timeout: &SuspicionTimeout) -> bool {
+        let Some(suspicion) = self.active.get_mut(&member) else { return false };
+        if suspicion.accusers.len() > timeout.confirmations || suspicion.accusers.contains(&accuser) {
             return false;
         }
         suspicion.accusers.push(accuser);
-        let due = suspicion.began.after(allowance.after(suspicion.accusers.len() - 1));
-        self.due.remove(&(suspicion.due, place));
+        let due = suspicion.started_at.after(timeout.with_confirmations(suspicion.accusers.len() - 1));
+        self.due.remove(&(suspicion.due, member));
         suspicion.due = suspicion.due.min(due);
-        self.due.insert((suspicion.due, place));
+        self.due.insert((suspicion.due, member));
         true
     }
 
     /// The member had its time elsewhere: the least is enough here.
-    pub(super) fn shorten(&mut self, place: Place, allowance: &Allowance) {
-        let Some(suspicion) = self.open.get_mut(&place) else { return };
-        self.due.remove(&(suspicion.due, place));
-        suspicion.due = suspicion.due.min(suspicion.began.after(allowance.least));
-        self.due.insert((suspicion.due, place));
+    pub(super) fn shorten(&mut self, member: MemberIndex, timeout: &SuspicionTimeout) {
+        let Some(suspicion) = self.active.get_mut(&member) else { return };
+        self.due.remove(&(suspicion.due, member));
+        suspicion.due = suspicion.due.min(suspicion.started_at.after(timeout.min));
+        self.due.insert((suspicion.due, member));
     }
 
     /// The member refuted, or was found unreachable.
-    pub(super) fn end(&mut self, place: Place) {
-        if let Some(suspicion) = self.open.remove(&place) {
-            self.due.remove(&(suspicion.due, place));
+    pub(super) fn cancel(&mut self, member: MemberIndex) {
+        if let Some(suspicion) = self.active.remove(&member) {
+            self.due.remove(&(suspicion.due, member));
         }
     }
 
     /// Takes one whose time is over.
-    pub(super) fn take_due(&mut self, now: Instant) -> Option<Place> {
-        let (due, place) = self.due.first().copied()?;
-        (due <= now).then(|| self.end(place))?;
-        Some(place)
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<MemberIndex> {
+        let (due, member) = self.due.first().copied()?;
+        (due <= now).then(|| self.cancel(member))?;
+        Some(member)
     }
 
     /// When the next one is over.
@@ -134,22 +140,22 @@ impl Suspicions {
     /// Gives everybody the time back that this node slept.
     pub(super) fn postpone(&mut self, by: Duration) {
         self.due.clear();
-        for (place, suspicion) in &mut self.open {
-            suspicion.began = suspicion.began.after(by);
+        for (member, suspicion) in &mut self.active {
+            suspicion.started_at = suspicion.started_at.after(by);
             suspicion.due = suspicion.due.after(by);
-            self.due.insert((suspicion.due, *place));
+            self.due.insert((suspicion.due, *member));
         }
     }
 
     /// Moves everything to the places of another roster.
-    pub(super) fn remap(&mut self, to: impl Fn(Place) -> Option<Place>) {
-        let open = std::mem::take(&mut self.open);
+    pub(super) fn remap(&mut self, to: impl Fn(MemberIndex) -> Option<MemberIndex>) {
+        let active = std::mem::take(&mut self.active);
         self.due.clear();
-        for (place, mut suspicion) in open {
-            let Some(place) = to(place) else { continue };
+        for (member, mut suspicion) in active {
+            let Some(member) = to(member) else { continue };
             suspicion.accusers = suspicion.accusers.iter().filter_map(|accuser| to(*accuser)).collect();
-            self.due.insert((suspicion.due, place));
-            self.open.insert(place, suspicion);
+            self.due.insert((suspicion.due, member));
+            self.active.insert(member, suspicion);
         }
     }
 }
@@ -160,30 +166,30 @@ mod tests {
 
     #[test]
     fn suspicion_lasts_as_memberlist_computes_it() {
-        let config = Config::default();
-        for (members, least) in [(3, 4_000), (10, 4_000), (100, 8_000), (1_000, 12_000), (10_000, 16_000)] {
-            let allowance = Allowance::of(&config, members);
+        let config = MembershipConfig::default();
+        for (members, min) in [(3, 4_000), (10, 4_000), (100, 8_000), (1_000, 12_000), (10_000, 16_000)] {
+            let timeout = SuspicionTimeout::new(&config, members);
             let near = |a: Duration, b: u64| a.as_millis().abs_diff(u128::from(b)) <= u128::from(b / 100);
-            assert!(near(allowance.least, least), "{members}: {:?}", allowance.least);
-            assert_eq!(allowance.most, allowance.least * 6);
+            assert!(near(timeout.min, min), "{members}: {:?}", timeout.min);
+            assert_eq!(timeout.max, timeout.min * 6);
         }
-        let allowance = Allowance::of(&config, 100);
+        let timeout = SuspicionTimeout::new(&config, 100);
         // memberlist: 48 s, then 48 - 40 * ln 2 / ln 3 = 22.8 s, then 8 s.
-        let seconds: Vec<_> = (0..4).map(|c| allowance.after(c).as_secs_f64().round()).collect();
+        let seconds: Vec<_> = (0..4).map(|c| timeout.with_confirmations(c).as_secs_f64().round()).collect();
         assert_eq!(seconds, [48.0, 23.0, 8.0, 8.0]);
     }
 
     #[test]
     fn accuser_counts_once() {
-        let allowance = Allowance::of(&Config::default(), 100);
+        let timeout = SuspicionTimeout::new(&MembershipConfig::default(), 100);
         let mut suspicions = Suspicions::default();
         let now = Instant::from_nanos(0);
-        suspicions.begin(Place::new(1), Place::new(2), &allowance, now);
-        assert!(!suspicions.confirm(Place::new(1), Place::new(2), &allowance));
-        assert_eq!(suspicions.deadline(), Some(now.after(allowance.most)));
-        assert!(suspicions.confirm(Place::new(1), Place::new(3), &allowance));
-        assert!(suspicions.confirm(Place::new(1), Place::new(4), &allowance));
-        assert!(!suspicions.confirm(Place::new(1), Place::new(5), &allowance));
-        assert_eq!(suspicions.deadline(), Some(now.after(allowance.least)));
+        suspicions.start(MemberIndex::new(1), MemberIndex::new(2), &timeout, now);
+        assert!(!suspicions.confirm(MemberIndex::new(1), MemberIndex::new(2), &timeout));
+        assert_eq!(suspicions.deadline(), Some(now.after(timeout.max)));
+        assert!(suspicions.confirm(MemberIndex::new(1), MemberIndex::new(3), &timeout));
+        assert!(suspicions.confirm(MemberIndex::new(1), MemberIndex::new(4), &timeout));
+        assert!(!suspicions.confirm(MemberIndex::new(1), MemberIndex::new(5), &timeout));
+        assert_eq!(suspicions.deadline(), Some(now.after(timeout.min)));
     }
 }

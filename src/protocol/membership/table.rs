@@ -43,7 +43,7 @@ impl MemberIds {
 
 /// What is believed of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Standing {
+pub enum MemberState {
     /// It answers, or nobody has complained.
     Alive,
     /// Somebody got no answer; it has time to refute.
@@ -55,12 +55,12 @@ pub enum Standing {
 /// Which of two pieces of a node's news about itself is newer: the boot generation decides, then the incarnation,
 /// which the node raises to refute. A restarted node is therefore newer than all that was said of its former life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Edition {
+pub struct MemberVersion {
     generation: BootGeneration,
     incarnation: u32,
 }
 
-impl Edition {
+impl MemberVersion {
     /// The edition with these numbers.
     #[must_use]
     pub const fn new(generation: BootGeneration, incarnation: u32) -> Self {
@@ -91,9 +91,9 @@ impl Edition {
 
 /// A member's position in the roster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place(u32);
+pub(super) struct MemberIndex(u32);
 
-impl Place {
+impl MemberIndex {
     pub(super) fn new(index: usize) -> Self {
         Self(u32::try_from(index).expect("a roster has at most MEMBERS_MAX members"))
     }
@@ -105,45 +105,46 @@ impl Place {
 
 /// What is believed of one member.
 #[derive(Debug, Clone, Copy)]
-struct Belief {
-    // Not an `Edition`, whose padding would make it 24 bytes: thousands of tables of thousands fill memory.
+struct MemberRecord {
+    // Not an `MemberVersion`, whose padding would make it 24 bytes: thousands of tables of thousands fill memory.
     generation: BootGeneration,
     incarnation: u32,
-    standing: Standing,
+    state: MemberState,
 }
 
-const _: () = assert!(size_of::<Belief>() == 16);
+const _: () = assert!(size_of::<MemberRecord>() == 16);
 
-impl Belief {
-    const fn new(edition: Edition, standing: Standing) -> Self {
-        Self { generation: edition.generation, incarnation: edition.incarnation, standing }
+impl MemberRecord {
+    const fn new(version: MemberVersion, state: MemberState) -> Self {
+        Self { generation: version.generation, incarnation: version.incarnation, state }
     }
 
-    const fn edition(self) -> Edition {
-        Edition::new(self.generation, self.incarnation)
+    const fn version(self) -> MemberVersion {
+        MemberVersion::new(self.generation, self.incarnation)
     }
 }
 
 /// What is believed of every member.
 #[derive(Debug, Clone)]
-pub(super) struct Table {
+pub(super) struct MemberTable {
     roster: MemberIds,
-    beliefs: Vec<Belief>,
+    records: Vec<MemberRecord>,
     digest: u64,
     unreachable: usize,
     suspect: usize,
 }
 
 /// Of a member that was never heard of. Its own first edition is at least this.
-const UNHEARD: Belief = Belief::new(Edition::new(BootGeneration::new(0), 0), Standing::Alive);
+const INITIAL_RECORD: MemberRecord =
+    MemberRecord::new(MemberVersion::new(BootGeneration::new(0), 0), MemberState::Alive);
 
-impl Table {
+impl MemberTable {
     /// Everybody alive and unheard.
     pub(super) fn new(roster: MemberIds) -> Self {
-        let beliefs = vec![UNHEARD; roster.ids().len()];
-        let hash = |id: &NodeId| hash(*id, UNHEARD);
+        let records = vec![INITIAL_RECORD; roster.ids().len()];
+        let hash = |id: &NodeId| hash(*id, INITIAL_RECORD);
         let digest = roster.ids().iter().map(hash).fold(0, u64::wrapping_add);
-        Self { roster, beliefs, digest, unreachable: 0, suspect: 0 }
+        Self { roster, records, digest, unreachable: 0, suspect: 0 }
     }
 
     pub(super) fn roster(&self) -> &MemberIds {
@@ -151,23 +152,23 @@ impl Table {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.beliefs.len()
+        self.records.len()
     }
 
-    pub(super) fn find(&self, id: NodeId) -> Option<Place> {
-        self.roster.ids().binary_search(&id).ok().map(Place::new)
+    pub(super) fn find(&self, id: NodeId) -> Option<MemberIndex> {
+        self.roster.ids().binary_search(&id).ok().map(MemberIndex::new)
     }
 
-    pub(super) fn id(&self, place: Place) -> NodeId {
-        self.roster.ids()[place.as_index()]
+    pub(super) fn id(&self, member: MemberIndex) -> NodeId {
+        self.roster.ids()[member.as_index()]
     }
 
-    pub(super) fn standing(&self, place: Place) -> Standing {
-        self.beliefs[place.as_index()].standing
+    pub(super) fn state(&self, member: MemberIndex) -> MemberState {
+        self.records[member.as_index()].state
     }
 
-    pub(super) fn edition(&self, place: Place) -> Edition {
-        self.beliefs[place.as_index()].edition()
+    pub(super) fn version(&self, member: MemberIndex) -> MemberVersion {
+        self.records[member.as_index()].version()
     }
 
     pub(super) fn digest(&self) -> u64 {
@@ -183,30 +184,30 @@ impl Table {
     }
 
     /// Believes something else of a member.
-    pub(super) fn set(&mut self, place: Place, edition: Edition, standing: Standing) {
-        let id = self.id(place);
-        let belief = &mut self.beliefs[place.as_index()];
-        let before = std::mem::replace(belief, Belief::new(edition, standing));
-        self.digest = self.digest.wrapping_sub(hash(id, before)).wrapping_add(hash(id, *belief));
-        self.unreachable += usize::from(standing == Standing::Unreachable);
-        self.unreachable -= usize::from(before.standing == Standing::Unreachable);
-        self.suspect += usize::from(standing == Standing::Suspect);
-        self.suspect -= usize::from(before.standing == Standing::Suspect);
+    pub(super) fn set(&mut self, member: MemberIndex, version: MemberVersion, state: MemberState) {
+        let id = self.id(member);
+        let record = &mut self.records[member.as_index()];
+        let before = std::mem::replace(record, MemberRecord::new(version, state));
+        self.digest = self.digest.wrapping_sub(hash(id, before)).wrapping_add(hash(id, *record));
+        self.unreachable += usize::from(state == MemberState::Unreachable);
+        self.unreachable -= usize::from(before.state == MemberState::Unreachable);
+        self.suspect += usize::from(state == MemberState::Suspect);
+        self.suspect -= usize::from(before.state == MemberState::Suspect);
     }
 
     /// Every member, in the order of ids.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, Edition, Standing)> {
-        let pairs = self.roster.ids().iter().zip(&self.beliefs);
-        pairs.map(|(id, belief)| (*id, belief.edition(), belief.standing))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, MemberVersion, MemberState)> {
+        let pairs = self.roster.ids().iter().zip(&self.records);
+        pairs.map(|(id, record)| (*id, record.version(), record.state))
     }
 }
 
-fn hash(id: NodeId, belief: Belief) -> u64 {
+fn hash(id: NodeId, record: MemberRecord) -> u64 {
     let mut bytes = [0; 29];
     let mut out = &mut bytes[..];
     out.put_u128(id.as_u128());
-    out.put_u64(belief.generation.as_u64());
-    out.put_u32(belief.incarnation);
-    out.put_u8(u8::from(belief.standing == Standing::Unreachable));
+    out.put_u64(record.generation.as_u64());
+    out.put_u32(record.incarnation);
+    out.put_u8(u8::from(record.state == MemberState::Unreachable));
     xxh3_64(&bytes)
 }

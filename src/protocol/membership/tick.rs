@@ -2,9 +2,9 @@
 
 use super::Membership;
 use super::message::MessageKind;
-use super::probe::{Probe, ProbeStage, below};
+use super::probe::{Probe, ProbeStage, random_below};
 use super::retry::jittered;
-use super::table::{Place, Standing};
+use super::table::{MemberIndex, MemberState};
 use crate::types::Instant;
 
 /// Members passed over in one search for somebody to probe; the search goes on an interval later.
@@ -23,10 +23,10 @@ impl Membership {
     #[must_use]
     pub fn next_deadline(&self) -> Instant {
         let probe = self.probe.as_ref().map(|probe| match probe.stage {
-            ProbeStage::Direct { until } => until,
-            ProbeStage::Indirect { .. } => probe.until,
+            ProbeStage::Direct { deadline } => deadline,
+            ProbeStage::Indirect { .. } => probe.deadline,
         });
-        let gossip = (!self.rumours.is_empty()).then_some(self.gossip_at);
+        let gossip = (!self.broadcasts.is_empty()).then_some(self.gossip_at);
         let retry = self.retries.deadline().map(|due| due.max(self.retry_at));
         let others = [gossip, self.suspicions.deadline(), self.relays.deadline(), retry];
         let first = probe.unwrap_or(self.probe_at).min(self.compare_at);
@@ -35,50 +35,50 @@ impl Membership {
 
     /// Does what is due. Called early, it does nothing; called late, it blames this node and not the others.
     pub fn handle_tick(&mut self, now: Instant) {
-        self.forgive_stall(now);
-        while let Some(place) = self.suspicions.take_due(now) {
-            self.conclude(now, place);
+        self.compensate_stall(now);
+        while let Some(member) = self.suspicions.take_due(now) {
+            self.expire_suspicion(now, member);
         }
         self.step_probe(now);
         while let Some(relay) = self.relays.take_due(now) {
-            self.send(relay.asker, MessageKind::Nack, relay.asker_sequence);
+            self.send(relay.requester, MessageKind::Nack, relay.requester_sequence);
         }
-        self.retry(now);
+        self.ping_unreachable(now);
         if self.compare_at <= now {
             self.compare_at = now.after(jittered(self.config.compare_interval, &mut self.rng));
-            if let Some(to) = self.draw(Self::is_near) {
+            if let Some(to) = self.pick_member(Self::is_connected) {
                 self.send(to, MessageKind::Compare, 0);
             }
         }
         if self.gossip_at <= now {
-            self.reminders = REMINDERS_MAX;
-            if !self.rumours.is_empty() {
+            self.reminder_budget = REMINDERS_MAX;
+            if !self.broadcasts.is_empty() {
                 self.gossip_at = now.after(self.config.gossip_interval);
                 self.gossip();
             }
         }
     }
 
-    fn retry(&mut self, now: Instant) {
+    fn ping_unreachable(&mut self, now: Instant) {
         if self.retry_at > now {
             return;
         }
         for _ in 0..RETRIES_MAX {
-            let Some(place) = self.retries.next_due(&self.config, &mut self.rng, now) else { break };
+            let Some(member) = self.retries.next_due(&self.config, &mut self.rng, now) else { break };
             self.retry_at = now.after(self.config.gossip_interval);
             self.counters.retries += 1;
             let sequence = self.next_sequence();
-            self.send(place, MessageKind::Ping, sequence);
+            self.send(member, MessageKind::Ping, sequence);
         }
     }
 
     /// A tick that comes later than an answer may take says that this node slept. Answers lie unread and nobody had
     /// its time to refute, so all of them get the lateness back.
-    fn forgive_stall(&mut self, now: Instant) {
+    fn compensate_stall(&mut self, now: Instant) {
         let late = now.since(self.next_deadline());
         if late >= self.config.probe_timeout {
             self.counters.stalls += 1;
-            self.health.worsen(1);
+            self.health.degrade(1);
             self.suspicions.postpone(late);
             self.probe = None;
             self.probe_at = now;
@@ -86,138 +86,142 @@ impl Membership {
     }
 
     /// A suspect's time is over.
-    fn conclude(&mut self, now: Instant, place: Place) {
-        let (edition, accuser) = (self.table.edition(place), self.here.unwrap_or(place));
-        self.find_unreachable(now, place, edition);
-        self.spread(now, place, accuser);
+    fn expire_suspicion(&mut self, now: Instant, member: MemberIndex) {
+        let (version, accuser) = (self.table.version(member), self.local_index.unwrap_or(member));
+        self.mark_unreachable(now, member, version);
+        self.broadcast(now, member, accuser);
     }
 
     fn step_probe(&mut self, now: Instant) {
-        match self.probe.as_ref().map(|probe| (probe.stage, probe.until)) {
-            None if self.probe_at <= now => self.begin_probe(now),
-            Some((ProbeStage::Direct { until }, _)) if until <= now => self.ask_helpers(),
-            Some((ProbeStage::Indirect { asked, nacks }, until)) if until <= now => {
-                self.fail_probe(now, asked, nacks);
-                self.begin_probe(now);
+        match self.probe.as_ref().map(|probe| (probe.stage, probe.deadline)) {
+            None if self.probe_at <= now => self.start_probe(now),
+            Some((ProbeStage::Direct { deadline }, _)) if deadline <= now => self.send_ping_reqs(),
+            Some((ProbeStage::Indirect { requested, nacks }, deadline)) if deadline <= now => {
+                self.fail_probe(now, requested, nacks);
+                self.start_probe(now);
             }
             None | Some(_) => {}
         }
     }
 
-    fn begin_probe(&mut self, now: Instant) {
-        let until = now.after(self.health.stretch(self.config.probe_interval));
-        self.probe_at = until;
-        let Some(target) = self.here.and_then(|_| self.next_target(now)) else { return };
+    fn start_probe(&mut self, now: Instant) {
+        let deadline = now.after(self.health.scale(self.config.probe_interval));
+        self.probe_at = deadline;
+        let Some(target) = self.local_index.and_then(|_| self.next_target(now)) else { return };
         self.counters.probes += 1;
         let sequence = self.next_sequence();
-        let direct = now.after(self.health.stretch(self.config.probe_timeout));
-        self.probe = Some(Probe { target, sequence, stage: ProbeStage::Direct { until: direct }, began: now, until });
-        if self.down.contains_key(&target) {
+        let direct = now.after(self.health.scale(self.config.probe_timeout));
+        self.probe =
+            Some(Probe { target, sequence, stage: ProbeStage::Direct { deadline: direct }, started_at: now, deadline });
+        if self.down_since.contains_key(&target) {
             // No link for longer than one takes: nothing to wait for, but the helpers may have one.
-            self.ask_helpers();
+            self.send_ping_reqs();
         } else {
             self.send(target, MessageKind::Ping, sequence);
         }
     }
 
     /// The next member worth a probe. The unreachable are retried at their own pace.
-    fn next_target(&mut self, now: Instant) -> Option<Place> {
+    fn next_target(&mut self, now: Instant) -> Option<MemberIndex> {
         for _ in 0..SKIPS_MAX.min(self.table.len()) {
-            let place = self.round.next(&mut self.rng)?;
-            let standing = self.table.standing(place);
-            if self.here == Some(place) || standing == Standing::Unreachable {
+            let member = self.probe_order.next(&mut self.rng)?;
+            let state = self.table.state(member);
+            if self.local_index == Some(member) || state == MemberState::Unreachable {
                 continue;
             }
-            let waiting = self.down.get(&place).is_some_and(|since| now.since(*since) < self.config.link_limit);
+            let waiting =
+                self.down_since.get(&member).is_some_and(|since| now.since(*since) < self.config.link_timeout);
             if waiting {
-                self.counters.probes_waiting += 1;
+                self.counters.probes_deferred += 1;
                 continue;
             }
             // A suspect has to be pinged all the same: the ping tells it what to refute.
-            let heard = self.heard.get(&place).is_some_and(|at| now.since(*at) < self.config.probe_interval);
-            if heard && standing == Standing::Alive {
-                self.counters.probes_spared += 1;
+            let replied = self.last_reply_at.get(&member).is_some_and(|at| now.since(*at) < self.config.probe_interval);
+            if replied && state == MemberState::Alive {
+                self.counters.probes_skipped += 1;
                 return None;
             }
-            return Some(place);
+            return Some(member);
         }
         None
     }
 
-    fn ask_helpers(&mut self) {
+    fn send_ping_reqs(&mut self) {
         let Some((target, sequence)) = self.probe.as_ref().map(|probe| (probe.target, probe.sequence)) else { return };
         let subject = self.table.id(target);
-        let helpers = self.draw_some(self.config.helpers, |machine, place| {
-            place != target && machine.table.standing(place) == Standing::Alive && machine.is_near(place)
+        let helpers = self.pick_members(self.config.indirect_probes, |membership, member| {
+            member != target && membership.table.state(member) == MemberState::Alive && membership.is_connected(member)
         });
         for helper in &helpers {
-            self.send(*helper, MessageKind::Ask(subject), sequence);
+            self.send(*helper, MessageKind::PingReq(subject), sequence);
         }
-        let asked = u32::try_from(helpers.len()).unwrap_or(u32::MAX);
+        let requested = u32::try_from(helpers.len()).unwrap_or(u32::MAX);
         // With nobody to ask, the rest of the interval still belongs to the member: its answer may be on the way.
         if let Some(probe) = &mut self.probe {
-            probe.stage = ProbeStage::Indirect { asked, nacks: 0 };
+            probe.stage = ProbeStage::Indirect { requested, nacks: 0 };
         }
     }
 
-    fn fail_probe(&mut self, now: Instant, asked: u32, nacks: u32) {
-        let (Some(probe), Some(here)) = (self.probe.take(), self.here) else { return };
+    fn fail_probe(&mut self, now: Instant, requested: u32, nacks: u32) {
+        let (Some(probe), Some(local_index)) = (self.probe.take(), self.local_index) else { return };
         self.counters.probes_failed += 1;
         // memberlist's rule: helpers that say no are proof that this node hears; their silence is the doubt.
-        let missing = if asked == 0 { 1 } else { asked.saturating_sub(nacks) };
-        self.counters.nacks_missing += u64::from(asked.saturating_sub(nacks));
-        self.health.worsen(missing);
-        let edition = self.table.edition(probe.target);
-        self.accuse(now, probe.target, edition, here);
+        let missing = if requested == 0 { 1 } else { requested.saturating_sub(nacks) };
+        self.counters.nacks_missing += u64::from(requested.saturating_sub(nacks));
+        self.health.degrade(missing);
+        let version = self.table.version(probe.target);
+        self.mark_suspect(now, probe.target, version, local_index);
     }
 
     fn gossip(&mut self) {
-        let near = self.draw_some(self.config.gossip_targets, |machine, place| {
-            machine.table.standing(place) != Standing::Unreachable && machine.is_near(place)
+        let connected = self.pick_members(self.config.gossip_targets, |membership, member| {
+            membership.table.state(member) != MemberState::Unreachable && membership.is_connected(member)
         });
         // Nobody is there: tell anybody, for rumours that wait until the cut is over would be old accusations.
-        let targets = if near.is_empty() { self.draw_some(1, |_, _| true) } else { near };
+        let targets = if connected.is_empty() { self.pick_members(1, |_, _| true) } else { connected };
         if self.table.len() <= 1 {
-            self.rumours.tell(self.tellings, |_, _| true);
+            self.broadcasts.transmit(self.transmit_limit, |_, _| true);
         }
         for to in targets {
-            if self.rumours.is_empty() {
+            if self.broadcasts.is_empty() {
                 break;
             }
-            if self.table.standing(to) == Standing::Unreachable {
-                self.rumours.tell(self.tellings, |_, _| true);
+            if self.table.state(to) == MemberState::Unreachable {
+                self.broadcasts.transmit(self.transmit_limit, |_, _| true);
             }
             self.send(to, MessageKind::Gossip, 0);
         }
     }
 
     /// Whether a link to the member is up.
-    fn is_near(&self, place: Place) -> bool {
-        !self.down.contains_key(&place)
+    fn is_connected(&self, member: MemberIndex) -> bool {
+        !self.down_since.contains_key(&member)
     }
 
     /// A random member other than this node that suits; none when it was not found in a bounded number of draws.
-    fn draw(&mut self, suits: impl Fn(&Self, Place) -> bool) -> Option<Place> {
+    fn pick_member(&mut self, filter: impl Fn(&Self, MemberIndex) -> bool) -> Option<MemberIndex> {
         for _ in 0..DRAWS_MAX {
             if self.table.len() == 0 {
                 break;
             }
-            let place = Place::new(below(&mut self.rng, self.table.len()));
-            if self.here != Some(place) && suits(self, place) {
-                return Some(place);
+            let member = MemberIndex::new(random_below(&mut self.rng, self.table.len()));
+            if self.local_index != Some(member) && filter(self, member) {
+                return Some(member);
             }
         }
         None
     }
 
     /// Up to so many different random members that suit.
-    fn draw_some(&mut self, count: usize, suits: impl Fn(&Self, Place) -> bool) -> Vec<Place> {
+    fn pick_members(&mut self, count: usize, filter: impl Fn(&Self, MemberIndex) -> bool) -> Vec<MemberIndex> {
         let mut found = Vec::with_capacity(count);
         for _ in 0..count {
-            let Some(place) = self.draw(|machine, place| !found.contains(&place) && suits(machine, place)) else {
+            let Some(member) =
+                self.pick_member(|membership, member| !found.contains(&member) && filter(membership, member))
+            else {
                 break;
             };
-            found.push(place);
+            found.push(member);
         }
         found
     }

@@ -19,8 +19,10 @@
 mod stored;
 mod tree;
 
-pub use stored::TreeStamp;
-pub use tree::{FANOUT, LEAVES, Listed, Tree, item_hash, lay_item, leaf_of, leaf_range, running_hash};
+pub use stored::TreeMetadata;
+pub use tree::{
+    FANOUT, LEAVES, ListedItem, MerkleTree, encode_and_hash_item, item_hash, leaf_of, leaf_range, running_hash,
+};
 
 #[cfg(test)]
 mod tests;

@@ -12,14 +12,14 @@
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::tree::{LEAVES, Tree};
+use super::tree::{LEAVES, MerkleTree};
 
 const FORMAT: u8 = 1;
 const CHECKSUM_BYTES: usize = 8;
 
 /// What a stored tree belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TreeStamp {
+pub struct TreeMetadata {
     /// The partition.
     pub partition: u16,
     /// Bits of the key hash that name a partition: what is in which leaf.
@@ -30,10 +30,10 @@ pub struct TreeStamp {
     pub verified_ms: u64,
 }
 
-impl Tree {
+impl MerkleTree {
     /// The record of a ready tree; `None` of one that is being built.
     #[must_use]
-    pub fn to_record(&self, stamp: TreeStamp) -> Option<Bytes> {
+    pub fn to_record(&self, metadata: TreeMetadata) -> Option<Bytes> {
         if !self.is_ready() {
             return None;
         }
@@ -41,10 +41,10 @@ impl Tree {
             (0_u16..).zip(self.all_leaves().iter().copied()).filter(|leaf| leaf.1 != 0).collect();
         let mut out = Vec::with_capacity(22 + leaves.len() * 10 + CHECKSUM_BYTES);
         out.put_u8(FORMAT);
-        out.put_u16(stamp.partition);
-        out.put_u8(stamp.partition_bits);
-        out.put_u64(stamp.sequence);
-        out.put_u64(stamp.verified_ms);
+        out.put_u16(metadata.partition);
+        out.put_u8(metadata.partition_bits);
+        out.put_u64(metadata.sequence);
+        out.put_u64(metadata.verified_ms);
         out.put_u16(u16::try_from(leaves.len()).expect("a tree has 4,096 leaves"));
         for (leaf, sum) in leaves {
             out.put_u16(leaf);
@@ -58,12 +58,12 @@ impl Tree {
     /// Reads a record: the tree and what it belongs to. `None` of what is no such record, or damaged: the tree has to
     /// be built again.
     #[must_use]
-    pub fn from_record(record: &[u8]) -> Option<(Self, TreeStamp)> {
+    pub fn from_record(record: &[u8]) -> Option<(Self, TreeMetadata)> {
         let (mut body, mut checksum) = record.split_at_checked(record.len().checked_sub(CHECKSUM_BYTES)?)?;
         if xxh3_64(body) != checksum.get_u64() || body.try_get_u8().ok()? != FORMAT {
             return None;
         }
-        let stamp = TreeStamp {
+        let metadata = TreeMetadata {
             partition: body.try_get_u16().ok()?,
             partition_bits: body.try_get_u8().ok()?,
             sequence: body.try_get_u64().ok()?,
@@ -83,6 +83,6 @@ impl Tree {
             *sums.get_mut(leaf)? = sum;
             next = leaf + 1;
         }
-        Some((Self::ready(sums), stamp))
+        Some((Self::ready(sums), metadata))
     }
 }

@@ -17,12 +17,12 @@ fn key(hash: u64, name: u8) -> Bytes {
     out.into()
 }
 
-fn rescan(items: &BTreeMap<Bytes, u64>) -> Tree {
-    let mut tree = Tree::new();
-    tree.begin_page([]).unwrap();
+fn rescan(items: &BTreeMap<Bytes, u64>) -> MerkleTree {
+    let mut tree = MerkleTree::new();
+    tree.start_page([]).unwrap();
     let page = items
         .iter()
-        .map(|(key, hash)| Listed { key: key.clone(), hash: *hash, reapable: false, expires_at: Expiry::NEVER })
+        .map(|(key, hash)| ListedItem { key: key.clone(), hash: *hash, reapable: false, expires_at: Expiry::NEVER })
         .collect();
     tree.finish_page(page, false, BITS);
     tree
@@ -68,7 +68,7 @@ fn item_that_is_laid_out_has_the_same_hash() {
     let mut out = Vec::new();
     for bytes in [0, 1, 15, 16, 100, 240, 300, 5_000] {
         let (key, record) = (vec![1; bytes / 3], vec![2; bytes]);
-        assert_eq!(lay_item(&key, &record, &mut out), item_hash(&key, &record), "{bytes}");
+        assert_eq!(encode_and_hash_item(&key, &record, &mut out), item_hash(&key, &record), "{bytes}");
     }
 }
 
@@ -92,8 +92,8 @@ proptest! {
         limit in 1_usize..7,
     ) {
         let mut items: BTreeMap<Bytes, u64> = first.into_iter().collect();
-        let mut tree = Tree::new();
-        let write = |tree: &mut Tree, items: &mut BTreeMap<Bytes, u64>, writes: Vec<(Bytes, u64)>| {
+        let mut tree = MerkleTree::new();
+        let write = |tree: &mut MerkleTree, items: &mut BTreeMap<Bytes, u64>, writes: Vec<(Bytes, u64)>| {
             for (key, hash) in writes {
                 let before = items.insert(key.clone(), hash);
                 tree.update(&key, BITS, before, hash);
@@ -101,11 +101,11 @@ proptest! {
         };
         let mut rest = rest.into_iter();
         while !tree.is_ready() {
-            let cursor = tree.begin_page([]).unwrap();
+            let cursor = tree.start_page([]).unwrap();
             let above = |key: &&Bytes| cursor.as_ref().is_none_or(|cursor| *key > cursor);
-            let page: Vec<Listed> = items.keys().filter(above).take(limit)
+            let page: Vec<ListedItem> = items.keys().filter(above).take(limit)
                 .map(|key| (key.clone(), items[key]))
-                .map(|(key, hash)| Listed { key, hash, reapable: false, expires_at: Expiry::NEVER }).collect();
+                .map(|(key, hash)| ListedItem { key, hash, reapable: false, expires_at: Expiry::NEVER }).collect();
             let more = items.keys().filter(above).count() > limit;
             let (during, after) = rest.next().unwrap_or_default();
             write(&mut tree, &mut items, during);
@@ -134,33 +134,37 @@ proptest! {
 
 #[test]
 fn tree_that_is_not_ready_is_not_stored() {
-    let stamp = TreeStamp { partition: 1, partition_bits: 3, sequence: 9, verified_ms: 7 };
-    assert_eq!(Tree::new().to_record(stamp), None);
-    let mut half = Tree::new();
-    half.begin_page([]);
-    half.finish_page(vec![Listed { key: key(1, 1), hash: 5, reapable: false, expires_at: Expiry::NEVER }], true, BITS);
-    assert_eq!(half.to_record(stamp), None);
+    let metadata = TreeMetadata { partition: 1, partition_bits: 3, sequence: 9, verified_ms: 7 };
+    assert_eq!(MerkleTree::new().to_record(metadata), None);
+    let mut half = MerkleTree::new();
+    half.start_page([]);
+    half.finish_page(
+        vec![ListedItem { key: key(1, 1), hash: 5, reapable: false, expires_at: Expiry::NEVER }],
+        true,
+        BITS,
+    );
+    assert_eq!(half.to_record(metadata), None);
 }
 
 proptest! {
     #[test]
     fn stored_tree_comes_back_as_it_went(writes in writes(), sequence in any::<u64>(), verified_ms in any::<u64>()) {
         let tree = rescan(&writes.into_iter().collect());
-        let stamp = TreeStamp { partition: 5, partition_bits: 3, sequence, verified_ms };
-        let record = tree.to_record(stamp).unwrap();
-        prop_assert_eq!(Tree::from_record(&record), Some((tree, stamp)));
+        let metadata = TreeMetadata { partition: 5, partition_bits: 3, sequence, verified_ms };
+        let record = tree.to_record(metadata).unwrap();
+        prop_assert_eq!(MerkleTree::from_record(&record), Some((tree, metadata)));
     }
 
     #[test]
     fn damaged_record_of_a_tree_is_no_tree(
         writes in writes(), at in any::<prop::sample::Index>(), bit in 0_u8..8, cut in any::<prop::sample::Index>(),
     ) {
-        let stamp = TreeStamp { partition: 5, partition_bits: 3, sequence: 4, verified_ms: 6 };
-        let record = rescan(&writes.into_iter().collect()).to_record(stamp).unwrap();
-        let mut damaged = record.to_vec();
-        damaged[at.index(record.len())] ^= 1 << bit;
-        prop_assert_eq!(Tree::from_record(&damaged), None);
-        prop_assert_eq!(Tree::from_record(&record[..cut.index(record.len())]), None);
+        let metadata = TreeMetadata { partition: 5, partition_bits: 3, sequence: 4, verified_ms: 6 };
+        let record = rescan(&writes.into_iter().collect()).to_record(metadata).unwrap();
+        let mut corrupt = record.to_vec();
+        corrupt[at.index(record.len())] ^= 1 << bit;
+        prop_assert_eq!(MerkleTree::from_record(&corrupt), None);
+        prop_assert_eq!(MerkleTree::from_record(&record[..cut.index(record.len())]), None);
     }
 
     #[test]
@@ -169,9 +173,9 @@ proptest! {
         body.extend_from_slice(&bytes);
         let checksum = xxhash_rust::xxh3::xxh3_64(&body).to_be_bytes();
         body.extend_from_slice(&checksum);
-        if let Some((tree, stamp)) = Tree::from_record(&body) {
-            prop_assert_eq!(tree.to_record(stamp).unwrap().to_vec(), body, "an accepted record is canonical");
+        if let Some((tree, metadata)) = MerkleTree::from_record(&body) {
+            prop_assert_eq!(tree.to_record(metadata).unwrap().to_vec(), body, "an accepted record is canonical");
         }
-        prop_assert_eq!(Tree::from_record(&bytes), None);
+        prop_assert_eq!(MerkleTree::from_record(&bytes), None);
     }
 }

@@ -22,7 +22,7 @@ const _: () = assert!(FANOUT * FANOUT == LEAVES);
 
 /// An item as a listing shows it: its storage key and the hash of what is stored there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedItem {
     /// The item key.
     pub key: Bytes,
     /// See [`item_hash`].
@@ -35,7 +35,7 @@ pub struct Listed {
 
 /// How far the sums have been built.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Progress {
+enum BuildProgress {
     /// Everything up to the cursor is in the sums; `None` for nothing. While a page is being read, `written` has what
     /// was stored above the cursor meanwhile: the page may have it as it was before.
     Building { cursor: Option<Bytes>, written: Option<BTreeMap<Bytes, u64>> },
@@ -45,10 +45,10 @@ enum Progress {
 
 /// The hash tree of one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tree {
+pub struct MerkleTree {
     sums: Vec<u64>,
     root: u64,
-    progress: Progress,
+    progress: BuildProgress,
 }
 
 /// The hash of an item: over its key and its record as it is stored.
@@ -63,12 +63,12 @@ pub fn item_hash(key: &[u8], record: &[u8]) -> u64 {
 
 /// Appends what [`item_hash`] goes over, the key's length, key and record, and returns that hash: half the work for who
 /// keeps both anyway.
-pub fn lay_item(key: &[u8], record: &[u8], out: &mut Vec<u8>) -> u64 {
-    let begin = out.len();
+pub fn encode_and_hash_item(key: &[u8], record: &[u8], out: &mut Vec<u8>) -> u64 {
+    let start = out.len();
     out.extend_from_slice(&(key.len() as u64).to_be_bytes());
     out.extend_from_slice(key);
     out.extend_from_slice(record);
-    xxh3_64(out.get(begin..).unwrap_or_default())
+    xxh3_64(out.get(start..).unwrap_or_default())
 }
 
 /// The hash of a list of items: over their keys and hashes, in order.
@@ -112,24 +112,24 @@ pub fn leaf_range(partition: u16, partition_bits: u32, leaf: u16) -> (Bytes, Opt
 /// The first byte of an item key: `replica::KeyKind::Item`, on a floor above this one.
 const ITEM_KIND: u8 = 1;
 
-impl Default for Tree {
+impl Default for MerkleTree {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Tree {
+impl MerkleTree {
     /// A tree of which nothing is built.
     #[must_use]
     pub fn new() -> Self {
-        Self { sums: vec![0; LEAVES], root: 0, progress: Progress::Building { cursor: None, written: None } }
+        Self { sums: vec![0; LEAVES], root: 0, progress: BuildProgress::Building { cursor: None, written: None } }
     }
 
     /// A tree of which everything is built.
     pub(super) fn ready(sums: Vec<u64>) -> Self {
         assert_eq!(sums.len(), LEAVES, "one sum a leaf");
         let root = sums.iter().fold(0, |root: u64, sum| root.wrapping_add(*sum));
-        Self { sums, root, progress: Progress::Ready }
+        Self { sums, root, progress: BuildProgress::Ready }
     }
 
     /// The sums of all leaves.
@@ -140,7 +140,7 @@ impl Tree {
     /// Whether it speaks for all of the partition.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.progress == Progress::Ready
+        self.progress == BuildProgress::Ready
     }
 
     /// Forgets everything: the partition was changed by something else than writes.
@@ -148,28 +148,28 @@ impl Tree {
         *self = Self::new();
     }
 
-    /// Where the listing is to go on; `None` when the tree is ready or a page is being read. `unsettled` are writes
+    /// Where the listing is to go on; `None` when the tree is ready or a page is being read. `uncommitted` are writes
     /// that the listing may not see yet.
-    pub fn begin_page(&mut self, unsettled: impl IntoIterator<Item = (Bytes, u64)>) -> Option<Option<Bytes>> {
-        let Progress::Building { cursor, written } = &mut self.progress else { return None };
+    pub fn start_page(&mut self, uncommitted: impl IntoIterator<Item = (Bytes, u64)>) -> Option<Option<Bytes>> {
+        let BuildProgress::Building { cursor, written } = &mut self.progress else { return None };
         if written.is_some() {
             return None;
         }
         let above = |(key, _): &(Bytes, u64)| cursor.as_ref().is_none_or(|cursor| key > cursor);
-        *written = Some(unsettled.into_iter().filter(above).collect());
+        *written = Some(uncommitted.into_iter().filter(above).collect());
         Some(cursor.clone())
     }
 
     /// The page could not be read; it is to be asked for again.
-    pub fn abandon_page(&mut self) {
-        if let Progress::Building { written, .. } = &mut self.progress {
+    pub fn abort_page(&mut self) {
+        if let BuildProgress::Building { written, .. } = &mut self.progress {
             *written = None;
         }
     }
 
     /// Takes a page of the listing: everything above the cursor up to the page's last key, or to the end.
-    pub fn finish_page(&mut self, page: Vec<Listed>, more: bool, partition_bits: u32) {
-        let Progress::Building { cursor, written } = &mut self.progress else { return };
+    pub fn finish_page(&mut self, page: Vec<ListedItem>, more: bool, partition_bits: u32) {
+        let BuildProgress::Building { cursor, written } = &mut self.progress else { return };
         let Some(written) = written.take() else { return };
         let last = page.last().map(|listed| listed.key.clone());
         let mut counted: BTreeMap<Bytes, u64> = page.into_iter().map(|listed| (listed.key, listed.hash)).collect();
@@ -179,16 +179,16 @@ impl Tree {
         if more {
             *cursor = last.or_else(|| cursor.clone());
         } else {
-            self.progress = Progress::Ready;
+            self.progress = BuildProgress::Ready;
         }
         for (key, hash) in counted {
-            self.shift(&key, partition_bits, 0, hash);
+            self.apply_delta(&key, partition_bits, 0, hash);
         }
     }
 
     /// An item changed: from what, if it was there, to what.
     pub fn update(&mut self, key: &Bytes, partition_bits: u32, before: Option<u64>, after: u64) {
-        if let Progress::Building { cursor, written } = &mut self.progress
+        if let BuildProgress::Building { cursor, written } = &mut self.progress
             && cursor.as_ref().is_none_or(|cursor| key > cursor)
         {
             if let Some(written) = written {
@@ -196,7 +196,7 @@ impl Tree {
             }
             return;
         }
-        self.shift(key, partition_bits, before.unwrap_or(0), after);
+        self.apply_delta(key, partition_bits, before.unwrap_or(0), after);
     }
 
     /// The sum of all items.
@@ -217,7 +217,7 @@ impl Tree {
         self.sums.get(inner * FANOUT..(inner + 1) * FANOUT).unwrap_or(&[])
     }
 
-    fn shift(&mut self, key: &Bytes, partition_bits: u32, before: u64, after: u64) {
+    fn apply_delta(&mut self, key: &Bytes, partition_bits: u32, before: u64, after: u64) {
         let change = after.wrapping_sub(before);
         self.root = self.root.wrapping_add(change);
         if let Some(sum) = self.sums.get_mut(leaf_of(key, partition_bits)) {

@@ -7,7 +7,7 @@
 //!          | with format 3: heard u32 | (dot u128 | write id u128 | mark u64 | hash of the key u64)*
 //! ```
 //!
-//! Entries of format 1 have no marks ([`Mark`]); they are read until they are trimmed. What was *heard* are writes that
+//! Entries of format 1 have no marks ([`RequestFingerprint`]); they are read until they are trimmed. What was *heard* are writes that
 //! other owners stored before this replica became one, or replaced before it got them: their retries may come to it.
 //!
 //! One entry per turn and partition, in the batch of the items that it describes. Three read it: the partition clock,
@@ -24,13 +24,13 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::key::KeyKind;
 use super::{ItemKey, ReadError};
 use crate::types::{WallTime, WriteId};
-use crate::version::{Dot, Mark, WriteUse};
+use crate::version::{Dot, RequestFingerprint, WriteIdUse};
 
 const FORMAT: u8 = 2;
 /// With writes that were heard of.
-const FORMAT_HEARD: u8 = 3;
+const FORMAT_WITH_REMOTE: u8 = 3;
 /// Without marks.
-const FORMAT_UNMARKED: u8 = 1;
+const FORMAT_NO_FINGERPRINTS: u8 = 1;
 /// How long a retry finds its first attempt, milliseconds: 15 minutes.
 pub const RETRY_WINDOW_MS: u64 = 15 * 60 * 1000;
 /// Bytes of entries per partition, about 8,000 small writes: 64 partitions keep at most 64 MiB of log.
@@ -44,7 +44,7 @@ pub struct Change {
     /// Its client's name for it.
     pub write_id: WriteId,
     /// What tells its retry from its id used again.
-    pub mark: Mark,
+    pub fingerprint: RequestFingerprint,
     /// Where it went.
     pub key: ItemKey,
 }
@@ -57,14 +57,14 @@ pub struct ChangeSet {
     /// Dots learnt to be obsolete without ever being stored here.
     pub obsolete: Vec<Dot>,
     /// Writes that others have stored.
-    pub heard: Vec<WriteUse>,
+    pub remote: Vec<WriteIdUse>,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct LogEntry {
     sequence: u64,
     bytes: usize,
-    wall: WallTime,
+    wall_time: WallTime,
     /// How many of `uses` are its.
     changes: usize,
 }
@@ -72,37 +72,37 @@ struct Entry {
 /// The log's bounds and its index by write id; the entries themselves are on disk.
 #[derive(Debug)]
 pub struct ChangeLog {
-    entries: VecDeque<Entry>,
+    entries: VecDeque<LogEntry>,
     bytes: usize,
     bytes_max: usize,
     next: u64,
     /// What write ids were used for, of all entries, in their order. With the hashes of the items' keys: with the keys
     /// themselves this would be most of a node's memory.
-    uses: VecDeque<WriteUse>,
+    uses: VecDeque<WriteIdUse>,
     /// The number of the first of them. Numbers go round.
     first_use: u32,
     /// Their numbers, by write id and key: five bytes each, so that a put finds its place in the processor's cache. An
     /// id has several only where several owners coordinated its write, or it was used again.
-    numbers: HashTable<u32>,
+    use_index: HashTable<u32>,
 }
 
 impl ChangeSet {
     /// Whether there is nothing to log.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.stored.is_empty() && self.obsolete.is_empty() && self.heard.is_empty()
+        self.stored.is_empty() && self.obsolete.is_empty() && self.remote.is_empty()
     }
 
-    fn to_record(&self, wall: WallTime) -> Bytes {
+    fn to_record(&self, wall_time: WallTime) -> Bytes {
         let keys: usize = self.stored.iter().map(|change| 42 + change.key.as_bytes().len()).sum();
-        let mut out = Vec::with_capacity(21 + keys + self.obsolete.len() * 16 + self.heard.len() * 48);
-        out.put_u8(if self.heard.is_empty() { FORMAT } else { FORMAT_HEARD });
-        out.put_u64(wall.as_millis());
+        let mut out = Vec::with_capacity(21 + keys + self.obsolete.len() * 16 + self.remote.len() * 48);
+        out.put_u8(if self.remote.is_empty() { FORMAT } else { FORMAT_WITH_REMOTE });
+        out.put_u64(wall_time.as_millis());
         out.put_u32(u32::try_from(self.stored.len()).unwrap_or(u32::MAX));
         for change in &self.stored {
             out.put_u128(change.dot.to_bits());
             out.put_u128(change.write_id.as_u128());
-            out.put_u64(change.mark.to_bits());
+            out.put_u64(change.fingerprint.to_bits());
             out.put_u16(u16::try_from(change.key.as_bytes().len()).unwrap_or(u16::MAX));
             out.put_slice(change.key.as_bytes());
         }
@@ -110,45 +110,49 @@ impl ChangeSet {
         for dot in &self.obsolete {
             out.put_u128(dot.to_bits());
         }
-        if !self.heard.is_empty() {
-            out.put_u32(u32::try_from(self.heard.len()).unwrap_or(u32::MAX));
+        if !self.remote.is_empty() {
+            out.put_u32(u32::try_from(self.remote.len()).unwrap_or(u32::MAX));
         }
-        for heard in &self.heard {
-            out.put_u128(heard.dot.to_bits());
-            out.put_u128(heard.write_id.as_u128());
-            out.put_u64(heard.mark.to_bits());
-            out.put_u64(heard.key);
+        for remote in &self.remote {
+            out.put_u128(remote.dot.to_bits());
+            out.put_u128(remote.write_id.as_u128());
+            out.put_u64(remote.fingerprint.to_bits());
+            out.put_u64(remote.key_hash);
         }
         out.into()
     }
 
     fn decode(record: &Bytes) -> Option<(Self, WallTime)> {
         let mut rest = record.clone();
-        let (has_marks, has_heard) = match rest.try_get_u8().ok()? {
+        let (has_fingerprints, has_remote) = match rest.try_get_u8().ok()? {
             FORMAT => (true, false),
-            FORMAT_HEARD => (true, true),
-            FORMAT_UNMARKED => (false, false),
+            FORMAT_WITH_REMOTE => (true, true),
+            FORMAT_NO_FINGERPRINTS => (false, false),
             _ => return None,
         };
-        let wall = WallTime::from_millis(rest.try_get_u64().ok()?);
+        let wall_time = WallTime::from_millis(rest.try_get_u64().ok()?);
         let mut set = Self::default();
         for _ in 0..rest.try_get_u32().ok()? {
             let dot = Dot::from_bits(rest.try_get_u128().ok()?);
             let write_id = WriteId::new(rest.try_get_u128().ok()?);
-            let mark = if has_marks { Mark::from_bits(rest.try_get_u64().ok()?) } else { Mark::UNKNOWN };
+            let fingerprint = if has_fingerprints {
+                RequestFingerprint::from_bits(rest.try_get_u64().ok()?)
+            } else {
+                RequestFingerprint::UNKNOWN
+            };
             let length = usize::from(rest.try_get_u16().ok()?);
             let key = (rest.len() >= length).then(|| Bytes::copy_from_slice(&rest.split_to(length)))?;
-            set.stored.push(Change { dot, write_id, mark, key: ItemKey::from_bytes(key)? });
+            set.stored.push(Change { dot, write_id, fingerprint, key: ItemKey::from_bytes(key)? });
         }
         for _ in 0..rest.try_get_u32().ok()? {
             set.obsolete.push(Dot::from_bits(rest.try_get_u128().ok()?));
         }
-        for _ in 0..if has_heard { rest.try_get_u32().ok()? } else { 0 } {
+        for _ in 0..if has_remote { rest.try_get_u32().ok()? } else { 0 } {
             let (dot, write_id) = (Dot::from_bits(rest.try_get_u128().ok()?), WriteId::new(rest.try_get_u128().ok()?));
-            let mark = Mark::from_bits(rest.try_get_u64().ok()?);
-            set.heard.push(WriteUse { write_id, dot, mark, key: rest.try_get_u64().ok()? });
+            let fingerprint = RequestFingerprint::from_bits(rest.try_get_u64().ok()?);
+            set.remote.push(WriteIdUse { write_id, dot, fingerprint, key_hash: rest.try_get_u64().ok()? });
         }
-        rest.is_empty().then_some((set, wall))
+        rest.is_empty().then_some((set, wall_time))
     }
 }
 
@@ -161,20 +165,20 @@ impl Default for ChangeLog {
             next: 1,
             uses: VecDeque::new(),
             first_use: 0,
-            numbers: HashTable::new(),
+            use_index: HashTable::new(),
         }
     }
 }
 
 impl ChangeLog {
     /// Trims the log from here on when it has more than so many bytes.
-    pub fn bound(&mut self, bytes_max: usize) {
+    pub fn set_bytes_max(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
     }
 
     /// Goes on after a sequence that the clock's record names, also where the entries up to it are lost: a number that
     /// was used before would be taken for a change that the clock has in it.
-    pub fn go_on_after(&mut self, sequence: u64) {
+    pub fn resume_after(&mut self, sequence: u64) {
         self.next = self.next.max(sequence + 1);
     }
 
@@ -186,25 +190,25 @@ impl ChangeLog {
 
     /// Takes an entry over from the disk, in rising order, and hands back what it says.
     pub fn replay(&mut self, sequence: u64, record: &Bytes) -> Result<ChangeSet, ReadError> {
-        let damaged = || ReadError(format!("entry {sequence} of the change log is damaged"));
-        let (set, wall) = ChangeSet::decode(record).ok_or_else(damaged)?;
+        let corrupt = || ReadError(format!("entry {sequence} of the change log is damaged"));
+        let (set, wall_time) = ChangeSet::decode(record).ok_or_else(corrupt)?;
         self.next = sequence;
-        self.index(&set, record.len(), wall);
+        self.index(&set, record.len(), wall_time);
         Ok(set)
     }
 
     /// Appends an entry: its storage key and record.
-    pub fn append(&mut self, set: &ChangeSet, wall: WallTime) -> (Bytes, Bytes) {
+    pub fn append(&mut self, set: &ChangeSet, wall_time: WallTime) -> (Bytes, Bytes) {
         let key = change_key(self.next);
-        let record = set.to_record(wall);
-        self.index(set, record.len(), wall);
+        let record = set.to_record(wall_time);
+        self.index(set, record.len(), wall_time);
         (key, record)
     }
 
     /// Drops the oldest entry when the bounds allow it to go: its sequence and storage key.
-    pub fn trim(&mut self, wall: WallTime) -> Option<(u64, Bytes)> {
+    pub fn trim(&mut self, wall_time: WallTime) -> Option<(u64, Bytes)> {
         let oldest = self.entries.front()?;
-        let expired = wall.as_millis().saturating_sub(oldest.wall.as_millis()) > RETRY_WINDOW_MS;
+        let expired = wall_time.as_millis().saturating_sub(oldest.wall_time.as_millis()) > RETRY_WINDOW_MS;
         // The newest entry always stays: it holds the sequence.
         if self.entries.len() < 2 || !(expired || self.bytes > self.bytes_max) {
             return None;
@@ -212,7 +216,8 @@ impl ChangeLog {
         let entry = self.entries.pop_front()?;
         self.bytes -= entry.bytes;
         for used in self.uses.drain(..entry.changes) {
-            let found = self.numbers.find_entry(place_of(used.write_id, used.key), |number| *number == self.first_use);
+            let found =
+                self.use_index.find_entry(index_hash(used.write_id, used.key_hash), |number| *number == self.first_use);
             found.expect("every use has its number").remove();
             self.first_use = self.first_use.wrapping_add(1);
         }
@@ -220,52 +225,53 @@ impl ChangeLog {
     }
 
     /// What a write id was used for at this item, as far as it is still in the log, in order.
-    pub fn uses_of(&self, write_id: WriteId, key: &ItemKey) -> impl Iterator<Item = (Dot, Mark)> {
-        let key = hash_of(key);
-        let numbers = self.numbers.iter_hash(place_of(write_id, key));
-        let is_wanted = |at: &usize| (self.uses[*at].write_id, self.uses[*at].key) == (write_id, key);
-        let mut found: Vec<usize> = numbers.map(|number| index_of(*number, self.first_use)).filter(is_wanted).collect();
+    pub fn uses_of(&self, write_id: WriteId, key: &ItemKey) -> impl Iterator<Item = (Dot, RequestFingerprint)> {
+        let key = key_hash(key);
+        let use_index = self.use_index.iter_hash(index_hash(write_id, key));
+        let is_wanted = |at: &usize| (self.uses[*at].write_id, self.uses[*at].key_hash) == (write_id, key);
+        let mut found: Vec<usize> =
+            use_index.map(|number| index_of(*number, self.first_use)).filter(is_wanted).collect();
         // The first dot of a write stays its name: a later one is a retry that came another way.
         found.sort_unstable();
         found.dedup();
-        found.into_iter().map(|at| (self.uses[at].dot, self.uses[at].mark))
+        found.into_iter().map(|at| (self.uses[at].dot, self.uses[at].fingerprint))
     }
 
     /// All that write ids were used for, as far as it is still in the log, in order.
-    pub fn uses(&self) -> impl Iterator<Item = WriteUse> {
+    pub fn uses(&self) -> impl Iterator<Item = WriteIdUse> {
         self.uses.iter().copied()
     }
 
-    fn index(&mut self, set: &ChangeSet, bytes: usize, wall: WallTime) {
+    fn index(&mut self, set: &ChangeSet, bytes: usize, wall_time: WallTime) {
         let stored = set.stored.iter().map(|change| {
-            let Change { dot, write_id, mark, key } = change;
-            WriteUse { write_id: *write_id, dot: *dot, mark: *mark, key: hash_of(key) }
+            let Change { dot, write_id, fingerprint, key } = change;
+            WriteIdUse { write_id: *write_id, dot: *dot, fingerprint: *fingerprint, key_hash: key_hash(key) }
         });
-        let Self { uses, first_use, numbers, .. } = self;
-        for used in stored.chain(set.heard.iter().copied()) {
+        let Self { uses, first_use, use_index, .. } = self;
+        for used in stored.chain(set.remote.iter().copied()) {
             let number = first_use.wrapping_add(u32::try_from(uses.len()).expect("a log is bounded"));
             uses.push_back(used);
-            let place_of_number = |number: &u32| {
+            let rehash = |number: &u32| {
                 let used = &uses[index_of(*number, *first_use)];
-                place_of(used.write_id, used.key)
+                index_hash(used.write_id, used.key_hash)
             };
-            numbers.insert_unique(place_of(used.write_id, used.key), number, place_of_number);
+            use_index.insert_unique(index_hash(used.write_id, used.key_hash), number, rehash);
         }
-        let changes = set.stored.len() + set.heard.len();
-        self.entries.push_back(Entry { sequence: self.next, bytes, wall, changes });
+        let changes = set.stored.len() + set.remote.len();
+        self.entries.push_back(LogEntry { sequence: self.next, bytes, wall_time, changes });
         self.bytes += bytes;
         self.next += 1;
     }
 }
 
 /// What an item's key is told apart by, beside the 128 bits of the write id.
-pub(super) fn hash_of(key: &ItemKey) -> u64 {
+pub(super) fn key_hash(key: &ItemKey) -> u64 {
     xxh3_64(key.as_bytes())
 }
 
 /// Where the table has the uses of a write id at an item. Without a secret: who makes ids collide gains no more than by
 /// using one id again and again, and the log is bounded.
-fn place_of(write_id: WriteId, key: u64) -> u64 {
+fn index_hash(write_id: WriteId, key: u64) -> u64 {
     xxh3_64_with_seed(&write_id.as_u128().to_le_bytes(), key)
 }
 
@@ -309,17 +315,17 @@ mod tests {
             turns in prop::collection::vec(prop::collection::vec((0..9_u128, 0..3_u8), 1..5), 1..60)
         ) {
             let mut log = ChangeLog { first_use: u32::MAX - 20, bytes_max: 3_000, ..ChangeLog::default() };
-            let (mut listed, mut counter, wall) = (VecDeque::new(), 0, WallTime::from_millis(0));
+            let (mut listed, mut counter, wall_time) = (VecDeque::new(), 0, WallTime::from_millis(0));
             for turn in turns {
                 let change = |(id, at)| {
                     counter += 1;
                     let dot = Dot::new(ActorId::new(1), counter);
-                    Change { dot, write_id: WriteId::new(id), mark: Mark::UNKNOWN, key: key(at) }
+                    Change { dot, write_id: WriteId::new(id), fingerprint: RequestFingerprint::UNKNOWN, key: key(at) }
                 };
                 let set = ChangeSet { stored: turn.into_iter().map(change).collect(), ..ChangeSet::default() };
-                log.append(&set, wall);
+                log.append(&set, wall_time);
                 listed.push_back(set.stored);
-                while log.trim(wall).is_some() {
+                while log.trim(wall_time).is_some() {
                     listed.pop_front();
                 }
                 for (id, key) in (0..27).map(|both: u8| (WriteId::new(u128::from(both / 3)), key(both % 3))) {
@@ -327,7 +333,7 @@ mod tests {
                     let found = log.uses_of(id, &key).map(|(dot, _)| dot);
                     prop_assert!(found.eq(wanted.map(|change| change.dot)));
                 }
-                prop_assert_eq!(log.numbers.len(), listed.iter().flatten().count());
+                prop_assert_eq!(log.use_index.len(), listed.iter().flatten().count());
             }
         }
     }

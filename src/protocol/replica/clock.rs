@@ -68,11 +68,12 @@ impl Seen {
 
     /// Whether every dot of the other one is here too.
     fn descends(&self, other: &Self) -> bool {
-        let whole = |first: u64, last: u64| {
+        let covers_run = |first: u64, last: u64| {
             last <= self.base
                 || self.runs.range(..=first.max(self.base + 1)).next_back().is_some_and(|(_, end)| last <= *end)
         };
-        (other.base == 0 || whole(1, other.base)) && other.runs.iter().all(|(first, last)| whole(*first, *last))
+        (other.base == 0 || covers_run(1, other.base))
+            && other.runs.iter().all(|(first, last)| covers_run(*first, *last))
     }
 
     /// Adds every dot of the other one: both lists of runs are walked once, and runs that touch become one.
@@ -113,8 +114,8 @@ impl PartitionClock {
 
     /// Whether that holds of every entry of a past.
     #[must_use]
-    pub fn covers_past(&self, past: &VersionVector) -> bool {
-        past.iter().all(|dot| self.covers_up_to(dot))
+    pub fn covers_past(&self, vector: &VersionVector) -> bool {
+        vector.iter().all(|dot| self.covers_up_to(dot))
     }
 
     /// Notes a dot; false when it was known.
@@ -153,8 +154,8 @@ impl PartitionClock {
     pub fn missing(&self) -> u64 {
         let of = |seen: &Seen| {
             let top = seen.runs.values().next_back().copied().unwrap_or(seen.base);
-            let held: u64 = seen.runs.iter().map(|(first, last)| last - first + 1).sum();
-            top - seen.base - held
+            let covered: u64 = seen.runs.iter().map(|(first, last)| last - first + 1).sum();
+            top - seen.base - covered
         };
         self.actors.values().map(of).sum()
     }

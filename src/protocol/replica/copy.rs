@@ -4,35 +4,37 @@ use bytes::Bytes;
 
 use super::key::ItemKey;
 use crate::types::Address;
-use crate::version::{Head, RecordError, Siblings};
+use crate::version::{ItemHeader, RecordError, Siblings};
 
 /// A copy that cannot be used: unknown, which is never "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Unreadable(pub String);
+pub struct UnreadableCopy(pub String);
 
 /// Decodes a record and verifies the end-to-end checksum of every version in it. A corrupt copy stays where it is,
 /// answers as unreadable and never repairs others.
-pub fn open_copy(address: &Address, record: &Bytes) -> Result<Siblings, Unreadable> {
-    verified(address, Siblings::decode(record))
+pub fn decode_verified(address: &Address, record: &Bytes) -> Result<Siblings, UnreadableCopy> {
+    verify_checksums(address, Siblings::decode(record))
 }
 
 /// The same of a record in a page.
-pub fn open_row(address: &Address, record: &[u8]) -> Result<Siblings, Unreadable> {
-    verified(address, Siblings::decode_copied(record))
+pub fn decode_verified_row(address: &Address, record: &[u8]) -> Result<Siblings, UnreadableCopy> {
+    verify_checksums(address, Siblings::decode_copied(record))
 }
 
 /// The head of what is stored under an item key, unless the record is damaged.
 #[must_use]
-pub fn intact_head(key: &[u8], record: &Bytes) -> Option<Bytes> {
-    let (_, address) = ItemKey::parts_of(key)?;
-    open_copy(&address, record).ok().and_then(|_| Head::of(record).ok())
+pub fn verified_header(key: &[u8], record: &Bytes) -> Option<Bytes> {
+    let (_, address) = ItemKey::parse(key)?;
+    decode_verified(&address, record).ok().and_then(|_| ItemHeader::extract(record).ok())
 }
 
-fn verified(address: &Address, item: Result<Siblings, RecordError>) -> Result<Siblings, Unreadable> {
-    let item = item.map_err(|error| Unreadable(error.to_string()))?;
-    match item.versions().iter().find(|version| !version.is_intact(address)) {
-        Some(version) => Err(Unreadable(format!("the checksum of version {} does not match its value", version.dot))),
+fn verify_checksums(address: &Address, item: Result<Siblings, RecordError>) -> Result<Siblings, UnreadableCopy> {
+    let item = item.map_err(|error| UnreadableCopy(error.to_string()))?;
+    match item.versions().iter().find(|version| !version.has_valid_checksum(address)) {
+        Some(version) => {
+            Err(UnreadableCopy(format!("the checksum of version {} does not match its value", version.dot)))
+        }
         None => Ok(item),
     }
 }

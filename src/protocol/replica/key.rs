@@ -42,32 +42,32 @@ pub enum KeyKind {
     /// An item kept for an owner that could not be reached.
     Hint = 7,
     /// The damaged record of a hint, kept aside for the operator.
-    LostHint = 8,
+    QuarantinedHint = 8,
     /// Who owns a partition, as far as this node knows.
-    Holding = 9,
+    ReplicaConfig = 9,
     /// Up to which item key a partition was copied from its other owners.
-    Filled = 10,
+    TransferProgress = 10,
 }
 
-/// What is noted as [`KeyKind::Filled`] once all of a partition was copied: greater than every item key.
-pub const FILLED_WHOLE: &[u8] = &[u8::MAX];
+/// What is noted as [`KeyKind::TransferProgress`] once all of a partition was copied: greater than every item key.
+pub const TRANSFER_COMPLETE: &[u8] = &[u8::MAX];
 /// The same of a partition that this node owns by others' word, having forgotten it: what is here was not compared with
 /// all other owners yet. A program that does not know it takes it for a key after all others.
-pub const FILLED_UNSURE: &[u8] = &[u8::MAX, 0];
+pub const TRANSFER_UNVERIFIED: &[u8] = &[u8::MAX, 0];
 
 /// Whether something with this storage key lies in the column family `hints`, whatever its partition: this node need
 /// not own that one.
 #[must_use]
-pub fn lies_with_hints(key: &[u8]) -> bool {
-    let kinds = [KeyKind::Hint, KeyKind::LostHint, KeyKind::Holding].map(|kind| kind as u8);
+pub fn is_in_hints_family(key: &[u8]) -> bool {
+    let kinds = [KeyKind::Hint, KeyKind::QuarantinedHint, KeyKind::ReplicaConfig].map(|kind| kind as u8);
     key.first().is_some_and(|kind| kinds.contains(kind))
 }
 
 /// Where it is written down who owns a partition.
 #[must_use]
-pub fn holding_key(partition: PartitionId) -> Bytes {
+pub fn replica_config_key(partition: PartitionId) -> Bytes {
     let [high, low] = partition.as_u16().to_be_bytes();
-    Bytes::copy_from_slice(&[KeyKind::Holding as u8, high, low])
+    Bytes::copy_from_slice(&[KeyKind::ReplicaConfig as u8, high, low])
 }
 
 /// The storage key of an item, or of a hint for it.
@@ -95,7 +95,7 @@ impl ItemKey {
 
     /// Where the items end that have the same key as this address, whatever their sort keys. No item has it.
     #[must_use]
-    pub fn end_of(address: &Address, hash: KeyHash) -> Bytes {
+    pub fn upper_bound(address: &Address, hash: KeyHash) -> Bytes {
         let mut out = Vec::with_capacity(9 + address.table().as_bytes().len() + 1 + address.key().len() + 8);
         out.put_u8(KeyKind::Item as u8);
         out.put_u64(hash.to_bits());
@@ -109,25 +109,25 @@ impl ItemKey {
     }
 
     /// How many bytes the item keys of all items have in common that have the same key as this address: what follows
-    /// is the sort key ([`sort_key_behind`]).
+    /// is the sort key ([`sort_key_suffix`]).
     #[must_use]
-    pub fn common_bytes(address: &Address) -> usize {
+    pub fn prefix_len(address: &Address) -> usize {
         // Where they end differs from what they begin with in its last byte only.
-        Self::end_of(address, KeyHash::from_bits(0)).len()
+        Self::upper_bound(address, KeyHash::from_bits(0)).len()
     }
 
-    /// The key of the hint that keeps this item for `home`.
+    /// The key of the hint that keeps this item for `target`.
     #[must_use]
-    pub fn hinted(&self, home: NodeId, partition: PartitionId) -> Self {
-        let mut out = hint_prefix(home, partition);
+    pub fn hint_key(&self, target: NodeId, partition: PartitionId) -> Self {
+        let mut out = hint_prefix(target, partition);
         out.put_slice(&self.0);
         Self(out.into())
     }
 
     /// Where the damaged record of this item, or hint, is kept aside.
     #[must_use]
-    pub fn quarantined(&self) -> Bytes {
-        let mut out = vec![if self.is_hint() { KeyKind::LostHint as u8 } else { KeyKind::Quarantine as u8 }];
+    pub fn quarantine_key(&self) -> Bytes {
+        let mut out = vec![if self.is_hint() { KeyKind::QuarantinedHint as u8 } else { KeyKind::Quarantine as u8 }];
         out.extend_from_slice(self.0.get(1..).unwrap_or(&[]));
         out.into()
     }
@@ -142,11 +142,12 @@ impl ItemKey {
     #[must_use]
     pub fn hint_parts(&self) -> Option<(NodeId, PartitionId, Self)> {
         let (kind, rest) = self.0.split_first()?;
-        let (home, rest) = rest.split_first_chunk::<16>()?;
+        let (target, rest) = rest.split_first_chunk::<16>()?;
         let (partition, _) = rest.split_first_chunk::<2>()?;
         let item = Self::from_bytes(self.0.slice(HINT_PREFIX_BYTES..))?;
-        (*kind == KeyKind::Hint as u8)
-            .then(|| (NodeId::new(u128::from_be_bytes(*home)), PartitionId::new(u16::from_be_bytes(*partition)), item))
+        (*kind == KeyKind::Hint as u8).then(|| {
+            (NodeId::new(u128::from_be_bytes(*target)), PartitionId::new(u16::from_be_bytes(*partition)), item)
+        })
     }
 
     /// Takes bytes for the key of a hint; `None` when they are none.
@@ -172,12 +173,12 @@ impl ItemKey {
     /// The hash and the address that the key was made from; `None` only for bytes that never were an item key.
     #[must_use]
     pub fn parts(&self) -> Option<(KeyHash, Address)> {
-        Self::parts_of(&self.0)
+        Self::parse(&self.0)
     }
 
     /// The same of bytes that may be an item key, for who needs nothing else of it.
     #[must_use]
-    pub fn parts_of(bytes: &[u8]) -> Option<(KeyHash, Address)> {
+    pub fn parse(bytes: &[u8]) -> Option<(KeyHash, Address)> {
         if bytes.len() > ITEM_KEY_BYTES_MAX {
             return None;
         }
@@ -199,11 +200,11 @@ impl ItemKey {
     }
 }
 
-/// The sort key at the end of an item key, behind the first so many bytes of it ([`ItemKey::common_bytes`]). `None` for
+/// The sort key at the end of an item key, behind the first so many bytes of it ([`ItemKey::prefix_len`]). `None` for
 /// what is none.
 #[must_use]
-pub fn sort_key_behind(common: usize, item_key: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let (sort, rest) = unescape(item_key.get(common..)?)?;
+pub fn sort_key_suffix(prefix_len: usize, item_key: &[u8]) -> Option<Cow<'_, [u8]>> {
+    let (sort, rest) = unescape(item_key.get(prefix_len..)?)?;
     rest.is_empty().then_some(sort)
 }
 
@@ -216,10 +217,10 @@ impl Borrow<[u8]> for ItemKey {
 
 /// What the keys of all hints for a home node's partition begin with.
 #[must_use]
-pub fn hint_prefix(home: NodeId, partition: PartitionId) -> Vec<u8> {
+pub fn hint_prefix(target: NodeId, partition: PartitionId) -> Vec<u8> {
     let mut out = Vec::with_capacity(HINT_PREFIX_BYTES + 64);
     out.put_u8(KeyKind::Hint as u8);
-    out.put_u128(home.as_u128());
+    out.put_u128(target.as_u128());
     out.put_u16(partition.as_u16());
     out
 }

@@ -33,16 +33,16 @@ pub struct Listing {
     keys: VecDeque<Bytes>,
     more: bool,
     /// The item key behind which it goes on.
-    reached: Bytes,
+    cursor: Bytes,
 }
 
 /// How a listing goes on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Listable {
+pub enum ListingStep {
     /// An item that some owner has; it may be deleted.
     Item(Address),
     /// Only with the answer to this: [`Listing::add_page`].
-    Ask(ScanRequest),
+    Fetch(ScanRequest),
     /// Not at all.
     End,
 }
@@ -58,7 +58,7 @@ impl Listing {
             partitions: layout.partitions().collect(),
             keys: VecDeque::new(),
             more: true,
-            reached: Bytes::new(),
+            cursor: Bytes::new(),
         }
     }
 
@@ -71,36 +71,36 @@ impl Listing {
     /// Leaves out what is left of the present partition.
     pub fn skip_partition(&mut self) {
         self.partitions.pop_front();
-        (self.keys, self.more, self.reached) = (VecDeque::new(), true, Bytes::new());
+        (self.keys, self.more, self.cursor) = (VecDeque::new(), true, Bytes::new());
     }
 
     /// Goes on behind all items of a key: the last one that was taken, or a later one.
-    pub fn skip_key(&mut self, of: &Address) {
-        let partition = partition_of(KeyHash::of(of, self.hash_seed), self.partition_bits);
+    pub fn skip_key(&mut self, address: &Address) {
+        let partition = partition_of(KeyHash::of(address, self.hash_seed), self.partition_bits);
         while self.partitions.front().is_some_and(|first| *first < partition) {
             self.skip_partition();
         }
-        self.reached = last_of(of, self.hash_seed);
-        self.keys.drain(..self.keys.partition_point(|key| *key <= self.reached));
+        self.cursor = last_item_key(address, self.hash_seed);
+        self.keys.drain(..self.keys.partition_point(|key| *key <= self.cursor));
     }
 
     /// The next item, once; or what is to be asked for it, until that is answered.
-    pub fn take_next(&mut self) -> Listable {
+    pub fn take_next(&mut self) -> ListingStep {
         while let Some(partition) = self.partitions.front().copied() {
             if let Some(key) = self.keys.pop_front() {
-                self.reached = key;
+                self.cursor = key;
                 // No request could name what has no address.
-                if let Some((_, address)) = ItemKey::parts_of(&self.reached) {
-                    return Listable::Item(address);
+                if let Some((_, address)) = ItemKey::parse(&self.cursor) {
+                    return ListingStep::Item(address);
                 }
             } else if self.more {
-                let (table, after) = (self.table.clone(), self.reached.clone());
-                return Listable::Ask(ScanRequest { partition, limit: PAGE_KEYS, table, after, of_quorum: true });
+                let (table, after) = (self.table.clone(), self.cursor.clone());
+                return ListingStep::Fetch(ScanRequest { partition, limit: PAGE_KEYS, table, after, use_quorum: true });
             } else {
                 self.skip_partition();
             }
         }
-        Listable::End
+        ListingStep::End
     }
 
     /// Notes the page that was asked for.
@@ -112,7 +112,7 @@ impl Listing {
 }
 
 /// The greatest item key that an item of this one's key can have.
-fn last_of(address: &Address, hash_seed: u64) -> Bytes {
+fn last_item_key(address: &Address, hash_seed: u64) -> Bytes {
     let sort = Bytes::from_static(&[u8::MAX; SORT_KEY_BYTES_MAX]);
     let last = Address::new(address.table().as_bytes().clone(), address.key().clone(), sort);
     let last = last.expect("a table and a key of an address, and the longest sort key");
@@ -130,7 +130,7 @@ const CURSOR_FORMAT: u8 = 2;
 impl KeysCursor {
     /// The cursor behind all items of this one's key.
     #[must_use]
-    pub const fn behind(last: Address) -> Self {
+    pub const fn after(last: Address) -> Self {
         Self(last)
     }
 

@@ -14,17 +14,17 @@ mod storage;
 
 pub use change_log::{Change, ChangeLog, ChangeSet, LOG_BYTES_MAX, RETRY_WINDOW_MS, change_key, change_sequence};
 pub use clock::PartitionClock;
-pub use copy::{Unreadable, intact_head, open_copy, open_row};
+pub use copy::{UnreadableCopy, decode_verified, decode_verified_row, verified_header};
 pub use key::{
-    FILLED_UNSURE, FILLED_WHOLE, ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, hint_prefix, holding_key, lies_with_hints,
-    sort_key_behind,
+    ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED, hint_prefix, is_in_hints_family,
+    replica_config_key, sort_key_suffix,
 };
-pub use listing::{KeysCursor, Listable, Listing};
+pub use listing::{KeysCursor, Listing, ListingStep};
 pub use page::{RangePage, RangeRow};
 pub use partition::Partition;
 pub use storage::{
-    Batch, Digest, HEAD_ABOVE_BYTES, HintPage, HintRange, ItemPage, ItemRange, KeyRange, Lookup, Mutation,
-    PartitionImage, RANGE_ROWS_MAX, ReadError, ReadId, ScanPage, ScanRange, Storage,
+    Batch, HEADER_THRESHOLD_BYTES, HintPage, HintRange, ItemPage, ItemRange, KeyRange, Lookup, Mutation,
+    PartitionImage, RANGE_ROWS_MAX, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage,
 };
 
 #[cfg(test)]

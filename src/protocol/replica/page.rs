@@ -11,7 +11,7 @@
 
 use std::collections::VecDeque;
 
-use crate::merkle::lay_item;
+use crate::merkle::encode_and_hash_item;
 
 /// An item of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,21 +28,21 @@ pub struct RangeRow<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RangePage {
     bytes: Vec<u8>,
-    places: VecDeque<Place>,
+    spans: VecDeque<RowSpan>,
     /// There is more behind the last of them.
     pub more: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Place {
-    begin: usize,
+struct RowSpan {
+    start: usize,
     key_end: usize,
     end: usize,
     hash: u64,
 }
 
 /// A hundred small items: a buffer that grows from nothing is moved a dozen times on the way there.
-const FIRST_BYTES: usize = 32 * 1024;
+const INITIAL_CAPACITY: usize = 32 * 1024;
 /// Before a key in the buffer.
 const LENGTH_BYTES: usize = 8;
 
@@ -50,13 +50,13 @@ impl RangePage {
     /// How many items it has.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.places.len()
+        self.spans.len()
     }
 
     /// Whether it has none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.spans.is_empty()
     }
 
     /// The bytes that it holds.
@@ -68,47 +68,47 @@ impl RangePage {
     /// Its items.
     #[must_use]
     pub fn rows(&self) -> impl DoubleEndedIterator<Item = RangeRow<'_>> + ExactSizeIterator {
-        self.places.iter().map(|place| self.row(place))
+        self.spans.iter().map(|span| self.row(span))
     }
 
-    fn row(&self, place: &Place) -> RangeRow<'_> {
-        let part = |from: usize, to: usize| self.bytes.get(from..to).unwrap_or_default();
-        let key = part(place.begin + LENGTH_BYTES, place.key_end);
-        RangeRow { key, hash: place.hash, record: part(place.key_end, place.end) }
+    fn row(&self, span: &RowSpan) -> RangeRow<'_> {
+        let slice = |from: usize, to: usize| self.bytes.get(from..to).unwrap_or_default();
+        let key = slice(span.start + LENGTH_BYTES, span.key_end);
+        RangeRow { key, hash: span.hash, record: slice(span.key_end, span.end) }
     }
 
     /// Puts an item behind the others, with its record or only its hash.
     pub fn push(&mut self, key: &[u8], record: &[u8], only_hash: bool) {
-        if self.places.is_empty() {
-            self.bytes.reserve(FIRST_BYTES);
+        if self.spans.is_empty() {
+            self.bytes.reserve(INITIAL_CAPACITY);
         }
-        let begin = self.bytes.len();
-        let hash = lay_item(key, record, &mut self.bytes);
-        let key_end = begin + LENGTH_BYTES + key.len();
+        let start = self.bytes.len();
+        let hash = encode_and_hash_item(key, record, &mut self.bytes);
+        let key_end = start + LENGTH_BYTES + key.len();
         if only_hash {
             self.bytes.truncate(key_end);
         }
-        self.places.push_back(Place { begin, key_end, end: self.bytes.len(), hash });
+        self.spans.push_back(RowSpan { start, key_end, end: self.bytes.len(), hash });
     }
 
     /// Takes the first item away, of a page that was not turned round.
     pub fn drop_first(&mut self) {
-        self.places.pop_front();
-        let gone = self.places.front().map_or(self.bytes.len(), |first| first.begin);
+        self.spans.pop_front();
+        let dropped = self.spans.front().map_or(self.bytes.len(), |first| first.start);
         // Each time as much is moved as was dropped at least: a long key that is read for its end is never held whole.
-        if gone > self.bytes.len() / 2 {
-            self.bytes.drain(..gone);
-            for place in &mut self.places {
-                place.begin -= gone;
-                place.key_end -= gone;
-                place.end -= gone;
+        if dropped > self.bytes.len() / 2 {
+            self.bytes.drain(..dropped);
+            for span in &mut self.spans {
+                span.start -= dropped;
+                span.key_end -= dropped;
+                span.end -= dropped;
             }
         }
     }
 
     /// Puts the last item first, and so on.
-    pub fn turn_round(&mut self) {
-        self.places.make_contiguous().reverse();
+    pub fn reverse(&mut self) {
+        self.spans.make_contiguous().reverse();
     }
 }
 
@@ -127,14 +127,14 @@ mod tests {
             }
             assert!(page.bytes.len() < 4_000, "{}", page.bytes.len());
         }
-        page.turn_round();
+        page.reverse();
         for (row, number) in page.rows().zip((195..200_u8).rev()) {
             let record = vec![number; number.into()];
             assert_eq!((row.key, row.hash), (&[number][..], item_hash(&[number], &record)));
             assert_eq!(row.record, if number % 3 == 0 { &[][..] } else { &record });
         }
         assert_eq!(page.len(), 5);
-        page.turn_round();
+        page.reverse();
         (0..5).for_each(|_| page.drop_first());
         assert_eq!(page, RangePage::default());
     }

@@ -7,15 +7,15 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::change_log::hash_of;
+use super::change_log::key_hash;
 use super::key::KeyKind;
 use super::{Batch, Change, ChangeLog, ChangeSet, ItemKey, Mutation, PartitionClock, PartitionImage, ReadError};
 use crate::merkle::leaf_of;
 use crate::types::{ActorId, PartitionId, WallTime, WriteId};
-use crate::version::{Dot, Mark, Siblings, Version, VersionVector, WriteUse};
+use crate::version::{Dot, RequestFingerprint, Siblings, Version, VersionVector, WriteIdUse};
 
 /// Log entries between two records of the clock. More makes a start read more log, fewer writes the clock more often.
-const CLOCK_EVERY: u64 = 64;
+const CLOCK_WRITE_INTERVAL: u64 = 64;
 /// Log entries dropped per turn at most, so that one turn's batch stays small.
 const TRIM_PER_TURN: usize = 4;
 
@@ -70,13 +70,13 @@ impl Partition {
                 }
             }
         }
-        log.go_on_after(complete_to);
-        Ok(Self { clock, log, clock_written_at: complete_to, ..Self::standing_in(id) })
+        log.resume_after(complete_to);
+        Ok(Self { clock, log, clock_written_at: complete_to, ..Self::for_fallback(id) })
     }
 
     /// The state of a node that stands in for the partition's owners: it mints, and has neither clock nor log.
     #[must_use]
-    pub fn standing_in(id: PartitionId) -> Self {
+    pub fn for_fallback(id: PartitionId) -> Self {
         Self {
             id,
             clock: PartitionClock::default(),
@@ -92,8 +92,8 @@ impl Partition {
     }
 
     /// Trims the change log from here on when it has more than so many bytes.
-    pub fn bound_log(&mut self, bytes_max: usize) {
-        self.log.bound(bytes_max);
+    pub fn set_log_bytes_max(&mut self, bytes_max: usize) {
+        self.log.set_bytes_max(bytes_max);
     }
 
     /// Breaks rule 8, so that the simulated world can prove that it would notice.
@@ -178,35 +178,36 @@ impl Partition {
 
     /// What a write id was used for at an item, as far as the log still knows: the dots of one write when several
     /// owners coordinated it, or of several writes when the id was used again.
-    pub fn uses_of(&self, write_id: WriteId, key: &ItemKey) -> impl Iterator<Item = (Dot, Mark)> {
-        let of = move |change: &&Change| change.write_id == write_id && change.key == *key;
-        let pending = self.pending.stored.iter().filter(of).map(|change| (change.dot, change.mark));
-        let heard = self.pending.heard.iter().filter(move |heard| heard.write_id == write_id);
-        let heard = heard.filter(|heard| heard.key == hash_of(key)).map(|heard| (heard.dot, heard.mark));
-        self.log.uses_of(write_id, key).chain(pending).chain(heard)
+    pub fn uses_of(&self, write_id: WriteId, key: &ItemKey) -> impl Iterator<Item = (Dot, RequestFingerprint)> {
+        let is_match = move |change: &&Change| change.write_id == write_id && change.key == *key;
+        let pending = self.pending.stored.iter().filter(is_match).map(|change| (change.dot, change.fingerprint));
+        let remote = self.pending.remote.iter().filter(move |remote| remote.write_id == write_id);
+        let remote =
+            remote.filter(|remote| remote.key_hash == key_hash(key)).map(|remote| (remote.dot, remote.fingerprint));
+        self.log.uses_of(write_id, key).chain(pending).chain(remote)
     }
 
     /// All that write ids were used for, as far as the log still knows: for a replica that becomes an owner.
-    pub fn uses(&self) -> impl Iterator<Item = WriteUse> {
+    pub fn uses(&self) -> impl Iterator<Item = WriteIdUse> {
         self.log.uses()
     }
 
     /// Notes writes that another owner has stored. Returns whether there was any news.
-    pub fn hear_uses(&mut self, uses: Vec<WriteUse>) -> bool {
+    pub fn record_remote_uses(&mut self, uses: Vec<WriteIdUse>) -> bool {
         let known: BTreeSet<(WriteId, Dot)> =
-            self.log.uses().chain(self.pending.heard.iter().copied()).map(|used| (used.write_id, used.dot)).collect();
-        let news = uses.into_iter().filter(|used| !known.contains(&(used.write_id, used.dot)));
-        let before = self.pending.heard.len();
-        self.pending.heard.extend(news);
-        self.pending.heard.len() > before
+            self.log.uses().chain(self.pending.remote.iter().copied()).map(|used| (used.write_id, used.dot)).collect();
+        let new_uses = uses.into_iter().filter(|used| !known.contains(&(used.write_id, used.dot)));
+        let before = self.pending.remote.len();
+        self.pending.remote.extend(new_uses);
+        self.pending.remote.len() > before
     }
 
     /// Notes that an item is now `after`: every version is stored, and what its vector names is obsolete.
     pub fn record(&mut self, key: &ItemKey, after: &Siblings) {
         for version in after.versions() {
             if self.cover(version.dot) {
-                let (dot, write_id, mark) = (version.dot, version.write_id, version.mark());
-                let change = Change { dot, write_id, mark, key: key.clone() };
+                let (dot, write_id, fingerprint) = (version.dot, version.write_id, version.fingerprint());
+                let change = Change { dot, write_id, fingerprint, key: key.clone() };
                 self.pending.stored.push(change);
             }
         }
@@ -218,27 +219,32 @@ impl Partition {
     }
 
     /// Notes what another owner says that a write id was used for at an item. Returns whether it was news.
-    pub fn hear_use(&mut self, key: &ItemKey, write_id: WriteId, (dot, mark): (Dot, Mark)) -> bool {
-        let is_news = self.uses_of(write_id, key).all(|(known, _)| known != dot);
-        self.pending.heard.extend(is_news.then(|| WriteUse { write_id, dot, mark, key: hash_of(key) }));
-        is_news
+    pub fn record_remote_use(
+        &mut self,
+        key: &ItemKey,
+        write_id: WriteId,
+        (dot, fingerprint): (Dot, RequestFingerprint),
+    ) -> bool {
+        let is_new = self.uses_of(write_id, key).all(|(known, _)| known != dot);
+        self.pending.remote.extend(is_new.then(|| WriteIdUse { write_id, dot, fingerprint, key_hash: key_hash(key) }));
+        is_new
     }
 
     /// Notes a write that comes late: the item knows it as replaced already. Returns whether it was news.
-    pub fn note_overtaken(&mut self, key: &ItemKey, version: &Version) -> bool {
+    pub fn record_superseded(&mut self, key: &ItemKey, version: &Version) -> bool {
         let dot = version.dot;
         if self.uses_of(version.write_id, key).any(|(known, _)| known == dot) {
             return false;
         }
         self.cover(dot);
-        let (write_id, mark) = (version.write_id, version.mark());
-        self.pending.stored.push(Change { dot, write_id, mark, key: key.clone() });
+        let (write_id, fingerprint) = (version.write_id, version.fingerprint());
+        self.pending.stored.push(Change { dot, write_id, fingerprint, key: key.clone() });
         true
     }
 
     /// Notes that an item is reaped, or stripped: everything that it knew stays known as obsolete.
-    pub fn bury(&mut self, past: &VersionVector) {
-        for dot in past.iter() {
+    pub fn bury(&mut self, vector: &VersionVector) {
+        for dot in vector.iter() {
             if self.cover(dot) {
                 self.pending.obsolete.push(dot);
             }
@@ -252,18 +258,18 @@ impl Partition {
     }
 
     /// Writes what this turn changed into its batch: a log entry, now and then the clock, and old entries' ends.
-    pub fn seal(&mut self, wall: WallTime, batch: &mut Batch) {
+    pub fn flush_into(&mut self, wall_time: WallTime, batch: &mut Batch) {
         if self.pending.is_empty() && !self.clock_unlogged {
             return;
         }
         if !self.pending.is_empty() {
             let set = std::mem::take(&mut self.pending);
-            let (key, record) = self.log.append(&set, wall);
+            let (key, record) = self.log.append(&set, wall_time);
             self.put(batch, key, Some(record));
         }
         let mut trimmed_to = 0;
         for _ in 0..TRIM_PER_TURN {
-            let Some((sequence, key)) = self.log.trim(wall) else { break };
+            let Some((sequence, key)) = self.log.trim(wall_time) else { break };
             trimmed_to = sequence;
             self.put(batch, key, None);
         }
@@ -272,7 +278,7 @@ impl Partition {
         let needed = trimmed_to > self.clock_written_at;
         #[cfg(feature = "fault-injection")]
         let needed = needed && !self.clock_neglected;
-        let due = last >= self.clock_written_at + CLOCK_EVERY || needed;
+        let due = last >= self.clock_written_at + CLOCK_WRITE_INTERVAL || needed;
         if due || std::mem::take(&mut self.clock_unlogged) {
             self.clock_written_at = last;
             self.put(batch, Bytes::from_static(&[KeyKind::Clock as u8]), Some(self.clock.to_record(last)));

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::ItemKey;
-use crate::merkle::{Listed, item_hash};
+use crate::merkle::{ListedItem, item_hash};
 use crate::types::{NodeId, PartitionId, WallTime};
 
 /// The caller's name for a read that is under way; the storage hands it back with the result.
@@ -42,18 +42,18 @@ pub enum Lookup {
 /// equal, so the round trip for a value that is missing is paid seldom, and the value that is not sent is saved each
 /// time: with this instead of 4 KiB gets of 1 KiB took the servers 14 % less CPU (25.5 -> 21.9 us, in four pairs of
 /// four). A smaller value costs what its head does.
-pub const HEAD_ABOVE_BYTES: usize = 256;
+pub const HEADER_THRESHOLD_BYTES: usize = 256;
 
 /// What is known of a record as a whole where its values are not at hand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Digest {
+pub struct RecordDigest {
     /// Its [`item_hash`].
     pub hash: u64,
     /// Its length.
     pub bytes: usize,
 }
 
-impl Digest {
+impl RecordDigest {
     /// Of the record under a storage key.
     #[must_use]
     pub fn of(key: &[u8], record: &[u8]) -> Self {
@@ -85,7 +85,7 @@ pub struct ScanPage {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HintRange {
     /// For whom they are kept.
-    pub home: NodeId,
+    pub target: NodeId,
     /// Of which partition.
     pub partition: PartitionId,
     /// Strictly after this key; `None` from the start.
@@ -126,7 +126,7 @@ pub struct ItemRange {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ItemPage {
     /// Keys and hashes.
-    pub items: Vec<Listed>,
+    pub items: Vec<ListedItem>,
     /// What is stored under each, where that was asked for.
     pub records: Vec<Bytes>,
     /// There may be more after the last of them.
@@ -168,7 +168,7 @@ pub struct PartitionImage {
     /// The hash tree's record, when the last process left one and nothing was written since.
     pub tree: Option<Bytes>,
     /// Up to which item key it was copied from its other owners, if that was begun.
-    pub filled: Option<Bytes>,
+    pub transfer_progress: Option<Bytes>,
 }
 
 /// One change to a partition's column family.
@@ -201,11 +201,11 @@ pub trait Storage {
     /// The head of an item's record, if it is in memory: of what was committed last, and whose values were intact then
     /// or when they were read since. They may have rotted meanwhile, and once a lookup has met that there is no head.
     /// `None` says nothing of the item.
-    fn head(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, Digest)>;
+    fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)>;
 
     /// The disk was found to hold something else than what was written: what is kept of it in memory is to be dropped,
     /// so that reads meet the damage and have it repaired.
-    fn distrust_memory(&mut self) {}
+    fn invalidate_cache(&mut self) {}
 
     /// Begins to list item keys; the page goes to `Shard::handle_scan` with the id.
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange);
@@ -214,19 +214,19 @@ pub trait Storage {
     fn load(&mut self, partition: PartitionId) -> Result<PartitionImage, ReadError>;
 
     /// Whether there is a place for a partition: without one it can be neither read nor written.
-    fn has(&mut self, partition: PartitionId) -> bool;
+    fn has_partition(&mut self, partition: PartitionId) -> bool;
 
     /// Shows what was written down of who owns each partition. Called once when a shard starts, and may block.
-    fn load_holdings(&mut self, visit: &mut dyn FnMut(PartitionId, &Bytes)) -> Result<(), ReadError>;
+    fn load_replica_configs(&mut self, visit: &mut dyn FnMut(PartitionId, &Bytes)) -> Result<(), ReadError>;
 
     /// Begins to list items with their hashes; the page goes to `Shard::handle_items` with the id.
-    fn items(&mut self, id: ReadId, range: ItemRange);
+    fn list_items(&mut self, id: ReadId, range: ItemRange);
 
     /// Begins to read items of one key; the page goes to `Shard::handle_range` with the id.
-    fn range(&mut self, id: ReadId, range: KeyRange);
+    fn read_range(&mut self, id: ReadId, range: KeyRange);
 
     /// Begins to list hints; the page goes to `Shard::handle_hints` with the id.
-    fn hints(&mut self, id: ReadId, range: HintRange);
+    fn list_hints(&mut self, id: ReadId, range: HintRange);
 
     /// Shows every hint's key and the bytes of its record. Called once when a shard starts, and may block.
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError>;

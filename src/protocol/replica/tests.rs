@@ -8,7 +8,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::ring::KeyHash;
 use crate::types::{ActorId, Address, Expiry, Hlc, PartitionId, WallTime, WriteId};
-use crate::version::{ConflictPolicy, Context, Dot, Mark, Siblings, Version, VersionVector, checksum};
+use crate::version::{
+    CausalContext, ConflictPolicy, Dot, RequestFingerprint, Siblings, Version, VersionVector, checksum,
+};
 
 fn dot(actor: u64, counter: u64) -> Dot {
     Dot::new(ActorId::new(actor), counter)
@@ -32,8 +34,8 @@ fn version(dot: Dot, write_id: u128) -> Version {
         write_id,
         tombstone: false,
         expires_at: Expiry::NEVER,
-        seen: 0,
-        turned: false,
+        context_hash: 0,
+        policy_flipped: false,
         checksum,
         value,
     }
@@ -128,10 +130,10 @@ proptest! {
         let stop = stop.index(counters.len());
         for (at, (actor, counter)) in counters.into_iter().enumerate() {
             let mut item = Siblings::default();
-            item.put(&Context::default(), version(dot(actor, counter), at as u128), ConflictPolicy::default());
+            item.put(&CausalContext::default(), version(dot(actor, counter), at as u128), ConflictPolicy::default());
             partition.record(&key("k"), &item);
             let mut batch = Batch::default();
-            partition.seal(WallTime::from_millis(1000 + at as u64), &mut batch);
+            partition.flush_into(WallTime::from_millis(1000 + at as u64), &mut batch);
             disk.commit(&batch);
             if at == stop {
                 break;
@@ -167,10 +169,10 @@ fn joined_and_forgotten_clocks_survive_a_restart() {
     let mut disk = Disk::default();
     let mut partition = Partition::load(PartitionId::new(0), &disk.image).unwrap();
     let mut item = Siblings::default();
-    item.put(&Context::default(), version(dot(1, 1), 1), ConflictPolicy::default());
+    item.put(&CausalContext::default(), version(dot(1, 1), 1), ConflictPolicy::default());
     let mut seal = |partition: &mut Partition| {
         let mut batch = Batch::default();
-        partition.seal(WallTime::from_millis(1), &mut batch);
+        partition.flush_into(WallTime::from_millis(1), &mut batch);
         disk.commit(&batch);
         let again = Partition::load(PartitionId::new(0), &disk.image).unwrap();
         assert_eq!(again.clock(), partition.clock());
@@ -195,10 +197,10 @@ fn actor_lives_no_longer_than_its_process() {
     let mut item = Siblings::default();
     let minted = first.mint(&item, || ActorId::new(11));
     assert_eq!(first.mint(&Siblings::default(), || unreachable!("one actor a process")), dot(11, 2));
-    item.put(&Context::default(), version(minted, 1), ConflictPolicy::default());
+    item.put(&CausalContext::default(), version(minted, 1), ConflictPolicy::default());
     first.record(&key("k"), &item);
     let mut batch = Batch::default();
-    first.seal(WallTime::from_millis(1), &mut batch);
+    first.flush_into(WallTime::from_millis(1), &mut batch);
     disk.commit(&batch);
     let mut second = Partition::load(PartitionId::new(0), &disk.image).unwrap();
     assert!(second.clock().covers(minted));
@@ -212,7 +214,7 @@ fn dot_is_never_minted_below_what_the_item_claims() {
     let mut partition = Partition::load(PartitionId::new(0), &PartitionImage::default()).unwrap();
     assert_eq!(partition.mint(&Siblings::default(), || ActorId::new(1)), dot(1, 1));
     let mut item = Siblings::default();
-    item.put(&Context::default(), version(dot(1, 5), 1), ConflictPolicy::default());
+    item.put(&CausalContext::default(), version(dot(1, 5), 1), ConflictPolicy::default());
     assert_eq!(partition.mint(&item, || ActorId::new(2)), dot(2, 1));
 }
 
@@ -221,19 +223,19 @@ fn dot_is_never_minted_below_what_the_item_claims() {
 fn same_actor_drawn_twice_is_not_survived() {
     let mut partition = Partition::load(PartitionId::new(0), &PartitionImage::default()).unwrap();
     let mut item = Siblings::default();
-    item.put(&Context::default(), version(dot(1, 5), 1), ConflictPolicy::default());
+    item.put(&CausalContext::default(), version(dot(1, 5), 1), ConflictPolicy::default());
     partition.mint(&item, || ActorId::new(1));
 }
 
 #[test]
 fn retry_finds_its_write_in_the_log_until_the_window_ends() {
     let mut partition = Partition::load(PartitionId::new(0), &PartitionImage::default()).unwrap();
-    let turn = |partition: &mut Partition, n: u64, wall: u64| {
+    let turn = |partition: &mut Partition, n: u64, wall_time: u64| {
         let mut item = Siblings::default();
-        item.put(&Context::default(), version(dot(1, n), u128::from(n)), ConflictPolicy::default());
+        item.put(&CausalContext::default(), version(dot(1, n), u128::from(n)), ConflictPolicy::default());
         partition.record(&key("k"), &item);
         let mut batch = Batch::default();
-        partition.seal(WallTime::from_millis(wall), &mut batch);
+        partition.flush_into(WallTime::from_millis(wall_time), &mut batch);
     };
     let find = |partition: &Partition, id: u128, name: &str| {
         partition.uses_of(WriteId::new(id), &key(name)).map(|(dot, _)| dot).next()
@@ -253,12 +255,12 @@ fn retry_finds_its_write_in_the_log_until_the_window_ends() {
 fn log_keeps_all_dots_of_a_write_until_each_is_trimmed() {
     let mut disk = Disk::default();
     let mut partition = Partition::load(PartitionId::new(0), &disk.image).unwrap();
-    let store = |disk: &mut Disk, partition: &mut Partition, write_id: u128, at: Dot, wall: u64| {
+    let store = |disk: &mut Disk, partition: &mut Partition, write_id: u128, at: Dot, wall_time: u64| {
         let mut item = Siblings::default();
-        item.put(&Context::default(), version(at, write_id), ConflictPolicy::default());
+        item.put(&CausalContext::default(), version(at, write_id), ConflictPolicy::default());
         partition.record(&key("k"), &item);
         let mut batch = Batch::default();
-        partition.seal(WallTime::from_millis(wall), &mut batch);
+        partition.flush_into(WallTime::from_millis(wall_time), &mut batch);
         disk.commit(&batch);
     };
     let dots =
@@ -290,7 +292,10 @@ fn log_entry_without_marks_is_read() {
     let image = PartitionImage { log: vec![(1, entry.into())], ..PartitionImage::default() };
     let partition = Partition::load(PartitionId::new(0), &image).unwrap();
     assert!(partition.clock().covers(dot(3, 1)));
-    assert_eq!(partition.uses_of(WriteId::new(7), &key).collect::<Vec<_>>(), [(dot(3, 1), Mark::UNKNOWN)]);
+    assert_eq!(
+        partition.uses_of(WriteId::new(7), &key).collect::<Vec<_>>(),
+        [(dot(3, 1), RequestFingerprint::UNKNOWN)]
+    );
 }
 
 #[test]
@@ -299,11 +304,11 @@ fn log_stays_within_its_bytes_under_load() {
     let mut partition = Partition::load(PartitionId::new(0), &disk.image).unwrap();
     for n in 1..30_000_u64 {
         let mut item = Siblings::default();
-        item.put(&Context::default(), version(dot(1, n), u128::from(n)), ConflictPolicy::default());
+        item.put(&CausalContext::default(), version(dot(1, n), u128::from(n)), ConflictPolicy::default());
         partition.record(&key("k"), &item);
         if n % 4 == 0 {
             let mut batch = Batch::default();
-            partition.seal(WallTime::from_millis(1000), &mut batch);
+            partition.flush_into(WallTime::from_millis(1000), &mut batch);
             disk.commit(&batch);
         }
     }
@@ -314,14 +319,14 @@ fn log_stays_within_its_bytes_under_load() {
 #[test]
 fn copy_with_a_flipped_bit_is_unreadable() {
     let mut item = Siblings::default();
-    item.put(&Context::default(), version(dot(1, 1), 1), ConflictPolicy::default());
+    item.put(&CausalContext::default(), version(dot(1, 1), 1), ConflictPolicy::default());
     let record = item.to_record();
-    assert_eq!(open_copy(&address("k"), &record), Ok(item));
-    assert!(open_copy(&address("l"), &record).is_err(), "a copy under another address is no copy of it");
+    assert_eq!(decode_verified(&address("k"), &record), Ok(item));
+    assert!(decode_verified(&address("l"), &record).is_err(), "a copy under another address is no copy of it");
     for at in 0..record.len() {
-        let mut damaged = record.to_vec();
-        damaged[at] ^= 4;
-        let opened = open_copy(&address("k"), &Bytes::from(damaged));
+        let mut corrupt = record.to_vec();
+        corrupt[at] ^= 4;
+        let opened = decode_verified(&address("k"), &Bytes::from(corrupt));
         assert!(opened.is_err(), "byte {at}");
     }
 }
@@ -334,12 +339,14 @@ fn clock_covers_all_up_to_a_dot_only_without_a_gap() {
     }
     assert!(clock.covers(dot(1, 5)) && clock.covers_up_to(dot(1, 3)));
     assert!(!clock.covers_up_to(dot(1, 5)), "dot 4 may still come");
-    let past = |n: u64| {
-        let mut past = VersionVector::new();
-        past.add(dot(1, n));
-        past
+    let vector = |n: u64| {
+        let mut vector = VersionVector::new();
+        vector.add(dot(1, n));
+        vector
     };
-    assert!(clock.covers_past(&past(3)) && !clock.covers_past(&past(5)) && clock.covers_past(&VersionVector::new()));
+    assert!(
+        clock.covers_past(&vector(3)) && !clock.covers_past(&vector(5)) && clock.covers_past(&VersionVector::new())
+    );
     clock.add(dot(1, 4));
-    assert!(clock.covers_past(&past(5)));
+    assert!(clock.covers_past(&vector(5)));
 }

@@ -1,8 +1,8 @@
 //! A layout: the map from partition to owners, numbered and named by its content.
 
-use super::layout_record::{Content, LayoutError, LayoutId, Parameters};
+use super::layout_record::{LayoutError, LayoutId, LayoutRecord, RingParameters};
 use super::replan::rearrange;
-use super::{Member, Roster, Seat, plan};
+use super::{LayoutNode, Member, Roster, plan};
 use crate::types::{NodeId, PartitionId};
 
 /// The map from partition to its owners.
@@ -11,20 +11,21 @@ pub struct Layout {
     id: LayoutId,
     /// Rising by id: a node's index here is its dense number in this layout.
     nodes: Vec<NodeId>,
-    content: Content,
+    record: LayoutRecord,
 }
 
 impl Layout {
     /// Layout number 1, as [`plan`] makes it.
-    pub fn first(roster: &Roster, parameters: Parameters) -> Result<Self, LayoutError> {
-        parameters.check()?;
+    pub fn initial(roster: &Roster, parameters: RingParameters) -> Result<Self, LayoutError> {
+        parameters.validate()?;
         let owners = plan(roster, parameters);
-        let seat = |member: &Member| Seat { node: member.id, zone: member.zone.clone(), weight: member.weight };
-        Ok(Self::from(Content {
+        let layout_node =
+            |member: &Member| LayoutNode { node: member.id, zone: member.zone.clone(), weight: member.weight };
+        Ok(Self::from(LayoutRecord {
             number: 1,
             parent: LayoutId::default(),
             parameters,
-            seats: roster.members().iter().map(seat).collect(),
+            nodes: roster.members().iter().map(layout_node).collect(),
             owners,
             leaving: Vec::new(),
             paused: false,
@@ -33,28 +34,32 @@ impl Layout {
     }
 
     /// Layout number 1 for whoever knows its name only: plans it, and refuses it when it gets another name.
-    pub fn verified(roster: &Roster, parameters: Parameters, claimed: LayoutId) -> Result<Self, LayoutError> {
-        let computed = Self::first(roster, parameters)?;
-        if computed.id == claimed { Ok(computed) } else { Err(LayoutError::Differs { claimed, computed: computed.id }) }
+    pub fn verified(roster: &Roster, parameters: RingParameters, claimed: LayoutId) -> Result<Self, LayoutError> {
+        let computed = Self::initial(roster, parameters)?;
+        if computed.id == claimed {
+            Ok(computed)
+        } else {
+            Err(LayoutError::IdMismatch { claimed, computed: computed.id })
+        }
     }
 
     /// The layout that a message or a store names. `shown` is its record, which is checked, not planned. Programs that
     /// could name a layout only show nothing; they know no other than the first.
-    pub fn named(
+    pub fn resolve(
         claimed: LayoutId,
-        shown: &[u8],
+        record: &[u8],
         roster: &Roster,
-        parameters: Parameters,
+        parameters: RingParameters,
     ) -> Result<Self, LayoutError> {
-        if shown.is_empty() {
+        if record.is_empty() {
             return Self::verified(roster, parameters, claimed);
         }
-        let layout = Self::from_record(shown)?;
+        let layout = Self::from_record(record)?;
         if layout.id != claimed || layout.parameters() != parameters {
-            return Err(LayoutError::Other { claimed, shown: layout.id });
+            return Err(LayoutError::UnexpectedLayout { claimed, shown: layout.id });
         }
         match layout.nodes.iter().find(|node| roster.member(**node).is_none()) {
-            Some(stranger) => Err(LayoutError::Stranger(*stranger)),
+            Some(non_member) => Err(LayoutError::NotMember(*non_member)),
             None => Ok(layout),
         }
     }
@@ -62,50 +67,58 @@ impl Layout {
     /// The layout after this one in which these nodes own everything, and as few copies move as can ([`replan`]).
     /// `leaving` are all members that are to give away what they hold and go, those of this layout included until they
     /// are gone; `author` is who wants it.
-    pub fn next(&self, mut seats: Vec<Seat>, mut leaving: Vec<NodeId>, author: &str) -> Result<Self, LayoutError> {
-        seats.sort();
+    pub fn next(
+        &self,
+        mut layout_nodes: Vec<LayoutNode>,
+        mut leaving: Vec<NodeId>,
+        author: &str,
+    ) -> Result<Self, LayoutError> {
+        layout_nodes.sort();
         leaving.sort();
-        if seats.is_empty() {
+        if layout_nodes.is_empty() {
             return Err(LayoutError::Nodes { owning: 0, leaving: leaving.len() });
         }
-        let owners = replan(self, &seats);
-        self.followed_by(Content { seats, owners, leaving, paused: false, ..self.content.clone() }, author)
+        let owners = replan(self, &layout_nodes);
+        self.successor(
+            LayoutRecord { nodes: layout_nodes, owners, leaving, paused: false, ..self.record.clone() },
+            author,
+        )
     }
 
     /// The same owners in a layout after this one, towards which nothing moves, or moves again.
     pub fn with_pause(&self, paused: bool, author: &str) -> Result<Self, LayoutError> {
-        self.followed_by(Content { paused, ..self.content.clone() }, author)
+        self.successor(LayoutRecord { paused, ..self.record.clone() }, author)
     }
 
     /// The owners of an earlier layout in one after this: how a change is undone.
-    pub fn back_to(&self, earlier: &Self, author: &str) -> Result<Self, LayoutError> {
-        self.followed_by(earlier.content.clone(), author)
+    pub fn revert_to(&self, earlier: &Self, author: &str) -> Result<Self, LayoutError> {
+        self.successor(earlier.record.clone(), author)
     }
 
-    fn followed_by(&self, content: Content, author: &str) -> Result<Self, LayoutError> {
+    fn successor(&self, record: LayoutRecord, author: &str) -> Result<Self, LayoutError> {
         let number = self.id.number().saturating_add(1);
-        let content = Content { number, parent: self.id, author: author.to_owned(), ..content };
-        content.check()?;
-        Ok(Self::from(content))
+        let record = LayoutRecord { number, parent: self.id, author: author.to_owned(), ..record };
+        record.validate()?;
+        Ok(Self::from(record))
     }
 
     /// The whole layout as bytes.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
-        self.content.to_record(self.id)
+        self.record.to_record(self.id)
     }
 
     /// Reads [`Layout::to_record`], from a disk or a peer.
     pub fn from_record(record: &[u8]) -> Result<Self, LayoutError> {
-        Content::from_record(record).map(Self::from)
+        LayoutRecord::from_record(record).map(Self::from)
     }
 
     /// Breaks the plan, so that the simulated world can prove that it would notice.
     #[cfg(feature = "fault-injection")]
     #[must_use]
     pub fn with_two_copies_on_one_node(mut self) -> Self {
-        let size = self.crew_size();
-        for owners in self.content.owners.chunks_mut(size) {
+        let size = self.replica_set_size();
+        for owners in self.record.owners.chunks_mut(size) {
             if let [first, .., last] = owners {
                 *last = *first;
             }
@@ -121,38 +134,38 @@ impl Layout {
 
     /// What was chosen when the cluster was created.
     #[must_use]
-    pub const fn parameters(&self) -> Parameters {
-        self.content.parameters
+    pub const fn parameters(&self) -> RingParameters {
+        self.record.parameters
     }
 
     /// The layout that this one changes; that of the first has the number 0.
     #[must_use]
     pub const fn parent(&self) -> LayoutId {
-        self.content.parent
+        self.record.parent
     }
 
     /// What a planner reads of its nodes, by rising id.
     #[must_use]
-    pub fn seats(&self) -> &[Seat] {
-        &self.content.seats
+    pub fn layout_nodes(&self) -> &[LayoutNode] {
+        &self.record.nodes
     }
 
     /// Members that are to give away what they hold and go, by rising id.
     #[must_use]
     pub fn leaving(&self) -> &[NodeId] {
-        &self.content.leaving
+        &self.record.leaving
     }
 
     /// Whether nothing is to move towards it for now.
     #[must_use]
     pub const fn is_paused(&self) -> bool {
-        self.content.paused
+        self.record.paused
     }
 
     /// Who wanted it; empty for the first.
     #[must_use]
     pub fn author(&self) -> &str {
-        &self.content.author
+        &self.record.author
     }
 
     /// Of two layouts the one that is followed: the greater. A join: whoever hears of both, in whatever order, ends
@@ -165,19 +178,19 @@ impl Layout {
 
     /// Owners of each partition: N, or all nodes while there are fewer.
     #[must_use]
-    pub fn crew_size(&self) -> usize {
-        self.content.crew_size()
+    pub fn replica_set_size(&self) -> usize {
+        self.record.replica_set_size()
     }
 
     /// log2 of the number of partitions.
     #[must_use]
     pub const fn partition_bits(&self) -> u32 {
-        self.content.parameters.partitions.trailing_zeros()
+        self.record.parameters.partitions.trailing_zeros()
     }
 
     /// All partitions.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
-        let last = u16::try_from(self.content.parameters.partitions - 1).unwrap_or(u16::MAX);
+        let last = u16::try_from(self.record.parameters.partitions - 1).unwrap_or(u16::MAX);
         (0..=last).map(PartitionId::new)
     }
 
@@ -200,9 +213,9 @@ impl Layout {
     /// The owners of a partition as indices into [`Layout::nodes`].
     #[must_use]
     pub fn owner_indices(&self, partition: PartitionId) -> &[u16] {
-        let size = self.crew_size();
+        let size = self.replica_set_size();
         let start = partition.as_index() * size;
-        self.content.owners.get(start..start + size).unwrap_or(&[])
+        self.record.owners.get(start..start + size).unwrap_or(&[])
     }
 
     /// Whether the node owns the partition.
@@ -217,10 +230,10 @@ impl Layout {
     }
 }
 
-impl From<Content> for Layout {
-    fn from(content: Content) -> Self {
-        let nodes = content.seats.iter().map(|seat| seat.node).collect();
-        Self { id: content.id(), nodes, content }
+impl From<LayoutRecord> for Layout {
+    fn from(record: LayoutRecord) -> Self {
+        let nodes = record.nodes.iter().map(|layout_node| layout_node.node).collect();
+        Self { id: record.id(), nodes, record }
     }
 }
 
@@ -229,14 +242,15 @@ impl From<Content> for Layout {
 /// # Panics
 /// When there are no seats.
 #[must_use]
-pub fn replan(now: &Layout, seats: &[Seat]) -> Vec<u16> {
-    assert!(!seats.is_empty(), "somebody has to own the partitions");
-    let place = |node: NodeId| {
-        let at = seats.binary_search_by_key(&node, |seat| seat.node).ok()?;
+pub fn replan(current: &Layout, layout_nodes: &[LayoutNode]) -> Vec<u16> {
+    assert!(!layout_nodes.is_empty(), "somebody has to own the partitions");
+    let index_of = |node: NodeId| {
+        let at = layout_nodes.binary_search_by_key(&node, |layout_node| layout_node.node).ok()?;
         u16::try_from(at).ok()
     };
-    let before: Vec<Vec<u16>> = now.partitions().map(|at| now.owners(at).filter_map(place).collect()).collect();
-    rearrange(&before, seats, now.parameters())
+    let before: Vec<Vec<u16>> =
+        current.partitions().map(|at| current.owners(at).filter_map(index_of).collect()).collect();
+    rearrange(&before, layout_nodes, current.parameters())
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use crate::types::limits::{CONTROL_FRAME_BYTES_MAX, NODES_MAX, PARTITIONS_MAX, R
 
 /// A node that may own partitions, with all that a planner reads of it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Seat {
+pub struct LayoutNode {
     /// The node.
     pub node: NodeId,
     /// Its failure zone; empty for one of its own.
@@ -44,14 +44,14 @@ const _: () = assert!(RECORD_BYTES_MAX + NODES_MAX * 256 < CONTROL_FRAME_BYTES_M
 
 /// All fields of a layout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Content {
+pub(super) struct LayoutRecord {
     pub(super) number: u32,
     /// The layout that this one changes; none for the first.
     pub(super) parent: LayoutId,
-    pub(super) parameters: Parameters,
+    pub(super) parameters: RingParameters,
     /// Rising by node.
-    pub(super) seats: Vec<Seat>,
-    /// [`Content::crew_size`] places in `seats` per partition.
+    pub(super) nodes: Vec<LayoutNode>,
+    /// [`LayoutRecord::replica_set_size`] places in `nodes` per partition.
     pub(super) owners: Vec<u16>,
     /// Members that are to give away what they hold and go. Rising.
     pub(super) leaving: Vec<NodeId>,
@@ -59,15 +59,15 @@ pub(super) struct Content {
     pub(super) author: String,
 }
 
-impl Content {
+impl LayoutRecord {
     /// Owners of each partition: as many as are wanted, or all nodes while there are fewer.
-    pub(super) fn crew_size(&self) -> usize {
-        usize::from(self.parameters.replicas).min(self.seats.len())
+    pub(super) fn replica_set_size(&self) -> usize {
+        usize::from(self.parameters.replicas).min(self.nodes.len())
     }
 
     /// The layout's name. It covers neither author nor time: two administrators who make one change make one layout.
     pub(super) fn id(&self) -> LayoutId {
-        let mut bytes = Vec::with_capacity(64 + self.seats.len() * 64 + self.owners.len() * 2);
+        let mut bytes = Vec::with_capacity(64 + self.nodes.len() * 64 + self.owners.len() * 2);
         bytes.extend_from_slice(&self.number.to_be_bytes());
         bytes.extend_from_slice(&self.parameters.partitions.to_be_bytes());
         bytes.push(self.parameters.replicas);
@@ -77,16 +77,16 @@ impl Content {
             bytes.extend_from_slice(&self.parent.number().to_be_bytes());
             bytes.extend_from_slice(&self.parent.hash().to_be_bytes());
             bytes.push(u8::from(self.paused));
-            for count in [self.seats.len(), self.leaving.len()] {
+            for count in [self.nodes.len(), self.leaving.len()] {
                 bytes.extend_from_slice(&u32::try_from(count).unwrap_or(u32::MAX).to_be_bytes());
             }
             self.leaving.iter().for_each(|node| bytes.extend_from_slice(&node.as_u128().to_be_bytes()));
         }
-        for seat in &self.seats {
-            bytes.extend_from_slice(&seat.node.as_u128().to_be_bytes());
-            bytes.extend_from_slice(&seat.weight.to_be_bytes());
-            bytes.extend_from_slice(&u16::try_from(seat.zone.len()).unwrap_or(u16::MAX).to_be_bytes());
-            bytes.extend_from_slice(seat.zone.as_bytes());
+        for layout_node in &self.nodes {
+            bytes.extend_from_slice(&layout_node.node.as_u128().to_be_bytes());
+            bytes.extend_from_slice(&layout_node.weight.to_be_bytes());
+            bytes.extend_from_slice(&u16::try_from(layout_node.zone.len()).unwrap_or(u16::MAX).to_be_bytes());
+            bytes.extend_from_slice(layout_node.zone.as_bytes());
         }
         for owner in &self.owners {
             bytes.extend_from_slice(&owner.to_be_bytes());
@@ -107,51 +107,53 @@ impl Content {
             None => return Err(LayoutError::Malformed),
         }
         let read = postcard::take_from_bytes::<(u8, u128, Self)>(record);
-        let ((_, hash, content), rest) = read.map_err(|_| LayoutError::Malformed)?;
+        let ((_, hash, layout_record), rest) = read.map_err(|_| LayoutError::Malformed)?;
         if !rest.is_empty() {
             return Err(LayoutError::Malformed);
         }
-        content.check()?;
-        let (claimed, computed) = (LayoutId::new(content.number, hash), content.id());
-        if claimed == computed { Ok(content) } else { Err(LayoutError::Damaged { claimed, computed }) }
+        layout_record.validate()?;
+        let (claimed, computed) = (LayoutId::new(layout_record.number, hash), layout_record.id());
+        if claimed == computed { Ok(layout_record) } else { Err(LayoutError::Corrupt { claimed, computed }) }
     }
 
     /// What must hold of a layout from elsewhere, and of our own.
-    pub(super) fn check(&self) -> Result<(), LayoutError> {
-        self.parameters.check()?;
+    pub(super) fn validate(&self) -> Result<(), LayoutError> {
+        self.parameters.validate()?;
         let first_is_plain = self.parent == LayoutId::default() && self.leaving.is_empty() && !self.paused;
         if self.parent.number().checked_add(1) != Some(self.number) || self.number == 1 && !first_is_plain {
             return Err(LayoutError::Parent { number: self.number, parent: self.parent });
         }
-        if self.seats.is_empty() || self.seats.len() > NODES_MAX || self.leaving.len() > NODES_MAX {
-            return Err(LayoutError::Nodes { owning: self.seats.len(), leaving: self.leaving.len() });
+        if self.nodes.is_empty() || self.nodes.len() > NODES_MAX || self.leaving.len() > NODES_MAX {
+            return Err(LayoutError::Nodes { owning: self.nodes.len(), leaving: self.leaving.len() });
         }
-        let in_order = |pair: &[Seat]| matches!(pair, [a, b] if a.node < b.node);
-        let is_seat = |seat: &Seat| seat.zone.len() <= ZONE_BYTES_MAX && (1..=WEIGHT_MAX).contains(&seat.weight);
-        if !self.seats.windows(2).all(in_order) || !self.seats.iter().all(is_seat) {
-            return Err(LayoutError::Seats);
+        let in_order = |pair: &[LayoutNode]| matches!(pair, [a, b] if a.node < b.node);
+        let is_valid_node = |layout_node: &LayoutNode| {
+            layout_node.zone.len() <= ZONE_BYTES_MAX && (1..=WEIGHT_MAX).contains(&layout_node.weight)
+        };
+        if !self.nodes.windows(2).all(in_order) || !self.nodes.iter().all(is_valid_node) {
+            return Err(LayoutError::InvalidNodes);
         }
-        let owns = |node: &NodeId| self.seats.binary_search_by_key(node, |seat| seat.node).is_ok();
+        let owns = |node: &NodeId| self.nodes.binary_search_by_key(node, |layout_node| layout_node.node).is_ok();
         if !self.leaving.is_sorted_by(|a, b| a < b) || self.leaving.iter().any(owns) {
             return Err(LayoutError::Leaving);
         }
         if self.author.len() > AUTHOR_BYTES_MAX {
             return Err(LayoutError::Author(self.author.len()));
         }
-        self.check_owners()
+        self.validate_owners()
     }
 
-    fn check_owners(&self) -> Result<(), LayoutError> {
-        let (size, partitions) = (self.crew_size(), self.parameters.partitions as usize);
+    fn validate_owners(&self) -> Result<(), LayoutError> {
+        let (size, partitions) = (self.replica_set_size(), self.parameters.partitions as usize);
         if self.owners.len() != size * partitions {
             return Err(LayoutError::Owners { found: self.owners.len(), partitions, size });
         }
-        let is_crew = |crew: &[u16]| {
-            let seated = crew.iter().all(|at| usize::from(*at) < self.seats.len());
-            seated && crew.iter().enumerate().all(|(slot, at)| !crew[..slot].contains(at))
+        let is_valid_set = |replica_set: &[u16]| {
+            let in_range = replica_set.iter().all(|at| usize::from(*at) < self.nodes.len());
+            in_range && replica_set.iter().enumerate().all(|(slot, at)| !replica_set[..slot].contains(at))
         };
-        match self.owners.chunks(size).position(|crew| !is_crew(crew)) {
-            Some(partition) => Err(LayoutError::Crew { partition, size }),
+        match self.owners.chunks(size).position(|replica_set| !is_valid_set(replica_set)) {
+            Some(partition) => Err(LayoutError::InvalidReplicaSet { partition, size }),
             None => Ok(()),
         }
     }
@@ -202,7 +204,7 @@ impl fmt::Debug for LayoutId {
 
 /// What is chosen once, when the cluster is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Parameters {
+pub struct RingParameters {
     /// Q, a power of two.
     pub partitions: u32,
     /// N, the owners of each partition.
@@ -211,9 +213,9 @@ pub struct Parameters {
     pub hash_seed: u64,
 }
 
-impl Parameters {
+impl RingParameters {
     /// Whether a cluster can have them.
-    pub(super) fn check(self) -> Result<(), LayoutError> {
+    pub(super) fn validate(self) -> Result<(), LayoutError> {
         let count = self.partitions;
         if !count.is_power_of_two() || usize::try_from(count).map_or(true, |count| count > PARTITIONS_MAX) {
             return Err(LayoutError::Partitions(count));
@@ -236,7 +238,7 @@ pub enum LayoutError {
     Replicas(u8),
     /// A layout that was named and not shown is another one.
     #[error("layout {claimed} does not follow from its roster and parameters, which give {computed}; it is refused")]
-    Differs {
+    IdMismatch {
         /// The name that came with it.
         claimed: LayoutId,
         /// The name that this node computed.
@@ -244,7 +246,7 @@ pub enum LayoutError {
     },
     /// The layout that was shown is not the one that was named, or has other parameters.
     #[error("layout {shown} was shown in place of layout {claimed}; it is refused")]
-    Other {
+    UnexpectedLayout {
         /// The name that was expected.
         claimed: LayoutId,
         /// The one that came.
@@ -252,7 +254,7 @@ pub enum LayoutError {
     },
     /// A node that owns partitions and is no member.
     #[error("the layout gives partitions to node {0}, which is no member; it is refused")]
-    Stranger(NodeId),
+    NotMember(NodeId),
     /// A record that a later program wrote.
     #[error("the layout has format {0}, which this program does not know: it needs a newer one")]
     Format(u8),
@@ -261,7 +263,7 @@ pub enum LayoutError {
     Malformed,
     /// The hash of a record is not that of its content.
     #[error("the layout's record is damaged: it says {claimed} and holds {computed}")]
-    Damaged {
+    Corrupt {
         /// The name in the record.
         claimed: LayoutId,
         /// The name of what it holds.
@@ -285,7 +287,7 @@ pub enum LayoutError {
     },
     /// Its nodes are not in order, or one has a zone or a weight that no member can have.
     #[error("the layout's nodes are out of order, or beyond the limits of zone and weight")]
-    Seats,
+    InvalidNodes,
     /// The nodes that leave are not in order, or own partitions.
     #[error("the layout's leaving nodes are out of order, or are to stay")]
     Leaving,
@@ -304,7 +306,7 @@ pub enum LayoutError {
     },
     /// An owner twice, or one that is no node of the layout.
     #[error("partition {partition} of the layout does not have {size} different owners among its nodes")]
-    Crew {
+    InvalidReplicaSet {
         /// Which partition.
         partition: usize,
         /// Owners that it should have.

@@ -10,37 +10,37 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::roster::check;
+use super::roster::validate_member;
 use super::{LayoutId, Member, Roster, RosterError};
 use crate::types::NodeId;
 
 /// The members, and those who are gone.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Register {
+pub struct MemberRegistry {
     /// Name, zone, weight and address are those of the greatest layout that named the node.
     members: BTreeMap<NodeId, (LayoutId, Member)>,
-    gone: BTreeMap<NodeId, Gone>,
+    removed: BTreeMap<NodeId, Removal>,
 }
 
 /// Why a node is no member any more.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gone {
+pub struct Removal {
     /// Who said so.
-    pub word: Word,
+    pub by: RemovedBy,
     /// What only this node had may be lost: its partitions need not wait for it.
     pub accept_loss: bool,
 }
 
 /// Whose word it is that a node is gone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Word {
+pub enum RemovedBy {
     /// An administrator's, by name: the node is dead, and may have had something that nobody else has.
     Admin(String),
     /// Its own: it has given everything away. Greater than an administrator's, for it leaves nothing to fear.
     Itself,
 }
 
-impl fmt::Display for Word {
+impl fmt::Display for RemovedBy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Admin(name) => write!(f, "administrator {name} gave it up as dead"),
@@ -51,7 +51,7 @@ impl fmt::Display for Word {
 
 /// Bytes that are no register. Whose fault: the peer's, or the disk's. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RegisterError {
+pub enum RegistryError {
     /// A later program wrote them.
     #[error("the register of members has format {0}, which this program does not know: it needs a newer one")]
     Format(u8),
@@ -68,18 +68,18 @@ const FORMAT: u8 = 1;
 /// Longest name of an administrator, bytes: that of a certificate.
 const ADMIN_BYTES_MAX: usize = 64;
 
-impl Register {
+impl MemberRegistry {
     /// Adds the members that a layout came with, or what it says anew of them.
     #[must_use]
-    pub fn with(self, layout: LayoutId, roster: &Roster) -> Self {
+    pub fn with_roster(self, layout: LayoutId, roster: &Roster) -> Self {
         let members = roster.members().iter().map(|member| (member.id, (layout, member.clone()))).collect();
-        self.join(Self { members, gone: BTreeMap::new() })
+        self.join(Self { members, removed: BTreeMap::new() })
     }
 
     /// With one member gone.
     #[must_use]
-    pub fn without(self, node: NodeId, gone: Gone) -> Self {
-        self.join(Self { members: BTreeMap::new(), gone: BTreeMap::from([(node, gone)]) })
+    pub fn with_removal(self, node: NodeId, removal: Removal) -> Self {
+        self.join(Self { members: BTreeMap::new(), removed: BTreeMap::from([(node, removal)]) })
     }
 
     /// What both know together.
@@ -92,13 +92,13 @@ impl Register {
                 None => drop(self.members.insert(node, theirs)),
             }
         }
-        for (node, theirs) in other.gone {
-            match self.gone.get_mut(&node) {
+        for (node, theirs) in other.removed {
+            match self.removed.get_mut(&node) {
                 Some(ours) => {
                     ours.accept_loss |= theirs.accept_loss;
-                    ours.word = ours.word.clone().max(theirs.word);
+                    ours.by = ours.by.clone().max(theirs.by);
                 }
-                None => drop(self.gone.insert(node, theirs)),
+                None => drop(self.removed.insert(node, theirs)),
             }
         }
         self
@@ -107,12 +107,12 @@ impl Register {
     /// Who may talk now, by rising id. Two administrators who did not know of each other may have given two nodes one
     /// name.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
-        let is_here = |member: &&Member| !self.gone.contains_key(&member.id);
-        self.everybody().filter(is_here)
+        let is_active = |member: &&Member| !self.removed.contains_key(&member.id);
+        self.all_members().filter(is_active)
     }
 
     /// Everybody who was ever a member, by rising id.
-    pub fn everybody(&self) -> impl Iterator<Item = &Member> {
+    pub fn all_members(&self) -> impl Iterator<Item = &Member> {
         self.members.values().map(|(_, member)| member)
     }
 
@@ -124,22 +124,24 @@ impl Register {
 
     /// Names those who are gone; 0 while nobody is.
     #[must_use]
-    pub fn digest_of_gone(&self) -> u64 {
-        match self.gone.is_empty() {
+    pub fn removals_digest(&self) -> u64 {
+        match self.removed.is_empty() {
             true => 0,
-            false => xxh3_64(&postcard::to_allocvec(&self.gone).expect("postcard can write every type of a register")),
+            false => {
+                xxh3_64(&postcard::to_allocvec(&self.removed).expect("postcard can write every type of a register"))
+            }
         }
     }
 
     /// Whether and why a node is gone.
     #[must_use]
-    pub fn gone(&self, node: NodeId) -> Option<&Gone> {
-        self.gone.get(&node)
+    pub fn removal(&self, node: NodeId) -> Option<&Removal> {
+        self.removed.get(&node)
     }
 
     /// How each of those who are gone went.
-    pub fn all_gone(&self) -> impl Iterator<Item = &Gone> {
-        self.gone.values()
+    pub fn removals(&self) -> impl Iterator<Item = &Removal> {
+        self.removed.values()
     }
 
     /// Names the register: equal ones have the same.
@@ -154,23 +156,24 @@ impl Register {
         postcard::to_allocvec(&(FORMAT, self)).expect("postcard can write every type of a register")
     }
 
-    /// Reads [`Register::to_record`]. The number of nodes has no bound but the record's length: nobody is ever taken
+    /// Reads [`MemberRegistry::to_record`]. The number of nodes has no bound but the record's length: nobody is ever taken
     /// out.
-    pub fn from_record(record: &[u8]) -> Result<Self, RegisterError> {
+    pub fn from_record(record: &[u8]) -> Result<Self, RegistryError> {
         match record.first() {
             Some(&FORMAT) => {}
-            Some(&other) => return Err(RegisterError::Format(other)),
-            None => return Err(RegisterError::Malformed),
+            Some(&other) => return Err(RegistryError::Format(other)),
+            None => return Err(RegistryError::Malformed),
         }
-        let read = postcard::take_from_bytes::<(u8, Self)>(record).map_err(|_| RegisterError::Malformed)?;
-        let ((_, register), []) = read else { return Err(RegisterError::Malformed) };
-        let is_named = |gone: &Gone| !matches!(&gone.word, Word::Admin(name) if name.len() > ADMIN_BYTES_MAX);
+        let read = postcard::take_from_bytes::<(u8, Self)>(record).map_err(|_| RegistryError::Malformed)?;
+        let ((_, registry), []) = read else { return Err(RegistryError::Malformed) };
+        let is_named =
+            |removal: &Removal| !matches!(&removal.by, RemovedBy::Admin(name) if name.len() > ADMIN_BYTES_MAX);
         let is_own = |(node, (_, member)): (&NodeId, &(LayoutId, Member))| *node == member.id;
-        if !register.gone.values().all(is_named) || !register.members.iter().all(is_own) {
-            return Err(RegisterError::Malformed);
+        if !registry.removed.values().all(is_named) || !registry.members.iter().all(is_own) {
+            return Err(RegistryError::Malformed);
         }
-        register.members.values().try_for_each(|(_, member)| check(member))?;
-        Ok(register)
+        registry.members.values().try_for_each(|(_, member)| validate_member(member))?;
+        Ok(registry)
     }
 }
 

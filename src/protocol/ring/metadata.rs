@@ -2,24 +2,24 @@
 //!
 //! The [`Register`] only grows, of two layouts the greater is followed, and of two settings of a table the later. So
 //! members that hear the same, in whatever order, end with the same charter, and nobody has to lead. It says what is
-//! *wanted*; who owns a partition now is its [`Holding`](super::Holding).
+//! *wanted*; who owns a partition now is its [`ReplicaConfig`](super::ReplicaConfig).
 
-use super::{Layout, LayoutError, Member, Register, RegisterError, Roster, Tables, TablesError};
+use super::{Layout, LayoutError, Member, MemberRegistry, RegistryError, Roster, Tables, TablesError};
 use crate::types::NodeId;
 
 /// The register of members, the newest layout, and the tables that were changed since the cluster's first day.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Charter {
-    register: Register,
+pub struct ClusterMetadata {
+    registry: MemberRegistry,
     layout: Layout,
     /// The one that it changes: how far the change is, and how it is undone.
-    before: Option<Layout>,
+    previous_layout: Option<Layout>,
     tables: Tables,
 }
 
 /// Bytes that are no charter. Whose fault: the peer's, or the disk's. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CharterError {
+pub enum MetadataError {
     /// A later program wrote them.
     #[error("the cluster's charter has format {0}, which this program does not know: it needs a newer one")]
     Format(u8),
@@ -28,7 +28,7 @@ pub enum CharterError {
     Malformed,
     /// The record of the members is malformed.
     #[error(transparent)]
-    Register(#[from] RegisterError),
+    Registry(#[from] RegistryError),
     /// The layout is malformed.
     #[error(transparent)]
     Layout(#[from] LayoutError),
@@ -42,28 +42,28 @@ const FORMAT: u8 = 1;
 /// That of a record behind which the tables' lies: programs that know nothing of them would lose what they say.
 const FORMAT_WITH_TABLES: u8 = 2;
 /// What the record has: the format, the register's record, the layout's, and that of the one before.
-type Parts = (u8, Vec<u8>, Vec<u8>, Option<Vec<u8>>);
+type EncodedMetadata = (u8, Vec<u8>, Vec<u8>, Option<Vec<u8>>);
 
-impl Charter {
+impl ClusterMetadata {
     /// Of a layout and all who are members with it. Everybody whom the layout names has to be among them.
-    pub fn new(register: Register, layout: Layout) -> Result<Self, LayoutError> {
+    pub fn new(registry: MemberRegistry, layout: Layout) -> Result<Self, LayoutError> {
         let mut named = layout.nodes().iter().chain(layout.leaving());
-        match named.find(|node| register.member(**node).is_none()) {
-            Some(stranger) => Err(LayoutError::Stranger(*stranger)),
-            None => Ok(Self { register, layout, before: None, tables: Tables::default() }),
+        match named.find(|node| registry.member(**node).is_none()) {
+            Some(non_member) => Err(LayoutError::NotMember(*non_member)),
+            None => Ok(Self { registry, layout, previous_layout: None, tables: Tables::default() }),
         }
     }
 
     /// That of a cluster's first day.
-    pub fn first(roster: &Roster, layout: Layout) -> Result<Self, LayoutError> {
-        Self::new(Register::default().with(layout.id(), roster), layout)
+    pub fn initial(roster: &Roster, layout: Layout) -> Result<Self, LayoutError> {
+        Self::new(MemberRegistry::default().with_roster(layout.id(), roster), layout)
     }
 
     /// What follows on it: another layout, and perhaps members that are new or gone.
-    pub fn next(&self, register: Register, layout: Layout) -> Result<Self, LayoutError> {
-        let before = (layout.parent() == self.layout.id()).then(|| self.layout.clone());
+    pub fn next(&self, registry: MemberRegistry, layout: Layout) -> Result<Self, LayoutError> {
+        let previous = (layout.parent() == self.layout.id()).then(|| self.layout.clone());
         let tables = self.tables.clone();
-        Ok(Self { before, tables, ..Self::new(self.register.clone().join(register), layout)? })
+        Ok(Self { previous_layout: previous, tables, ..Self::new(self.registry.clone().join(registry), layout)? })
     }
 
     /// The same where so much more is known of tables.
@@ -75,8 +75,8 @@ impl Charter {
 
     /// Who was ever a member.
     #[must_use]
-    pub const fn register(&self) -> &Register {
-        &self.register
+    pub const fn registry(&self) -> &MemberRegistry {
+        &self.registry
     }
 
     /// What is wanted.
@@ -93,17 +93,21 @@ impl Charter {
 
     /// The layout that the newest one changes, if it is known here.
     #[must_use]
-    pub const fn before(&self) -> Option<&Layout> {
-        self.before.as_ref()
+    pub const fn previous_layout(&self) -> Option<&Layout> {
+        self.previous_layout.as_ref()
     }
 
     /// What both know together.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
         let layout = self.layout.join(other.layout);
-        let before = self.before.into_iter().chain(other.before).find(|before| before.id() == layout.parent());
-        let (register, tables) = (self.register.join(other.register), self.tables.join(other.tables));
-        Self { register, layout, before, tables }
+        let previous = self
+            .previous_layout
+            .into_iter()
+            .chain(other.previous_layout)
+            .find(|previous| previous.id() == layout.parent());
+        let (registry, tables) = (self.registry.join(other.registry), self.tables.join(other.tables));
+        Self { registry, layout, previous_layout: previous, tables }
     }
 
     /// The members of now. Who is gone stays among them for as long as the newest layout names it: two administrators
@@ -111,22 +115,25 @@ impl Charter {
     #[must_use]
     pub fn roster(&self) -> Roster {
         let is_named = |node: NodeId| self.layout.nodes().binary_search(&node).is_ok();
-        let is_here = |member: &&Member| self.register.gone(member.id).is_none() || is_named(member.id);
-        Roster::of_distinct(self.register.everybody().filter(is_here).cloned().collect())
+        let is_active = |member: &&Member| self.registry.removal(member.id).is_none() || is_named(member.id);
+        Roster::with_unique_names(self.registry.all_members().filter(is_active).cloned().collect())
     }
 
     /// What gossip compares: one number for who is a member and what tables do, and one for the layout.
     #[must_use]
     pub fn digests(&self) -> (u64, u64) {
-        (self.roster().digest() ^ self.register.digest_of_gone() ^ self.tables.digest(), self.layout.id().hash_prefix())
+        (
+            self.roster().digest() ^ self.registry.removals_digest() ^ self.tables.digest(),
+            self.layout.id().hash_prefix(),
+        )
     }
 
     /// The charter as bytes, for frames and stores.
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
-        let before = self.before.as_ref().map(Layout::to_record);
+        let previous = self.previous_layout.as_ref().map(Layout::to_record);
         let format = if self.tables.is_empty() { FORMAT } else { FORMAT_WITH_TABLES };
-        let parts = (format, self.register.to_record(), self.layout.to_record(), before);
+        let parts = (format, self.registry.to_record(), self.layout.to_record(), previous);
         let mut record = postcard::to_allocvec(&parts).expect("postcard can write bytes");
         if format == FORMAT_WITH_TABLES {
             record.extend_from_slice(&self.tables.to_record());
@@ -134,25 +141,25 @@ impl Charter {
         record
     }
 
-    /// Reads [`Charter::to_record`].
-    pub fn from_record(record: &[u8]) -> Result<Self, CharterError> {
+    /// Reads [`ClusterMetadata::to_record`].
+    pub fn from_record(record: &[u8]) -> Result<Self, MetadataError> {
         match record.first() {
             Some(&(FORMAT | FORMAT_WITH_TABLES)) => {}
-            Some(&other) => return Err(CharterError::Format(other)),
-            None => return Err(CharterError::Malformed),
+            Some(&other) => return Err(MetadataError::Format(other)),
+            None => return Err(MetadataError::Malformed),
         }
-        let read = postcard::take_from_bytes::<Parts>(record).map_err(|_| CharterError::Malformed)?;
-        let ((format, register, layout, before), rest) = read;
+        let read = postcard::take_from_bytes::<EncodedMetadata>(record).map_err(|_| MetadataError::Malformed)?;
+        let ((format, registry, layout, previous), rest) = read;
         let tables = match (format, rest) {
             (FORMAT, []) => Tables::default(),
-            (FORMAT, _) => return Err(CharterError::Malformed),
+            (FORMAT, _) => return Err(MetadataError::Malformed),
             (_, rest) => Tables::from_record(rest)?,
         };
-        let charter = Self::new(Register::from_record(&register)?, Layout::from_record(&layout)?)?;
-        let before = before.map(|record| Layout::from_record(&record)).transpose()?;
-        match &before {
-            Some(before) if before.id() != charter.layout.parent() => Err(CharterError::Malformed),
-            _ => Ok(Self { before, tables, ..charter }),
+        let metadata = Self::new(MemberRegistry::from_record(&registry)?, Layout::from_record(&layout)?)?;
+        let previous = previous.map(|record| Layout::from_record(&record)).transpose()?;
+        match &previous {
+            Some(previous) if previous.id() != metadata.layout.parent() => Err(MetadataError::Malformed),
+            _ => Ok(Self { previous_layout: previous, tables, ..metadata }),
         }
     }
 }
@@ -160,7 +167,7 @@ impl Charter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::{Gone, Parameters, Seat, TableSettings, Word};
+    use crate::ring::{LayoutNode, Removal, RemovedBy, RingParameters, TableSettings};
     use crate::types::{ConflictPolicy, TableName, WallTime};
 
     fn member(id: u16) -> Member {
@@ -173,62 +180,62 @@ mod tests {
         }
     }
 
-    fn first() -> Charter {
+    fn initial() -> ClusterMetadata {
         let roster = Roster::new([1, 2, 3].map(member).to_vec()).unwrap();
-        let parameters = Parameters { partitions: 16, replicas: 3, hash_seed: 1 };
-        let layout = Layout::first(&roster, parameters).unwrap();
-        Charter::first(&roster, layout).unwrap()
+        let parameters = RingParameters { partitions: 16, replicas: 3, hash_seed: 1 };
+        let layout = Layout::initial(&roster, parameters).unwrap();
+        ClusterMetadata::initial(&roster, layout).unwrap()
     }
 
-    fn grown(from: &Charter, id: u16) -> Charter {
-        let seat = |id: u16| Seat { node: NodeId::new(id.into()), zone: String::new(), weight: 1 };
-        let layout = from.layout().next([1, 2, 3, id].map(seat).to_vec(), Vec::new(), "alice").unwrap();
+    fn grown(from: &ClusterMetadata, id: u16) -> ClusterMetadata {
+        let layout_node = |id: u16| LayoutNode { node: NodeId::new(id.into()), zone: String::new(), weight: 1 };
+        let layout = from.layout().next([1, 2, 3, id].map(layout_node).to_vec(), Vec::new(), "alice").unwrap();
         let roster = Roster::new([1, 2, 3, id].map(member).to_vec()).unwrap();
-        from.next(Register::default().with(layout.id(), &roster), layout).unwrap()
+        from.next(MemberRegistry::default().with_roster(layout.id(), &roster), layout).unwrap()
     }
 
     #[test]
     fn two_changes_that_did_not_know_of_each_other_end_as_one() {
-        let (a, b) = (grown(&first(), 4), grown(&first(), 5));
+        let (a, b) = (grown(&initial(), 4), grown(&initial(), 5));
         let joined = a.clone().join(b.clone());
         assert_eq!(joined, b.clone().join(a.clone()));
         assert_eq!(joined.clone().join(a.clone()), joined);
         assert_eq!(joined.roster().members().len(), 5, "both new nodes stay members");
         assert_eq!(joined.layout(), &a.layout().clone().join(b.layout().clone()));
         assert_ne!(joined.digests(), a.digests());
-        assert_eq!(joined.before(), Some(first().layout()), "how it is undone");
-        assert_eq!(Charter::from_record(&joined.to_record()).unwrap(), joined);
+        assert_eq!(joined.previous_layout(), Some(initial().layout()), "how it is undone");
+        assert_eq!(ClusterMetadata::from_record(&joined.to_record()).unwrap(), joined);
     }
 
     #[test]
     fn first_day_has_the_digest_that_earlier_versions_compare() {
-        let charter = first();
-        assert_eq!(charter.digests(), (charter.roster().digest(), charter.layout().id().hash_prefix()));
+        let metadata = initial();
+        assert_eq!(metadata.digests(), (metadata.roster().digest(), metadata.layout().id().hash_prefix()));
     }
 
     #[test]
     fn who_is_gone_is_no_member_unless_the_newest_layout_names_it() {
-        let gone = Gone { word: Word::Itself, accept_loss: false };
-        let grown = grown(&first(), 4);
+        let removal = Removal { by: RemovedBy::Itself, accept_loss: false };
+        let grown = grown(&initial(), 4);
         let without = |node: u128| {
-            let register = grown.register().clone().without(NodeId::new(node), gone.clone());
-            Charter::new(register, grown.layout().clone()).unwrap()
+            let registry = grown.registry().clone().with_removal(NodeId::new(node), removal.clone());
+            ClusterMetadata::new(registry, grown.layout().clone()).unwrap()
         };
         assert_eq!(without(4).roster().members().len(), 4);
-        let later = Charter::new(without(4).register().clone(), first().layout().clone()).unwrap();
+        let later = ClusterMetadata::new(without(4).registry().clone(), initial().layout().clone()).unwrap();
         assert_eq!(later.roster().members().len(), 3);
-        assert_ne!(later.digests().0, first().digests().0);
+        assert_ne!(later.digests().0, initial().digests().0);
     }
 
     #[test]
     fn what_tables_do_is_part_of_it_and_outlives_changes_of_the_layout() {
         let name = TableName::new("carts".into()).unwrap();
         let settings = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ..TableSettings::default() };
-        let change = first().tables().change(&name, Some(settings), "ann", WallTime::from_millis(1)).unwrap();
-        let changed = first().with_tables(change);
-        assert_ne!(changed.digests().0, first().digests().0, "members find out that they differ");
-        assert_eq!(Charter::from_record(&changed.to_record()), Ok(changed.clone()));
-        for joined in [changed.clone().join(grown(&first(), 4)), grown(&first(), 4).join(changed.clone())] {
+        let change = initial().tables().change(&name, Some(settings), "ann", WallTime::from_millis(1)).unwrap();
+        let changed = initial().with_tables(change);
+        assert_ne!(changed.digests().0, initial().digests().0, "members find out that they differ");
+        assert_eq!(ClusterMetadata::from_record(&changed.to_record()), Ok(changed.clone()));
+        for joined in [changed.clone().join(grown(&initial(), 4)), grown(&initial(), 4).join(changed.clone())] {
             assert_eq!(joined.tables().settings("carts"), settings);
         }
         assert_eq!(grown(&changed, 4).tables(), changed.tables());
@@ -237,14 +244,14 @@ mod tests {
     #[test]
     fn torn_and_foreign_bytes_are_refused() {
         let name = TableName::new("carts".into()).unwrap();
-        let dropped = first().tables().change(&name, None, "ann", WallTime::from_millis(1)).unwrap();
-        for record in [first(), first().with_tables(dropped)].map(|charter| charter.to_record()) {
+        let dropped = initial().tables().change(&name, None, "ann", WallTime::from_millis(1)).unwrap();
+        for record in [initial(), initial().with_tables(dropped)].map(|metadata| metadata.to_record()) {
             for length in 0..record.len() {
-                assert!(Charter::from_record(&record[..length]).is_err(), "{length} of {} bytes", record.len());
+                assert!(ClusterMetadata::from_record(&record[..length]).is_err(), "{length} of {} bytes", record.len());
             }
-            assert!(Charter::from_record(&[record, vec![0]].concat()).is_err());
+            assert!(ClusterMetadata::from_record(&[record, vec![0]].concat()).is_err());
         }
-        let stranger = Charter::new(Register::default(), first().layout().clone());
-        assert!(matches!(stranger, Err(LayoutError::Stranger(_))));
+        let non_member = ClusterMetadata::new(MemberRegistry::default(), initial().layout().clone());
+        assert!(matches!(non_member, Err(LayoutError::NotMember(_))));
     }
 }

@@ -26,14 +26,14 @@ mod tables;
 
 pub use hash::{KeyHash, partition_of};
 pub use layout::{Layout, replan};
-pub use layout_record::{LayoutError, LayoutId, Parameters, Seat};
-pub use member_registry::{Gone, Register, RegisterError, Word};
-pub use metadata::{Charter, CharterError};
-pub use ownership::{Claim, Duty, Others, Ownership, Part};
+pub use layout_record::{LayoutError, LayoutId, LayoutNode, RingParameters};
+pub use member_registry::{MemberRegistry, RegistryError, Removal, RemovedBy};
+pub use metadata::{ClusterMetadata, MetadataError};
+pub use ownership::{Action, CatchUpStatus, Ownership, PeerView, ReplicaRole};
 pub use partition_count::{is_too_coarse, partitions_for};
 pub use plan::plan;
 pub use preference::PreferenceList;
-pub use replica_config::{Crew, Holding, HoldingError};
+pub use replica_config::{ReplicaConfig, ReplicaConfigError, ReplicaSet};
 pub use roster::{Member, Roster, RosterError};
 pub use tables::{TableEntry, TableSettings, Tables, TablesError};
 

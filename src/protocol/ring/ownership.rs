@@ -12,12 +12,12 @@
 //!   all newcomers ready whoever hears it settles that crew                   ->  {a b m}
 //! ```
 //!
-//! It is a value without clock, disk or network. [`Ownership::steps`] says what there is to do as things stand; its
+//! It is a value without clock, disk or network. [`Ownership::actions`] says what there is to do as things stand; its
 //! caller does that, tells what came of it, and asks again, at least once a second: what was said is said again until
 //! the holding has another name, for a frame may be lost. What is agreed under one name proves nothing under the next,
 //! so that each [`Ownership::adopt`] begins anew.
 //!
-//! Why nothing is lost: an answer counts under exactly one name ([`Holding::name`]), and needs a quorum of every live
+//! Why nothing is lost: an answer counts under exactly one name ([`ReplicaConfig::id`]), and needs a quorum of every live
 //! crew. A crew settles when its newcomers were compared with so many owners of each live crew that those who are left
 //! make no quorum under an earlier name. The checker in `tests/model.rs` runs these very values through every order of
 //! events, of small clusters.
@@ -31,7 +31,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Crew, Gone, Holding, Register, Word};
+use super::{MemberRegistry, Removal, RemovedBy, ReplicaConfig, ReplicaSet};
 use crate::types::NodeId;
 
 /// Owners of all live crews together, at most: an operation has a slot for each (`coordinator::SLOTS_MAX`).
@@ -39,22 +39,22 @@ const OWNERS_MAX: usize = 32;
 
 /// What a node is to a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Part {
+pub enum ReplicaRole {
     /// It has what the others have, and coordinates.
     Owner,
     /// It counts in its own crew, and passes requests on to settled owners.
     Joining,
     /// It copies, and counts nowhere.
-    Guest,
+    Learner,
     /// It has a copy that it does not own any more: it gives away what only it has.
     Leaving,
     /// It has nothing to do with it.
-    Stranger,
+    NotOwner,
 }
 
 /// What a node tells others about itself, under the name of its holding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Claim {
+pub enum CatchUpStatus {
     /// As a guest: it has agreed with the settled owners once.
     Warm,
     /// As a newcomer: it has what was ever confirmed under an earlier name.
@@ -63,28 +63,28 @@ pub enum Claim {
 
 /// Something to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Duty {
+pub enum Action {
     /// Write this holding down, and call [`Ownership::adopt`] when that is fsynced. Then tell it to all its owners.
-    Adopt(Holding),
+    Adopt(ReplicaConfig),
     /// Complete an exchange with this node, begun from now on and with the same name on both sides; take its clock and
     /// change log, fsync, and call [`Ownership::handle_compared`].
     Compare(NodeId),
     /// Tell these nodes.
-    Tell(Claim, Vec<NodeId>),
+    Announce(CatchUpStatus, Vec<NodeId>),
     /// Everybody has what this node has: drop the copy, and call [`Ownership::handle_dropped`].
-    Drop,
+    DropReplica,
 }
 
 /// What is known of the other members.
 #[derive(Debug, Clone, Copy)]
-pub struct Others<'a> {
+pub struct PeerView<'a> {
     /// Who is gone, and by whose word.
-    pub register: &'a Register,
+    pub registry: &'a MemberRegistry,
     /// Who has not answered for a minute, and is not waited for where others are enough.
     pub absent: &'a BTreeSet<NodeId>,
     /// All of them have told who owns the partition, as far as they know; while a crew is open, that they go by this
     /// very holding.
-    pub have_told: bool,
+    pub all_reported: bool,
 }
 
 /// A node's part in one partition.
@@ -94,14 +94,14 @@ pub struct Ownership {
     /// Copies that a write needs, and a read, in calm times.
     quorum: u8,
     /// In force: written down.
-    holding: Holding,
+    config: ReplicaConfig,
     /// In force, joined with all that was heard since.
-    heard: Holding,
-    wanted: Crew,
+    latest_config: ReplicaConfig,
+    desired: ReplicaSet,
     /// This node stores something of the partition.
     has_copy: bool,
     /// It may have lost something of it.
-    in_doubt: bool,
+    unverified: bool,
     /// Nothing is to begin to move for now.
     paused: bool,
     // Under the present name:
@@ -113,16 +113,16 @@ pub struct Ownership {
 impl Ownership {
     /// The part of `me` in a partition of which it knows this holding. `quorum` is the layout's, not a request's.
     #[must_use]
-    pub fn new(me: NodeId, quorum: u8, holding: Holding, has_copy: bool) -> Self {
-        let wanted = holding.live().last().unwrap_or(holding.settled()).clone();
+    pub fn new(me: NodeId, quorum: u8, config: ReplicaConfig, has_copy: bool) -> Self {
+        let desired = config.replica_sets().last().unwrap_or(config.current()).clone();
         Self {
             me,
             quorum,
-            heard: holding.clone(),
-            holding,
-            wanted,
+            latest_config: config.clone(),
+            config,
+            desired,
             has_copy,
-            in_doubt: false,
+            unverified: false,
             paused: false,
             compared: BTreeSet::new(),
             warm: BTreeSet::new(),
@@ -132,66 +132,66 @@ impl Ownership {
 
     /// The holding by which this node goes.
     #[must_use]
-    pub const fn holding(&self) -> &Holding {
-        &self.holding
+    pub const fn config(&self) -> &ReplicaConfig {
+        &self.config
     }
 
     /// What this node is to the partition now.
     #[must_use]
-    pub fn part(&self) -> Part {
-        let is_in = |crew: &Crew| crew.owners().contains(&self.me);
-        if is_in(self.holding.settled()) || self.ready.contains(&self.me) {
-            Part::Owner
-        } else if self.holding.open().iter().any(is_in) {
-            Part::Joining
-        } else if is_in(&self.wanted) && self.wanted > *self.newest() {
-            Part::Guest
+    pub fn role(&self) -> ReplicaRole {
+        let is_in = |replica_set: &ReplicaSet| replica_set.owners().contains(&self.me);
+        if is_in(self.config.current()) || self.ready.contains(&self.me) {
+            ReplicaRole::Owner
+        } else if self.config.pending().iter().any(is_in) {
+            ReplicaRole::Joining
+        } else if is_in(&self.desired) && self.desired > *self.newest() {
+            ReplicaRole::Learner
         } else if self.has_copy {
-            Part::Leaving
+            ReplicaRole::Leaving
         } else {
-            Part::Stranger
+            ReplicaRole::NotOwner
         }
     }
 
     /// The newest layout that this node knows gives the partition to this crew. One that is older changes nothing.
     /// Where a guest becomes one that leaves, or the reverse, no exchange counts that was begun before: the one has to
     /// take everything, the other to give it.
-    pub fn handle_layout(&mut self, wanted: Crew) {
-        let before = self.part();
-        if wanted > self.wanted {
-            self.wanted = wanted;
+    pub fn handle_layout(&mut self, desired: ReplicaSet) {
+        let before = self.role();
+        if desired > self.desired {
+            self.desired = desired;
         }
-        if self.part() != before {
+        if self.role() != before {
             self.compared.clear();
         }
     }
 
     /// Somebody has told its holding. Whether that one lacks something: then this node's own is to be told back.
-    pub fn handle_holding(&mut self, theirs: &Holding) -> bool {
-        self.heard = self.heard.clone().join(theirs.clone());
-        self.heard != *theirs
+    pub fn handle_config(&mut self, theirs: &ReplicaConfig) -> bool {
+        self.latest_config = self.latest_config.clone().join(theirs.clone());
+        self.latest_config != *theirs
     }
 
     /// A node has said this of itself, under the name of this node's own holding. Under any other name it says nothing.
-    pub fn handle_mark(&mut self, from: NodeId, mark: Claim) {
-        match mark {
-            Claim::Warm => self.warm.insert(from),
-            Claim::Ready => self.ready.insert(from),
+    pub fn handle_catch_up(&mut self, from: NodeId, status: CatchUpStatus) {
+        match status {
+            CatchUpStatus::Warm => self.warm.insert(from),
+            CatchUpStatus::Ready => self.ready.insert(from),
         };
     }
 
     /// An exchange with a node is complete that was begun under the present name, and all that it brought is fsynced.
     /// One with a node that doubts its own disk is none.
-    pub fn handle_compared(&mut self, with: NodeId) {
+    pub fn handle_compared(&mut self, peer: NodeId) {
         self.has_copy = true;
-        self.compared.insert(with);
+        self.compared.insert(peer);
     }
 
     /// A node may have lost what it had: what it said of itself, and what was compared with it, proves nothing.
     pub fn handle_loss(&mut self, node: NodeId) {
         if node == self.me {
             self.compared.clear();
-            self.in_doubt = true;
+            self.unverified = true;
         }
         for nodes in [&mut self.compared, &mut self.warm, &mut self.ready] {
             nodes.remove(&node);
@@ -199,13 +199,13 @@ impl Ownership {
     }
 
     /// Whether this node may have lost something, and was not compared with all others since.
-    pub fn set_doubt(&mut self, in_doubt: bool) {
-        self.in_doubt = in_doubt;
+    pub fn set_unverified(&mut self, unverified: bool) {
+        self.unverified = unverified;
     }
 
     /// Whether an administrator wants nothing to begin to move. What is taken over already goes on: an open crew is
     /// needed by every operation.
-    pub fn set_pause(&mut self, paused: bool) {
+    pub fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
     }
 
@@ -221,10 +221,10 @@ impl Ownership {
     }
 
     /// Goes by a holding that is written down.
-    pub fn adopt(&mut self, holding: Holding) {
-        self.heard = self.heard.clone().join(holding.clone());
-        if self.holding != holding {
-            self.holding = holding;
+    pub fn adopt(&mut self, config: ReplicaConfig) {
+        self.latest_config = self.latest_config.clone().join(config.clone());
+        if self.config != config {
+            self.config = config;
             for nodes in [&mut self.compared, &mut self.warm, &mut self.ready] {
                 nodes.clear();
             }
@@ -233,112 +233,121 @@ impl Ownership {
 
     /// Whether nothing is going to change before somebody says something new.
     #[must_use]
-    pub fn rests(&self) -> bool {
-        self.heard == self.holding
-            && match self.part() {
-                Part::Stranger => true,
-                Part::Owner => self.holding.open().is_empty() && self.wanted.owners() == self.newest().owners(),
-                Part::Joining | Part::Guest | Part::Leaving => false,
+    pub fn is_stable(&self) -> bool {
+        self.latest_config == self.config
+            && match self.role() {
+                ReplicaRole::NotOwner => true,
+                ReplicaRole::Owner => {
+                    self.config.pending().is_empty() && self.desired.owners() == self.newest().owners()
+                }
+                ReplicaRole::Joining | ReplicaRole::Learner | ReplicaRole::Leaving => false,
             }
     }
 
     /// What there is to do as things stand. The same is said again until it is done.
     #[must_use]
-    pub fn steps(&mut self, others: Others<'_>) -> Vec<Duty> {
-        let part = self.part();
-        let with = self.partners(others);
-        let due = self.due(&with, others);
+    pub fn actions(&mut self, peers: PeerView<'_>) -> Vec<Action> {
+        let role = self.role();
+        let partners = self.partners(peers);
+        let uncompared = self.uncompared(&partners, peers);
         // Whoever answers takes part, also where fewer would do: what only it has is not left behind.
-        let all_took_part = due.iter().all(|node| others.absent.contains(node));
-        let is_here = |node: &NodeId| others.register.gone(*node).is_none();
-        let elsewhere = |nodes: &[NodeId]| nodes.iter().copied().filter(|node| *node != self.me).collect();
-        let told = match part {
+        let all_compared = uncompared.iter().all(|node| peers.absent.contains(node));
+        let is_active = |node: &NodeId| peers.registry.removal(*node).is_none();
+        let without_self = |nodes: &[NodeId]| nodes.iter().copied().filter(|node| *node != self.me).collect();
+        let announcement = match role {
             // Where all owners are gone this may be the last copy.
-            Part::Leaving if due.is_empty() && with.iter().any(is_here) => Some(Duty::Drop),
-            Part::Guest
-                if !self.paused
-                    && all_took_part
-                    && self.has_enough_of(self.holding.settled(), others)
-                    && self.may_count(others) =>
-            {
-                Some(Duty::Tell(Claim::Warm, elsewhere(&with)))
+            ReplicaRole::Leaving if uncompared.is_empty() && partners.iter().any(is_active) => {
+                Some(Action::DropReplica)
             }
-            Part::Owner | Part::Joining if !with.is_empty() && all_took_part && self.is_ready(others) => {
+            ReplicaRole::Learner
+                if !self.paused
+                    && all_compared
+                    && self.has_compared_enough(self.config.current(), peers)
+                    && self.can_count(peers) =>
+            {
+                Some(Action::Announce(CatchUpStatus::Warm, without_self(&partners)))
+            }
+            ReplicaRole::Owner | ReplicaRole::Joining
+                if !partners.is_empty() && all_compared && self.is_ready(peers) =>
+            {
                 self.ready.insert(self.me);
-                Some(Duty::Tell(Claim::Ready, elsewhere(&with)))
+                Some(Action::Announce(CatchUpStatus::Ready, without_self(&partners)))
             }
             _ => None,
         };
         // First: what is agreed under this name is of no use under the next.
-        let next = self.next_holding(others).map(Duty::Adopt);
-        next.into_iter().chain(told).chain(due.into_iter().map(Duty::Compare)).collect()
+        let next = self.next_config(peers).map(Action::Adopt);
+        next.into_iter().chain(announcement).chain(uncompared.into_iter().map(Action::Compare)).collect()
     }
 
     /// Whom this node has to be compared with.
-    fn partners(&self, others: Others<'_>) -> Vec<NodeId> {
-        match self.part() {
-            Part::Guest if self.paused => Vec::new(),
-            Part::Guest => self.holding.settled().owners().to_vec(),
-            Part::Leaving => self.holding.owners(),
-            Part::Owner | Part::Joining if self.newcomers(others).contains(&self.me) => self.holding.owners(),
-            Part::Owner | Part::Joining | Part::Stranger => Vec::new(),
+    fn partners(&self, peers: PeerView<'_>) -> Vec<NodeId> {
+        match self.role() {
+            ReplicaRole::Learner if self.paused => Vec::new(),
+            ReplicaRole::Learner => self.config.current().owners().to_vec(),
+            ReplicaRole::Leaving => self.config.owners(),
+            ReplicaRole::Owner | ReplicaRole::Joining if self.newcomers(peers).contains(&self.me) => {
+                self.config.owners()
+            }
+            ReplicaRole::Owner | ReplicaRole::Joining | ReplicaRole::NotOwner => Vec::new(),
         }
     }
 
     /// Those of them with whom it was not yet.
-    fn due(&self, with: &[NodeId], others: Others<'_>) -> Vec<NodeId> {
-        let is_due =
-            |node: &NodeId| *node != self.me && !self.compared.contains(node) && others.register.gone(*node).is_none();
-        with.iter().copied().filter(is_due).collect()
+    fn uncompared(&self, partners: &[NodeId], peers: PeerView<'_>) -> Vec<NodeId> {
+        let is_due = |node: &NodeId| {
+            *node != self.me && !self.compared.contains(node) && peers.registry.removal(*node).is_none()
+        };
+        partners.iter().copied().filter(is_due).collect()
     }
 
     /// Whom the move of the partition waits for, as far as this node sees: to be compared with it, or to say that they
     /// have caught up. Nobody, when it rests.
     #[must_use]
-    pub fn waits_for(&self, others: Others<'_>) -> Vec<NodeId> {
-        let due = self.due(&self.partners(others), others);
-        if !due.is_empty() || self.part() != Part::Owner {
-            return due;
+    pub fn waits_for(&self, peers: PeerView<'_>) -> Vec<NodeId> {
+        let uncompared = self.uncompared(&self.partners(peers), peers);
+        if !uncompared.is_empty() || self.role() != ReplicaRole::Owner {
+            return uncompared;
         }
-        let newcomers = self.newcomers(others);
-        let guests = self.wanted.owners().iter().filter(|owner| !self.holding.owners().contains(owner));
+        let newcomers = self.newcomers(peers);
+        let learners = self.desired.owners().iter().filter(|owner| !self.config.owners().contains(owner));
         match newcomers.is_empty() {
             true if self.paused => Vec::new(),
-            true => guests.copied().filter(|guest| !self.warm.contains(guest)).collect(),
+            true => learners.copied().filter(|learner| !self.warm.contains(learner)).collect(),
             false => newcomers.into_iter().filter(|node| !self.ready.contains(node)).collect(),
         }
     }
 
     /// What the holding becomes, by what was heard or by what this node may decide.
-    fn next_holding(&self, others: Others<'_>) -> Option<Holding> {
-        if self.heard != self.holding {
-            return Some(self.heard.clone());
+    fn next_config(&self, peers: PeerView<'_>) -> Option<ReplicaConfig> {
+        if self.latest_config != self.config {
+            return Some(self.latest_config.clone());
         }
-        if !self.holding.open().is_empty() && self.may_settle(others) {
-            return self.holding.with_newest_settled();
+        if !self.config.pending().is_empty() && self.can_promote(peers) {
+            return self.config.with_newest_promoted();
         }
-        let is_settled = self.holding.settled().owners().contains(&self.me);
-        let is_orphan = self.is_orphan(others);
-        if !is_settled && !is_orphan || self.paused || self.wanted.owners() == self.newest().owners() {
+        let is_current = self.config.current().owners().contains(&self.me);
+        let is_orphan = self.is_orphaned(peers);
+        if !is_current && !is_orphan || self.paused || self.desired.owners() == self.newest().owners() {
             return None;
         }
         // Too many of those who are wanted are gone: their layout is to be planned anew.
-        let here = self.wanted.owners().iter().filter(|owner| others.register.gone(**owner).is_none()).count();
-        if here < usize::from(self.quorum).min(self.wanted.owners().len()) {
+        let active = self.desired.owners().iter().filter(|owner| peers.registry.removal(**owner).is_none()).count();
+        if active < usize::from(self.quorum).min(self.desired.owners().len()) {
             return None;
         }
-        let owners = self.holding.owners();
-        let guests = self.wanted.owners().iter().filter(|owner| !owners.contains(owner));
-        let mut guests = guests.filter(|guest| others.register.gone(**guest).is_none());
-        let next = match self.heirs(others).next() {
+        let owners = self.config.owners();
+        let learners = self.desired.owners().iter().filter(|owner| !owners.contains(owner));
+        let mut learners = learners.filter(|learner| peers.registry.removal(**learner).is_none());
+        let next = match self.incoming_owners(peers).next() {
             // Of a newest crew that is all gone none will ever make room for another.
-            None if self.wanted > *self.newest() => {
-                Holding::new(self.holding.settled().clone()).with_open(self.wanted.clone())?.join(self.holding.clone())
-            }
-            _ => self.holding.with_open(self.wanted.clone())?,
+            None if self.desired > *self.newest() => ReplicaConfig::new(self.config.current().clone())
+                .with_pending(self.desired.clone())?
+                .join(self.config.clone()),
+            _ => self.config.with_pending(self.desired.clone())?,
         };
         // Nobody is left with whom a guest could agree.
-        let all_warm = is_orphan || guests.all(|guest| self.warm.contains(guest));
+        let all_warm = is_orphan || learners.all(|learner| self.warm.contains(learner));
         (all_warm && next.owners().len() <= OWNERS_MAX).then_some(next)
     }
 
@@ -346,93 +355,99 @@ impl Ownership {
     /// to own it begins anew then, for there is no settled owner who could. The last owners may be others than those
     /// that this node ever heard of: so no loss may be left that nobody has accepted. A member that still has a copy
     /// gives it to the new owners; until then they do without.
-    fn is_orphan(&self, others: Others<'_>) -> bool {
-        let is_gone = |node: &NodeId| others.register.gone(*node).is_some();
-        others.have_told
-            && self.wanted.owners().contains(&self.me)
-            && self.holding.owners().iter().all(is_gone)
-            && others.register.all_gone().all(|gone| gone.word == Word::Itself || gone.accept_loss)
+    fn is_orphaned(&self, peers: PeerView<'_>) -> bool {
+        let is_removed = |node: &NodeId| peers.registry.removal(*node).is_some();
+        peers.all_reported
+            && self.desired.owners().contains(&self.me)
+            && self.config.owners().iter().all(is_removed)
+            && peers.registry.removals().all(|removal| removal.by == RemovedBy::Itself || removal.accept_loss)
     }
 
-    fn newest(&self) -> &Crew {
-        self.holding.open().last().unwrap_or(self.holding.settled())
+    fn newest(&self) -> &ReplicaSet {
+        self.config.pending().last().unwrap_or(self.config.current())
     }
 
     /// Who of the newest open crew is compared with all live ones: those who may lack something, or else all of it.
-    fn newcomers(&self, others: Others<'_>) -> Vec<NodeId> {
-        let lacking: Vec<NodeId> = self.heirs(others).filter(|node| self.may_lack(*node)).collect();
-        if lacking.is_empty() { self.heirs(others).collect() } else { lacking }
+    fn newcomers(&self, peers: PeerView<'_>) -> Vec<NodeId> {
+        let lagging: Vec<NodeId> = self.incoming_owners(peers).filter(|node| self.needs_catch_up(*node)).collect();
+        if lagging.is_empty() { self.incoming_owners(peers).collect() } else { lagging }
     }
 
     /// Those of the newest open crew who are not gone.
-    fn heirs(&self, others: Others<'_>) -> impl Iterator<Item = NodeId> {
-        let owners = self.holding.open().last().into_iter().flat_map(Crew::owners);
-        owners.copied().filter(move |node| others.register.gone(*node).is_none())
+    fn incoming_owners(&self, peers: PeerView<'_>) -> impl Iterator<Item = NodeId> {
+        let owners = self.config.pending().last().into_iter().flat_map(ReplicaSet::owners);
+        owners.copied().filter(move |node| peers.registry.removal(*node).is_none())
     }
 
     /// Whether one of them has to catch up: whoever is not in every live crew. All of a crew that is smaller than
     /// another: fewer of them make a quorum.
-    fn may_lack(&self, node: NodeId) -> bool {
+    fn needs_catch_up(&self, node: NodeId) -> bool {
         let size = self.newest().owners().len();
-        self.holding.live().any(|crew| crew.owners().len() > size || !crew.owners().contains(&node))
+        self.config
+            .replica_sets()
+            .any(|replica_set| replica_set.owners().len() > size || !replica_set.owners().contains(&node))
     }
 
     /// Whether this guest can be one of its crew once that is open. In doubt it does not count there: where too few
     /// others do, the crew would not settle before the doubt ends, and answer nobody until then.
-    fn may_count(&self, others: Others<'_>) -> bool {
-        !self.in_doubt || self.has_enough_of(&self.wanted, others)
+    fn can_count(&self, peers: PeerView<'_>) -> bool {
+        !self.unverified || self.has_compared_enough(&self.desired, peers)
     }
 
     /// Whether this newcomer has all that was confirmed under earlier names.
-    fn is_ready(&self, others: Others<'_>) -> bool {
-        self.holding.live().all(|crew| self.has_enough_of(crew, others))
-            && (others.have_told || !self.needs_all_members(others))
+    fn is_ready(&self, peers: PeerView<'_>) -> bool {
+        self.config.replica_sets().all(|replica_set| self.has_compared_enough(replica_set, peers))
+            && (peers.all_reported || !self.needs_all_members(peers))
     }
 
     /// Whether this newcomer has to hear from every member that it goes by the same holding. So many of a crew are gone
     /// that those who are left prove nothing: the others may have given the partition away before they went.
     #[must_use]
-    pub fn needs_all_members(&self, others: Others<'_>) -> bool {
-        let is_short = |crew: &Crew| self.needed_of(crew, others).is_some_and(|needed| needed < self.enough_of(crew));
-        self.holding.live().any(is_short) && self.newcomers(others).contains(&self.me)
+    pub fn needs_all_members(&self, peers: PeerView<'_>) -> bool {
+        let is_short = |replica_set: &ReplicaSet| {
+            self.required_comparisons(replica_set, peers)
+                .is_some_and(|needed| needed < self.blocking_quorum(replica_set))
+        };
+        self.config.replica_sets().any(is_short) && self.newcomers(peers).contains(&self.me)
     }
 
-    fn may_settle(&self, others: Others<'_>) -> bool {
-        let has_said = |node: NodeId| self.ready.contains(&node);
-        let is_left = |crew: &Crew| self.needed_of(crew, others).is_some();
+    fn can_promote(&self, peers: PeerView<'_>) -> bool {
+        let is_ready = |node: NodeId| self.ready.contains(&node);
+        let has_survivors = |replica_set: &ReplicaSet| self.required_comparisons(replica_set, peers).is_some();
         // Also where nobody lacks anything: see the head. Nor does a crew settle of which all are gone, as its opener
         // may not have known: whoever has the data would drop it.
-        self.heirs(others).any(has_said)
-            && self.heirs(others).filter(|node| self.may_lack(*node)).all(has_said)
-            && self.holding.live().all(is_left)
+        self.incoming_owners(peers).any(is_ready)
+            && self.incoming_owners(peers).filter(|node| self.needs_catch_up(*node)).all(is_ready)
+            && self.config.replica_sets().all(has_survivors)
     }
 
     /// Whether so many of a crew took part, this node among them unless it is in doubt, that the others make no quorum.
-    fn has_enough_of(&self, crew: &Crew, others: Others<'_>) -> bool {
-        let has_all = |node: &NodeId| if *node == self.me { !self.in_doubt } else { self.compared.contains(node) };
-        let took_part = |node: &&NodeId| has_all(node) && others.register.gone(**node).is_none();
-        let count = crew.owners().iter().filter(took_part).count();
-        self.needed_of(crew, others).is_some_and(|needed| count >= needed)
+    fn has_compared_enough(&self, replica_set: &ReplicaSet, peers: PeerView<'_>) -> bool {
+        let has_all = |node: &NodeId| if *node == self.me { !self.unverified } else { self.compared.contains(node) };
+        let was_compared = |node: &&NodeId| has_all(node) && peers.registry.removal(**node).is_none();
+        let count = replica_set.owners().iter().filter(was_compared).count();
+        self.required_comparisons(replica_set, peers).is_some_and(|needed| count >= needed)
     }
 
     /// So many owners of a crew that the rest make neither a quorum nor a majority.
-    fn enough_of(&self, crew: &Crew) -> usize {
-        let size = crew.owners().len();
+    fn blocking_quorum(&self, replica_set: &ReplicaSet) -> usize {
+        let size = replica_set.owners().len();
         (size - usize::from(self.quorum).min(size) + 1).max(size / 2 + 1)
     }
 
     /// How many owners of a crew have to take part. None when too many of them were given up: what only they have is
     /// lost, and an administrator has to say that it may be.
-    fn needed_of(&self, crew: &Crew, others: Others<'_>) -> Option<usize> {
-        let size = crew.owners().len();
+    fn required_comparisons(&self, replica_set: &ReplicaSet, peers: PeerView<'_>) -> Option<usize> {
+        let size = replica_set.owners().len();
         let quorum = usize::from(self.quorum).min(size);
-        let gone: Vec<&Gone> = crew.owners().iter().filter_map(|node| others.register.gone(*node)).collect();
-        let given_up = || gone.iter().filter(|gone| gone.word != Word::Itself);
-        let lost = given_up().count();
+        let removals: Vec<&Removal> =
+            replica_set.owners().iter().filter_map(|node| peers.registry.removal(*node)).collect();
+        let declared_dead = || removals.iter().filter(|removals| removals.by != RemovedBy::Itself);
+        let lost = declared_dead().count();
         // Who has left by itself owned nothing by then. Either it is in a crew of an administrator who did not know
         // that, and has never answered there; or this holding is an old one, which `needs_all_members` finds out.
-        let needed = self.enough_of(crew).min(size - gone.len());
-        (lost * 2 < size && lost < quorum || given_up().all(|gone| gone.accept_loss)).then_some(needed)
+        let needed = self.blocking_quorum(replica_set).min(size - removals.len());
+        (lost * 2 < size && lost < quorum || declared_dead().all(|removals| removals.accept_loss)).then_some(needed)
     }
 }
 

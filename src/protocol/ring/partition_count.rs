@@ -7,14 +7,15 @@ use crate::types::limits::PARTITIONS_MAX;
 
 /// Copies that a node should have at least when the cluster is as large as it may get: the fullest then has at most a
 /// sixteenth more than its share. More would cost every node memory for each.
-const COPIES_WANTED: usize = 16;
+const TARGET_REPLICAS_PER_NODE: usize = 16;
 /// Copies below which the cluster is too coarse: the fullest node may have a quarter more than its share.
-const COPIES_LEAST: usize = 4;
+const MIN_REPLICAS_PER_NODE: usize = 4;
 
 /// The number of partitions for a new cluster that may grow to so many nodes.
 #[must_use]
 pub fn partitions_for(nodes: usize, replicas: u8) -> u32 {
-    let wanted = nodes.saturating_mul(COPIES_WANTED).div_ceil(usize::from(replicas).max(1)).min(PARTITIONS_MAX);
+    let wanted =
+        nodes.saturating_mul(TARGET_REPLICAS_PER_NODE).div_ceil(usize::from(replicas).max(1)).min(PARTITIONS_MAX);
     u32::try_from(wanted.next_power_of_two()).expect("there are at most 65,536 partitions")
 }
 
@@ -22,7 +23,7 @@ pub fn partitions_for(nodes: usize, replicas: u8) -> u32 {
 #[must_use]
 pub fn is_too_coarse(partitions: u32, replicas: u8, nodes: usize) -> bool {
     let copies = partitions as usize * usize::from(replicas).min(nodes);
-    copies < nodes * COPIES_LEAST
+    copies < nodes * MIN_REPLICAS_PER_NODE
 }
 
 #[cfg(test)]

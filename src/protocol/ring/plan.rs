@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{Parameters, Roster};
+use super::{RingParameters, Roster};
 
 /// The owners of every partition, as indices into the roster, the same number for each: `replicas`, or all members
 /// while there are fewer. Deterministic in both arguments.
 #[must_use]
-pub fn plan(roster: &Roster, parameters: Parameters) -> Vec<u16> {
+pub fn plan(roster: &Roster, parameters: RingParameters) -> Vec<u16> {
     let members = roster.members();
     let replicas = usize::from(parameters.replicas).min(members.len());
     let partitions = u64::from(parameters.partitions);
@@ -22,7 +22,7 @@ pub fn plan(roster: &Roster, parameters: Parameters) -> Vec<u16> {
     for (zone, quota) in zones.iter().zip(&left) {
         zone_left[*zone] += quota;
     }
-    let mut firsts = vec![0_u64; members.len()];
+    let mut primary_counts = vec![0_u64; members.len()];
     let mut owners = Vec::with_capacity(parameters.partitions as usize * replicas);
     for _ in 0..partitions {
         let mut chosen: Vec<usize> = Vec::with_capacity(replicas);
@@ -39,8 +39,8 @@ pub fn plan(roster: &Roster, parameters: Parameters) -> Vec<u16> {
             zone_left[zones[*at]] = zone_left[zones[*at]].saturating_sub(1);
         }
         // The first owner is asked to coordinate first: give every node its share of that by weight.
-        chosen.sort_by_key(|at| (firsts[*at] * 1_000_000 / u64::from(members[*at].weight), *at));
-        firsts[chosen[0]] += 1;
+        chosen.sort_by_key(|at| (primary_counts[*at] * 1_000_000 / u64::from(members[*at].weight), *at));
+        primary_counts[chosen[0]] += 1;
         owners.extend(chosen.iter().map(|at| u16::try_from(*at).unwrap_or(u16::MAX)));
     }
     owners
@@ -68,30 +68,30 @@ fn node_quotas(roster: &Roster, zones: &[usize], zone_count: usize, partitions: 
     let weights: Vec<u64> = roster.members().iter().map(|member| u64::from(member.weight)).collect();
     let total = partitions * replicas as u64;
     if zone_count < replicas || zone_count == weights.len() {
-        return share(total, &weights, &vec![partitions; weights.len()]);
+        return apportion(total, &weights, &vec![partitions; weights.len()]);
     }
     let in_zone = |zone: usize| (0..weights.len()).filter(move |at| zones[*at] == zone);
     let zone_weights: Vec<u64> = (0..zone_count).map(|zone| in_zone(zone).map(|at| weights[at]).sum()).collect();
-    let zone_quotas = share(total, &zone_weights, &vec![partitions; zone_count]);
+    let zone_quotas = apportion(total, &zone_weights, &vec![partitions; zone_count]);
     let mut quotas = vec![0; weights.len()];
     for (zone, quota) in zone_quotas.into_iter().enumerate() {
         let nodes: Vec<usize> = in_zone(zone).collect();
         let node_weights: Vec<u64> = nodes.iter().map(|at| weights[*at]).collect();
-        for (at, part) in nodes.iter().zip(share(quota, &node_weights, &vec![partitions; nodes.len()])) {
-            quotas[*at] = part;
+        for (at, portion) in nodes.iter().zip(apportion(quota, &node_weights, &vec![partitions; nodes.len()])) {
+            quotas[*at] = portion;
         }
     }
     quotas
 }
 
 /// Splits `total` by weight with a cap each; what a cap cuts off goes to the others, fractions to the largest first.
-fn share(total: u64, weights: &[u64], caps: &[u64]) -> Vec<u64> {
+fn apportion(total: u64, weights: &[u64], caps: &[u64]) -> Vec<u64> {
     let mut parts = vec![0_u64; weights.len()];
-    let mut open: Vec<usize> = (0..weights.len()).collect();
+    let mut uncapped: Vec<usize> = (0..weights.len()).collect();
     let mut rest = total;
     loop {
-        let weight: u64 = open.iter().map(|at| weights[*at]).sum();
-        let full: Vec<usize> = open
+        let weight: u64 = uncapped.iter().map(|at| weights[*at]).sum();
+        let full: Vec<usize> = uncapped
             .iter()
             .copied()
             .filter(|at| u128::from(rest) * u128::from(weights[*at]) >= u128::from(caps[*at]) * u128::from(weight))
@@ -102,13 +102,13 @@ fn share(total: u64, weights: &[u64], caps: &[u64]) -> Vec<u64> {
         for at in full {
             parts[at] = caps[at];
             rest = rest.saturating_sub(caps[at]);
-            open.retain(|other| *other != at);
+            uncapped.retain(|other| *other != at);
         }
     }
-    let weight: u128 = open.iter().map(|at| u128::from(weights[*at])).sum();
-    let mut fractions = Vec::with_capacity(open.len());
+    let weight: u128 = uncapped.iter().map(|at| u128::from(weights[*at])).sum();
+    let mut fractions = Vec::with_capacity(uncapped.len());
     let mut given = 0;
-    for at in open {
+    for at in uncapped {
         let exact = u128::from(rest) * u128::from(weights[at]);
         parts[at] = u64::try_from(exact / weight).unwrap_or(0);
         given += parts[at];

@@ -5,72 +5,72 @@
 //! moves no data. An administrator's program plans once. Others are told the result, so this may be improved at any
 //! time: only what is planned by [`plan`](super::plan) has to stay.
 
-use super::balance::{Balance, Rule};
-use super::share::{Share, shares, zones_of};
-use super::{Parameters, Seat};
+use super::balance::{Balancer, PlacementRule};
+use super::share::{FairShare, shares, zones_of};
+use super::{LayoutNode, RingParameters};
 
-/// The owners of every partition, from those that it had `before` and that still have a seat: all as places in `seats`.
-pub(super) fn rearrange(before: &[Vec<u16>], seats: &[Seat], parameters: Parameters) -> Vec<u16> {
-    let zones = zones_of(seats);
-    let size = usize::from(parameters.replicas).min(seats.len());
-    let shares = shares(seats, &zones, parameters.partitions, size);
-    let rule = Spread::new(zones, size);
-    let kept = before.iter().map(|crew| rule.keep(crew, size)).collect();
-    let mut crews = Balance::new(rule, shares, size, before.to_vec(), kept).settle();
-    for (crew, before) in crews.iter_mut().zip(before) {
+/// The owners of every partition, from those that it had `before` and that still have a seat: all as places in `layout_nodes`.
+pub(super) fn rearrange(before: &[Vec<u16>], layout_nodes: &[LayoutNode], parameters: RingParameters) -> Vec<u16> {
+    let zones = zones_of(layout_nodes);
+    let size = usize::from(parameters.replicas).min(layout_nodes.len());
+    let shares = shares(layout_nodes, &zones, parameters.partitions, size);
+    let rule = ZoneSpread::new(zones, size);
+    let kept = before.iter().map(|owners| rule.keep(owners, size)).collect();
+    let mut assignment = Balancer::new(rule, shares, size, before.to_vec(), kept).solve();
+    for (owners, before) in assignment.iter_mut().zip(before) {
         // Who has the data stays in front, in the order of before.
-        crew.sort_by_key(|node| (before.iter().position(|other| other == node).unwrap_or(usize::MAX), *node));
+        owners.sort_by_key(|node| (before.iter().position(|other| other == node).unwrap_or(usize::MAX), *node));
     }
-    even_out_firsts(&mut crews, seats.len(), size);
-    crews.concat()
+    balance_primaries(&mut assignment, layout_nodes.len(), size);
+    assignment.concat()
 }
 
 /// Gives every node as many partitions to coordinate as it has a share in their copies.
-fn even_out_firsts(crews: &mut [Vec<u16>], nodes: usize, size: usize) {
+fn balance_primaries(assignment: &mut [Vec<u16>], nodes: usize, size: usize) {
     let mut loads = vec![0_usize; nodes];
-    crews.iter().flatten().for_each(|node| loads[usize::from(*node)] += 1);
-    let whole = |number: usize| u32::try_from(number).expect("there are at most 65,536 partitions");
-    let share = |load: &usize| Share { least: whole(load / size), most: whole(load.div_ceil(size)) };
-    let firsts: Vec<Vec<u16>> = crews.iter().map(|crew| crew[..1].to_vec()).collect();
-    let rule = Among(crews.to_vec());
-    let firsts = Balance::new(rule, loads.iter().map(share).collect(), 1, firsts.clone(), firsts).settle();
-    for (crew, first) in crews.iter_mut().zip(firsts.concat()) {
-        let at = crew.iter().position(|node| *node == first).expect("the first is one of the owners");
-        crew[..=at].rotate_right(1);
+    assignment.iter().flatten().for_each(|node| loads[usize::from(*node)] += 1);
+    let to_u32 = |number: usize| u32::try_from(number).expect("there are at most 65,536 partitions");
+    let share = |load: &usize| FairShare { min: to_u32(load / size), max: to_u32(load.div_ceil(size)) };
+    let primaries: Vec<Vec<u16>> = assignment.iter().map(|owners| owners[..1].to_vec()).collect();
+    let rule = OwnersOnly(assignment.to_vec());
+    let primaries = Balancer::new(rule, loads.iter().map(share).collect(), 1, primaries.clone(), primaries).solve();
+    for (owners, first) in assignment.iter_mut().zip(primaries.concat()) {
+        let at = owners.iter().position(|node| *node == first).expect("the first is one of the owners");
+        owners[..=at].rotate_right(1);
     }
 }
 
 /// Owners of a partition are in as many zones as there can be.
-struct Spread {
+struct ZoneSpread {
     zones: Vec<usize>,
     /// Owners that may be in a zone that another one is in.
-    doubles_max: usize,
+    zone_repeats_max: usize,
 }
 
-impl Spread {
+impl ZoneSpread {
     fn new(zones: Vec<usize>, size: usize) -> Self {
         let zone_count = zones.iter().max().map_or(0, |last| last + 1);
-        Self { zones, doubles_max: size.saturating_sub(zone_count) }
+        Self { zones, zone_repeats_max: size.saturating_sub(zone_count) }
     }
 
-    fn is_double(&self, mut others: impl Iterator<Item = u16>, node: u16) -> bool {
+    fn shares_zone(&self, mut others: impl Iterator<Item = u16>, node: u16) -> bool {
         others.any(|other| self.zones[usize::from(other)] == self.zones[usize::from(node)])
     }
 
     /// How many of these are in a zone that one before them is in.
-    fn doubles(&self, crew: &(impl Iterator<Item = u16> + Clone)) -> usize {
-        crew.clone().enumerate().filter(|(slot, node)| self.is_double(crew.clone().take(*slot), *node)).count()
+    fn zone_repeats(&self, owners: &(impl Iterator<Item = u16> + Clone)) -> usize {
+        owners.clone().enumerate().filter(|(slot, node)| self.shares_zone(owners.clone().take(*slot), *node)).count()
     }
 
-    fn may_join(&self, others: &(impl Iterator<Item = u16> + Clone), node: u16) -> bool {
-        !self.is_double(others.clone(), node) || self.doubles(others) < self.doubles_max
+    fn can_join(&self, others: &(impl Iterator<Item = u16> + Clone), node: u16) -> bool {
+        !self.shares_zone(others.clone(), node) || self.zone_repeats(others) < self.zone_repeats_max
     }
 
     /// Of the owners that a partition has, those that may stay together.
-    fn keep(&self, crew: &[u16], size: usize) -> Vec<u16> {
+    fn keep(&self, owners: &[u16], size: usize) -> Vec<u16> {
         let mut kept = Vec::with_capacity(size);
-        for node in crew {
-            if kept.len() < size && self.may_join(&kept.iter().copied(), *node) {
+        for node in owners {
+            if kept.len() < size && self.can_join(&kept.iter().copied(), *node) {
                 kept.push(*node);
             }
         }
@@ -78,18 +78,18 @@ impl Spread {
     }
 }
 
-impl Rule for Spread {
-    fn allows(&self, _: usize, crew: &[u16], leaving: Option<u16>, coming: u16) -> bool {
-        self.may_join(&crew.iter().copied().filter(|node| Some(*node) != leaving), coming)
+impl PlacementRule for ZoneSpread {
+    fn allows(&self, _: usize, owners: &[u16], leaving: Option<u16>, joining: u16) -> bool {
+        self.can_join(&owners.iter().copied().filter(|node| Some(*node) != leaving), joining)
     }
 }
 
 /// The first owner of a partition is one of its owners.
-struct Among(Vec<Vec<u16>>);
+struct OwnersOnly(Vec<Vec<u16>>);
 
-impl Rule for Among {
-    fn allows(&self, partition: usize, _: &[u16], _: Option<u16>, coming: u16) -> bool {
-        self.0[partition].contains(&coming)
+impl PlacementRule for OwnersOnly {
+    fn allows(&self, partition: usize, _: &[u16], _: Option<u16>, joining: u16) -> bool {
+        self.0[partition].contains(&joining)
     }
 }
 

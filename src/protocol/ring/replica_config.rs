@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Replicas tell each other their holdings and join them, so those who hear the same, in whatever order and how often,
-//! end with the same. Answers count only under exactly the [`name`](Holding::name) of the question. A holding names its
+//! end with the same. Answers count only under exactly the [`id`](ReplicaConfig::id) of the question. A holding names its
 //! owners itself: nobody needs the layouts of before. Whoever held a partition once never forgets its holding: an old
 //! owner would come back as one.
 
@@ -23,12 +23,12 @@ use crate::types::{NodeId, PartitionId};
 
 /// The owners that a layout gives a partition, in its order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Crew {
+pub struct ReplicaSet {
     pub(super) layout: LayoutId,
     pub(super) owners: Vec<NodeId>,
 }
 
-impl Crew {
+impl ReplicaSet {
     /// The partition's owners by this layout.
     #[must_use]
     pub fn of(layout: &Layout, partition: PartitionId) -> Self {
@@ -47,7 +47,7 @@ impl Crew {
         &self.owners
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let is_new = |(slot, owner): (usize, &NodeId)| !self.owners[..slot].contains(owner);
         (1..=REPLICAS_MAX).contains(&self.owners.len()) && self.owners.iter().enumerate().all(is_new)
     }
@@ -55,15 +55,15 @@ impl Crew {
 
 /// Who owns a partition.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Holding {
-    settled: Crew,
-    /// Rising, and all above `settled`.
-    open: Vec<Crew>,
+pub struct ReplicaConfig {
+    current: ReplicaSet,
+    /// Rising, and all above `current`.
+    pending: Vec<ReplicaSet>,
 }
 
 /// Bytes that are no holding. Whose fault: the peer's, or the disk's. Nothing changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum HoldingError {
+pub enum ReplicaConfigError {
     /// A later program wrote them.
     #[error("the holding has format {0}, which this program does not know: it needs a newer one")]
     Format(u8),
@@ -72,7 +72,7 @@ pub enum HoldingError {
     Malformed,
     /// A crew without owners, with too many, or with one twice.
     #[error("the holding's crew of layout {0} does not have 1 to {REPLICAS_MAX} different owners")]
-    Crew(LayoutId),
+    InvalidReplicaSet(LayoutId),
     /// Crews that are not in the order of their layouts.
     #[error("the holding's crews are out of order")]
     Order,
@@ -80,63 +80,63 @@ pub enum HoldingError {
 
 /// Open crews that a holding may have before one more is opened. Two sides of a network partition may each open one;
 /// their join has both.
-const OPEN_MAX: usize = 2;
+const PENDING_MAX: usize = 2;
 /// The record's first byte.
 const FORMAT: u8 = 1;
 
-impl Holding {
+impl ReplicaConfig {
     /// Owned by this crew alone.
     #[must_use]
-    pub const fn new(settled: Crew) -> Self {
-        Self { settled, open: Vec::new() }
+    pub const fn new(current: ReplicaSet) -> Self {
+        Self { current, pending: Vec::new() }
     }
 
     /// What a node goes by that was never told who owns the partition: nobody it is sure of, and whom to ask. Any other
     /// holding is above it, and it has a name that no other has.
     #[must_use]
     pub fn unknown(layout: &Layout, partition: PartitionId, me: NodeId) -> Self {
-        let wanted = layout.owners(partition).chain(layout.nodes().iter().copied());
+        let candidates = layout.owners(partition).chain(layout.nodes().iter().copied());
         let mut owners: Vec<NodeId> = Vec::new();
-        for node in wanted.filter(|node| *node != me) {
-            if owners.len() < layout.crew_size() && !owners.contains(&node) {
+        for node in candidates.filter(|node| *node != me) {
+            if owners.len() < layout.replica_set_size() && !owners.contains(&node) {
                 owners.push(node);
             }
         }
         // It takes over from all others.
         if owners.is_empty() {
-            owners.extend(layout.leaving().iter().take(layout.crew_size()));
+            owners.extend(layout.leaving().iter().take(layout.replica_set_size()));
         }
-        Self::new(Crew { layout: LayoutId::default(), owners })
+        Self::new(ReplicaSet { layout: LayoutId::default(), owners })
     }
 
     /// Whether somebody ever told who owns the partition.
     #[must_use]
     pub fn is_known(&self) -> bool {
-        self.settled.layout != LayoutId::default()
+        self.current.layout != LayoutId::default()
     }
 
     /// The crew that has all data.
     #[must_use]
-    pub const fn settled(&self) -> &Crew {
-        &self.settled
+    pub const fn current(&self) -> &ReplicaSet {
+        &self.current
     }
 
     /// The crews that are taking over, by rising layout.
     #[must_use]
-    pub fn open(&self) -> &[Crew] {
-        &self.open
+    pub fn pending(&self) -> &[ReplicaSet] {
+        &self.pending
     }
 
     /// All crews in which an operation needs its quorum.
-    pub fn live(&self) -> impl Iterator<Item = &Crew> + Clone {
-        core::iter::once(&self.settled).chain(&self.open)
+    pub fn replica_sets(&self) -> impl Iterator<Item = &ReplicaSet> + Clone {
+        core::iter::once(&self.current).chain(&self.pending)
     }
 
     /// The owners of all live crews, each once: those of the settled one first.
     #[must_use]
     pub fn owners(&self) -> Vec<NodeId> {
         let mut owners: Vec<NodeId> = Vec::new();
-        for owner in self.live().flat_map(Crew::owners) {
+        for owner in self.replica_sets().flat_map(ReplicaSet::owners) {
             if !owners.contains(owner) {
                 owners.push(*owner);
             }
@@ -146,12 +146,12 @@ impl Holding {
 
     /// What frames about the partition call it by. That of one crew is its layout's id, as before there were holdings.
     #[must_use]
-    pub fn name(&self) -> LayoutId {
-        let Some(newest) = self.open.last() else { return self.settled.layout };
-        let mut bytes = Vec::with_capacity((1 + self.open.len()) * 20);
-        for crew in self.live() {
-            bytes.extend_from_slice(&crew.layout.number().to_be_bytes());
-            bytes.extend_from_slice(&crew.layout.hash().to_be_bytes());
+    pub fn id(&self) -> LayoutId {
+        let Some(newest) = self.pending.last() else { return self.current.layout };
+        let mut bytes = Vec::with_capacity((1 + self.pending.len()) * 20);
+        for replica_set in self.replica_sets() {
+            bytes.extend_from_slice(&replica_set.layout.number().to_be_bytes());
+            bytes.extend_from_slice(&replica_set.layout.hash().to_be_bytes());
         }
         LayoutId::new(newest.layout.number(), xxh3_128(&bytes))
     }
@@ -160,21 +160,21 @@ impl Holding {
     /// somebody may have had an answer from it.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
-        let mut open = [self.open, other.open].concat();
-        let settled = self.settled.max(other.settled);
-        open.retain(|crew| *crew > settled);
-        open.sort();
-        open.dedup();
-        Self { settled, open }
+        let mut pending = [self.pending, other.pending].concat();
+        let current = self.current.max(other.current);
+        pending.retain(|replica_set| *replica_set > current);
+        pending.sort();
+        pending.dedup();
+        Self { current, pending }
     }
 
     /// With one more crew that takes over; none when it is not newer than all others, or too many do already.
     #[must_use]
-    pub fn with_open(&self, crew: Crew) -> Option<Self> {
-        let is_newest = self.live().all(|other| other.layout < crew.layout);
-        (is_newest && self.open.len() < OPEN_MAX).then(|| {
+    pub fn with_pending(&self, replica_set: ReplicaSet) -> Option<Self> {
+        let is_newest = self.replica_sets().all(|other| other.layout < replica_set.layout);
+        (is_newest && self.pending.len() < PENDING_MAX).then(|| {
             let mut next = self.clone();
-            next.open.push(crew);
+            next.pending.push(replica_set);
             next
         })
     }
@@ -182,8 +182,8 @@ impl Holding {
     /// Owned by the newest open crew alone; none when nobody is taking over. Only for who knows that this crew has all
     /// that the others had.
     #[must_use]
-    pub fn with_newest_settled(&self) -> Option<Self> {
-        self.open.last().cloned().map(Self::new)
+    pub fn with_newest_promoted(&self) -> Option<Self> {
+        self.pending.last().cloned().map(Self::new)
     }
 
     /// The holding as bytes, for the node's own records and for frames.
@@ -192,20 +192,20 @@ impl Holding {
         postcard::to_allocvec(&(FORMAT, self)).expect("postcard can write every type of a holding")
     }
 
-    /// Reads [`Holding::to_record`]. The number of crews has no bound but the record's length: joins never cut, and
+    /// Reads [`ReplicaConfig::to_record`]. The number of crews has no bound but the record's length: joins never cut, and
     /// what was joined has to be read again.
-    pub fn from_record(record: &[u8]) -> Result<Self, HoldingError> {
+    pub fn from_record(record: &[u8]) -> Result<Self, ReplicaConfigError> {
         match record.first() {
             Some(&FORMAT) => {}
-            Some(&other) => return Err(HoldingError::Format(other)),
-            None => return Err(HoldingError::Malformed),
+            Some(&other) => return Err(ReplicaConfigError::Format(other)),
+            None => return Err(ReplicaConfigError::Malformed),
         }
-        let read = postcard::take_from_bytes::<(u8, Self)>(record).map_err(|_| HoldingError::Malformed)?;
-        let ((_, holding), []) = read else { return Err(HoldingError::Malformed) };
-        if let Some(crew) = holding.live().find(|crew| !crew.is_whole()) {
-            return Err(HoldingError::Crew(crew.layout));
+        let read = postcard::take_from_bytes::<(u8, Self)>(record).map_err(|_| ReplicaConfigError::Malformed)?;
+        let ((_, config), []) = read else { return Err(ReplicaConfigError::Malformed) };
+        if let Some(replica_set) = config.replica_sets().find(|replica_set| !replica_set.is_valid()) {
+            return Err(ReplicaConfigError::InvalidReplicaSet(replica_set.layout));
         }
-        if holding.live().is_sorted_by(|a, b| a < b) { Ok(holding) } else { Err(HoldingError::Order) }
+        if config.replica_sets().is_sorted_by(|a, b| a < b) { Ok(config) } else { Err(ReplicaConfigError::Order) }
     }
 }
 

@@ -33,10 +33,10 @@ pub enum RosterError {
     Empty,
     /// More than this program is made for.
     #[error("the roster has {0} nodes; the limit is {NODES_MAX}")]
-    Long(usize),
+    TooManyNodes(usize),
     /// One node id twice.
     #[error("node id {id} is in the roster twice ({first} and {second}); give each node a certificate of its own")]
-    SameId {
+    DuplicateId {
         /// The id.
         id: NodeId,
         /// One of its names.
@@ -46,10 +46,10 @@ pub enum RosterError {
     },
     /// One name twice.
     #[error("the name {0:?} is in the roster twice; names are labels, but people must be able to tell them apart")]
-    SameName(String),
+    DuplicateName(String),
     /// One address twice.
     #[error("the address {0} is in the roster twice; each node needs its own")]
-    SameAddress(SocketAddr),
+    DuplicateAddress(SocketAddr),
     /// A name that is no label.
     #[error("{0:?} is no node name; use 1 to 32 of a-z 0-9 -")]
     Name(String),
@@ -80,17 +80,17 @@ impl Roster {
             return Err(RosterError::Empty);
         }
         if members.len() > NODES_MAX {
-            return Err(RosterError::Long(members.len()));
+            return Err(RosterError::TooManyNodes(members.len()));
         }
-        members.iter().try_for_each(check)?;
-        refuse_repeats(&members)?;
+        members.iter().try_for_each(validate_member)?;
+        reject_duplicates(&members)?;
         members.sort_by_key(|member| member.id);
         Ok(Self { members })
     }
 
     /// Of members by rising id, who may have come by two administrators that did not know of each other: of a name that
     /// two nodes have, one gets its id behind it.
-    pub(super) fn of_distinct(mut members: Vec<Member>) -> Self {
+    pub(super) fn with_unique_names(mut members: Vec<Member>) -> Self {
         let mut names = BTreeSet::new();
         for member in &mut members {
             if !names.insert(member.name.clone()) {
@@ -154,7 +154,7 @@ impl From<Roster> for Vec<Member> {
 }
 
 /// Whether its fields are within their limits.
-pub(super) fn check(member: &Member) -> Result<(), RosterError> {
+pub(super) fn validate_member(member: &Member) -> Result<(), RosterError> {
     let allowed = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-');
     if member.name.is_empty() || member.name.len() > 32 || !member.name.bytes().all(allowed) {
         return Err(RosterError::Name(member.name.chars().take(64).collect()));
@@ -168,23 +168,23 @@ pub(super) fn check(member: &Member) -> Result<(), RosterError> {
     Ok(())
 }
 
-fn refuse_repeats(members: &[Member]) -> Result<(), RosterError> {
+fn reject_duplicates(members: &[Member]) -> Result<(), RosterError> {
     let mut sorted: Vec<&Member> = members.iter().collect();
     sorted.sort_by_key(|member| member.id);
     for pair in sorted.windows(2) {
         if let [a, b] = pair
             && a.id == b.id
         {
-            return Err(RosterError::SameId { id: a.id, first: a.name.clone(), second: b.name.clone() });
+            return Err(RosterError::DuplicateId { id: a.id, first: a.name.clone(), second: b.name.clone() });
         }
     }
     sorted.sort_by_key(|member| &member.name);
     if let Some([a, _]) = sorted.windows(2).find(|pair| matches!(pair, [a, b] if a.name == b.name)) {
-        return Err(RosterError::SameName(a.name.clone()));
+        return Err(RosterError::DuplicateName(a.name.clone()));
     }
     sorted.sort_by_key(|member| member.address);
     if let Some([a, _]) = sorted.windows(2).find(|pair| matches!(pair, [a, b] if a.address == b.address)) {
-        return Err(RosterError::SameAddress(a.address));
+        return Err(RosterError::DuplicateAddress(a.address));
     }
     Ok(())
 }

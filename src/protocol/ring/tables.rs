@@ -79,7 +79,7 @@ impl TableSettings {
         self.ttl_ms.map(Duration::from_millis)
     }
 
-    fn check(&self) -> Result<(), TablesError> {
+    fn validate(&self) -> Result<(), TablesError> {
         match (self.ttl_ms, self.versions) {
             (Some(ttl), _) if ttl == 0 || Duration::from_millis(ttl) > TTL_MAX => Err(TablesError::Ttl(ttl)),
             (_, Some(versions)) if versions == 0 || versions > VERSIONS_KEPT_MAX => {
@@ -93,7 +93,7 @@ impl TableSettings {
 impl Tables {
     /// Those of a cluster's first day.
     #[must_use]
-    pub fn first(tables: impl IntoIterator<Item = (String, ConflictPolicy)>) -> Self {
+    pub fn initial(tables: impl IntoIterator<Item = (String, ConflictPolicy)>) -> Self {
         let entry = |conflicts| {
             let settings = Some(TableSettings { conflicts, ..TableSettings::default() });
             TableEntry { stamp: Hlc::ZERO, settings, author: String::new() }
@@ -135,7 +135,7 @@ impl Tables {
         author: &str,
         now: WallTime,
     ) -> Result<Self, TablesError> {
-        settings.map_or(Ok(()), |settings| settings.check())?;
+        settings.map_or(Ok(()), |settings| settings.validate())?;
         let known = self.entry(name.as_str());
         if known.is_none() && self.0.len() >= TABLES_MAX {
             return Err(TablesError::Full);
@@ -179,7 +179,7 @@ impl Tables {
         let (tables, rest) = postcard::take_from_bytes::<Self>(record).map_err(|_| TablesError::Malformed)?;
         let is_entry = |(name, entry): (&String, &TableEntry)| {
             let named = TableName::new(name.clone().into()).is_ok() && entry.author.len() <= AUTHOR_BYTES_MAX;
-            named && entry.settings.is_none_or(|settings| settings.check().is_ok())
+            named && entry.settings.is_none_or(|settings| settings.validate().is_ok())
         };
         if !rest.is_empty() || !tables.0.iter().all(is_entry) {
             return Err(TablesError::Malformed);

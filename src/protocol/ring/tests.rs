@@ -41,8 +41,8 @@ fn roster_digest_differs_with_every_field_of_a_member() {
     assert_eq!(digests.len(), 6);
 }
 
-pub(super) fn parameters(bits: u32, replicas: u8) -> Parameters {
-    Parameters { partitions: 1 << bits, replicas, hash_seed: 42 }
+pub(super) fn parameters(bits: u32, replicas: u8) -> RingParameters {
+    RingParameters { partitions: 1 << bits, replicas, hash_seed: 42 }
 }
 
 proptest! {
@@ -53,7 +53,7 @@ proptest! {
         replicas in 1_u8..6,
     ) {
         let roster = roster(&nodes);
-        let layout = Layout::first(&roster, parameters(bits, replicas)).unwrap();
+        let layout = Layout::initial(&roster, parameters(bits, replicas)).unwrap();
         for partition in layout.partitions() {
             let list = PreferenceList::of(&layout, partition);
             prop_assert_eq!(list.primaries.len(), usize::from(replicas).min(nodes.len()));
@@ -70,7 +70,7 @@ proptest! {
     ) {
         let zoneless: Vec<_> = nodes.iter().map(|weight| (*weight, 0)).collect();
         let roster = roster(&zoneless);
-        let layout = Layout::first(&roster, parameters(8, 3)).unwrap();
+        let layout = Layout::initial(&roster, parameters(8, 3)).unwrap();
         let total: u32 = nodes.iter().sum();
         for member in roster.members() {
             let held = layout.owned_by(member.id).count() as f64;
@@ -89,7 +89,7 @@ proptest! {
         zones in prop::collection::vec(1_u8..6, 3..12),
     ) {
         let nodes: Vec<_> = zones.iter().map(|zone| (100, *zone)).collect();
-        let layout = Layout::first(&roster(&nodes), parameters(6, 3)).unwrap();
+        let layout = Layout::initial(&roster(&nodes), parameters(6, 3)).unwrap();
         let zone_of = |id: NodeId| zones[usize::try_from((id.as_u128() - 1) / 7919).unwrap()];
         let there_are: BTreeSet<_> = zones.iter().collect();
         for partition in layout.partitions() {
@@ -115,23 +115,23 @@ proptest! {
 #[test]
 fn first_layout_is_the_same_on_every_node_and_differs_with_every_input() {
     let three = roster(&[(100, 0), (100, 0), (100, 0)]);
-    let layout = Layout::first(&three, parameters(6, 3)).unwrap();
-    assert_eq!(layout, Layout::first(&three, parameters(6, 3)).unwrap());
+    let layout = Layout::initial(&three, parameters(6, 3)).unwrap();
+    assert_eq!(layout, Layout::initial(&three, parameters(6, 3)).unwrap());
     assert_eq!(layout.id().to_string(), "1-".to_owned() + &format!("{:016x}", layout.id().hash_prefix()));
     for other in [
-        Layout::first(&roster(&[(100, 0), (100, 0), (200, 0)]), parameters(6, 3)).unwrap(),
-        Layout::first(&three, parameters(7, 3)).unwrap(),
-        Layout::first(&three, Parameters { hash_seed: 43, ..parameters(6, 3) }).unwrap(),
+        Layout::initial(&roster(&[(100, 0), (100, 0), (200, 0)]), parameters(6, 3)).unwrap(),
+        Layout::initial(&three, parameters(7, 3)).unwrap(),
+        Layout::initial(&three, RingParameters { hash_seed: 43, ..parameters(6, 3) }).unwrap(),
     ] {
         assert_ne!(layout.id(), other.id());
         let refused = Layout::verified(&three, parameters(6, 3), other.id()).unwrap_err();
-        assert!(matches!(refused, LayoutError::Differs { .. }), "{refused}");
+        assert!(matches!(refused, LayoutError::IdMismatch { .. }), "{refused}");
     }
 }
 
 #[test]
 fn coordination_is_spread_evenly() {
-    let layout = Layout::first(&roster(&[(1, 0), (1, 0), (1, 0)]), parameters(6, 3)).unwrap();
+    let layout = Layout::initial(&roster(&[(1, 0), (1, 0), (1, 0)]), parameters(6, 3)).unwrap();
     for node in layout.nodes() {
         let firsts = layout.partitions().filter(|p| layout.owners(*p).next() == Some(*node)).count();
         assert!((21..=22).contains(&firsts), "{firsts} of 64");
@@ -141,13 +141,13 @@ fn coordination_is_spread_evenly() {
 /// Whoever begins with one node has three copies once there are three (H14).
 #[test]
 fn while_there_are_fewer_nodes_than_copies_each_of_them_owns_everything() {
-    let layout = Layout::first(&roster(&[(1, 0), (3, 0)]), parameters(6, 3)).unwrap();
-    assert_eq!(layout.crew_size(), 2);
+    let layout = Layout::initial(&roster(&[(1, 0), (3, 0)]), parameters(6, 3)).unwrap();
+    assert_eq!(layout.replica_set_size(), 2);
     assert!(layout.partitions().all(|at| layout.nodes().iter().all(|node| layout.is_owner(at, *node))));
-    let seats = roster(&[(1, 0), (3, 0), (1, 0), (1, 0)]);
-    let seat = |member: &Member| Seat { node: member.id, zone: String::new(), weight: 1 };
-    let grown = layout.next(seats.members().iter().map(seat).collect(), Vec::new(), "ann").unwrap();
-    assert_eq!(grown.crew_size(), 3);
+    let layout_nodes = roster(&[(1, 0), (3, 0), (1, 0), (1, 0)]);
+    let layout_node = |member: &Member| LayoutNode { node: member.id, zone: String::new(), weight: 1 };
+    let grown = layout.next(layout_nodes.members().iter().map(layout_node).collect(), Vec::new(), "ann").unwrap();
+    assert_eq!(grown.replica_set_size(), 3);
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn layout_1_of_existing_clusters_keeps_its_name() {
         ),
     ];
     for (nodes, bits, replicas, hash, owners_hash, first_owners) in existing {
-        let layout = Layout::first(&roster(nodes), parameters(bits, replicas)).unwrap();
+        let layout = Layout::initial(&roster(nodes), parameters(bits, replicas)).unwrap();
         let digits = |partition| layout.owner_indices(partition).iter().map(ToString::to_string).collect::<String>();
         let owners = layout.partitions().map(digits).collect::<Vec<_>>().join(" ");
         assert!(owners.starts_with(first_owners), "{nodes:?}: {owners}");

@@ -13,24 +13,25 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{Listed, Tree, TreeStamp};
+use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata};
 use quorate_protocol::replica::{ItemKey, PartitionClock};
-use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, Parameters, Roster};
+use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, RingParameters, Roster};
 use quorate_protocol::types::{
     ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Histogram, Hlc, NodeId, PartitionId, Seconds,
     Strictness, WallTime, WriteId,
 };
 use quorate_protocol::version::{
-    ConflictPolicy, Context, Dot, Head, Mark, Siblings, TokenKey, TokenKeys, Version, checksum,
+    CausalContext, ConflictPolicy, Dot, ItemHeader, RequestFingerprint, Siblings, TokenKey, TokenKeys, Version,
+    checksum,
 };
 use quorate_protocol::wire::{
-    Absent, Body, CompareReply, CompareRequest, ConsultReply, ConsultRequest, Creation, Cursor, Failure, FailureCode,
-    Frame, FrameDecoder, GetReply, GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, Inspected,
-    KeysReply, KeysRequest, Kind, LaidItems, LaidPage, Life, MergeReplies, MergeRequest, NodeCounts, NodeState,
-    NodeStatus, PutReply, PutRequest, RangeReply, RangeRequest, Reach, ReadReply, ReadRequest, ReadResult, Repeated,
-    ScanReply, ScanRequest, ShardCounts, Stored, StoredCopy, StretchReply, StretchRequest, TableRecord, VerbCounts,
-    ViewReply, Vouch, Vouched, Want, buckets_of, decode_control, decode_with_layout, encode_control,
-    encode_with_layout,
+    AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, DiskEpoch, EncodedItems, EncodedPage,
+    EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, FrameDecoder, GetReply, GetRequest, HEADER_BYTES, Header,
+    Hello, InspectReply, InspectRequest, InspectResult, KeysReply, KeysRequest, Kind, MergeReplies, MergeRequest,
+    NodeState, NodeStatsReply, NodeStatus, OperationCounts, PageStatus, PreReadReply, PreReadRequest, PutReply,
+    PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply, RangeRequest, ReadReply, ReadRequest, ReadResult,
+    RetriedWrite, ScanReply, ScanRequest, ShardStatsReply, StoredCopies, StoredCopy, TableRecord, ViewReply, WriteMode,
+    buckets_of, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -109,15 +110,15 @@ fn item() -> Siblings {
         let (write_id, value) = (WriteId::new(n), Bytes::from_static(b"value"));
         let checksum = checksum(&address(), write_id, false, &value);
         let dot = dot(7, u64::try_from(n).unwrap());
-        let seen = if n == 2 { Context::of(&item) } else { Context::default() };
+        let seen = if n == 2 { CausalContext::of(&item) } else { CausalContext::default() };
         let version = Version {
             dot,
             hlc: Hlc::ZERO,
             write_id,
             tombstone: false,
             expires_at: Expiry::NEVER,
-            seen: 0,
-            turned: false,
+            context_hash: 0,
+            policy_flipped: false,
             checksum,
             value,
         };
@@ -139,14 +140,14 @@ fn keys() -> TokenKeys {
 }
 
 fn token() -> Bytes {
-    Context::of(&item()).to_token(&address(), &keys())
+    CausalContext::of(&item()).to_token(&address(), &keys())
 }
 
 fn put() -> PutRequest {
     PutRequest {
         address: address(),
         write_id: WriteId::new(1),
-        want: Want::Value,
+        mode: WriteMode::Put,
         w: 2,
         strictness: Strictness::Strict,
         token: token(),
@@ -156,11 +157,11 @@ fn put() -> PutRequest {
     }
 }
 
-fn stored() -> Stored {
-    Stored { copies: vec![StoredCopy { node: NodeId::new(4), primary: true, fsynced: true }; 3] }
+fn stored() -> StoredCopies {
+    StoredCopies { copies: vec![StoredCopy { node: NodeId::new(4), primary: true, fsynced: true }; 3] }
 }
 
-fn creation() -> Creation {
+fn cluster_spec() -> ClusterSpec {
     let member = |n: u16| Member {
         id: NodeId::new(u128::from(n)),
         name: format!("n{n}"),
@@ -169,10 +170,10 @@ fn creation() -> Creation {
         address: ([127, 0, 0, 1], 7000 + n).into(),
     };
     let roster = Roster::new((1..4).map(member).collect()).unwrap();
-    let parameters = Parameters { partitions: 8, replicas: 3, hash_seed: 1 };
-    let layout = Layout::first(&roster, parameters).unwrap().id();
+    let parameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 1 };
+    let layout = Layout::initial(&roster, parameters).unwrap().id();
     let tables = vec![TableRecord { name: "latest".to_owned(), policy: ConflictPolicy::LastWriterWins }];
-    Creation { cluster: ClusterId::new(1), roster, parameters, layout, token_keys: keys(), tables }
+    ClusterSpec { cluster: ClusterId::new(1), roster, parameters, layout, token_keys: keys(), tables }
 }
 
 #[test]
@@ -199,14 +200,14 @@ fn client_requests() {
         limit: 9,
         table: Bytes::from_static(b"t"),
         after: ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone(),
-        of_quorum: true,
+        use_quorum: true,
     };
     let inspect = InspectRequest { address: address() };
     fuzz(&[body!(put()), body!(get), body!(scan), body!(inspect)], |bytes| {
         drop(InspectRequest::decode(bytes.clone()));
         if let Ok(put) = PutRequest::decode(bytes.clone()) {
             assert_eq!(body!(put).len(), bytes.len());
-            drop(Context::from_token(&put.token, &put.address, &keys()));
+            drop(CausalContext::from_token(&put.token, &put.address, &keys()));
         }
         drop(GetRequest::decode(bytes.clone()));
         drop(ScanRequest::decode(bytes.clone()));
@@ -215,18 +216,19 @@ fn client_requests() {
 
 #[test]
 fn client_replies() {
-    let got = GetReply { token: token(), versions: item().show(WallTime::default()).live };
+    let got = GetReply { token: token(), versions: item().visible(WallTime::default()).live };
     let put = PutReply { dot: dot(1, 2), write_id: WriteId::new(3), versions: 1, token: token(), stored: stored() };
     let page = ScanReply { more: true, keys: vec![Bytes::from_static(b"k"); 4] };
-    let account = |found| InspectReply { found, unverified: true, hinted: false };
-    let head = account(Inspected::Head(Head::of(&item().to_record()).unwrap()));
-    let unreadable = account(Inspected::Unreadable("why".to_owned()));
-    fuzz(&[body!(got), body!(put), body!(page), body!(head), body!(unreadable)], |bytes| {
-        if let Ok(InspectReply { found: Inspected::Head(head), .. }) = InspectReply::decode(bytes.clone()) {
-            let lengths = Head::value_lengths(&head);
+    let inspect_reply = |found| InspectReply { result: found, unverified: true, hinted: false };
+    let item_header = inspect_reply(InspectResult::Header(ItemHeader::extract(&item().to_record()).unwrap()));
+    let unreadable = inspect_reply(InspectResult::Unreadable("why".to_owned()));
+    fuzz(&[body!(got), body!(put), body!(page), body!(item_header), body!(unreadable)], |bytes| {
+        if let Ok(InspectReply { result: InspectResult::Header(item_header), .. }) = InspectReply::decode(bytes.clone())
+        {
+            let lengths = ItemHeader::value_lengths(&item_header);
             // What a person is shown has a length for each version.
-            if let Ok(head) = Head::decode(&head) {
-                assert_eq!(lengths.unwrap().len(), head.item().versions().len());
+            if let Ok(item_header) = ItemHeader::decode(&item_header) {
+                assert_eq!(lengths.unwrap().len(), item_header.item().versions().len());
             }
         }
         drop(GetReply::decode(bytes.clone()));
@@ -238,29 +240,30 @@ fn client_replies() {
 #[test]
 fn replication() {
     let merge = MergeRequest { address: address(), record: item().to_record() };
-    let read = ReadRequest { address: address(), wanted: Vec::new() };
-    let some = ReadRequest { address: address(), wanted: vec![dot(1, 4), dot(3, 9)] };
+    let read = ReadRequest { address: address(), dots: Vec::new() };
+    let some = ReadRequest { address: address(), dots: vec![dot(1, 4), dot(3, 9)] };
     let found = ReadReply { result: ReadResult::Found(item().to_record()), unverified: true };
-    let head = ReadReply { result: ReadResult::Head(Head::of(&item().to_record()).unwrap()), unverified: false };
-    let part = ReadReply { result: ReadResult::Part(item().to_record()), unverified: false };
-    let consult = ConsultRequest { write_id: WriteId::new(7), read: some.clone() };
+    let item_header =
+        ReadReply { result: ReadResult::Header(ItemHeader::extract(&item().to_record()).unwrap()), unverified: false };
+    let partial = ReadReply { result: ReadResult::Partial(item().to_record()), unverified: false };
+    let pre_read = PreReadRequest { write_id: WriteId::new(7), read: some.clone() };
     let header = Header::new(Kind::Consulted, 1, 0, LayoutId::default());
-    let uses = [(dot(1, 4), Mark::new(7, 1)), (dot(3, 9), Mark::UNKNOWN)];
-    let consulted = ConsultReply::frame_of(header, &uses, &found).slice(HEADER_BYTES..).to_vec();
-    let corpus = [body!(merge), body!(read), body!(some), body!(found), body!(head), body!(part), vec![1]];
-    let repeat = Repeated::of(&item().versions()[0]).frame_of(header, &address(), &item());
-    fuzz(&[&corpus[..], &[body!(consult), consulted, repeat[HEADER_BYTES..].to_vec()]].concat(), |bytes| {
-        drop(Repeated::decode(bytes.clone()));
+    let uses = [(dot(1, 4), RequestFingerprint::new(7, 1)), (dot(3, 9), RequestFingerprint::UNKNOWN)];
+    let pre_read_reply = PreReadReply::encode_frame(header, &uses, &found).slice(HEADER_BYTES..).to_vec();
+    let corpus = [body!(merge), body!(read), body!(some), body!(found), body!(item_header), body!(partial), vec![1]];
+    let repeat = RetriedWrite::of(&item().versions()[0]).encode_frame(header, &address(), &item());
+    fuzz(&[&corpus[..], &[body!(pre_read), pre_read_reply, repeat[HEADER_BYTES..].to_vec()]].concat(), |bytes| {
+        drop(RetriedWrite::decode(bytes.clone()));
         if let Ok(merge) = MergeRequest::decode(bytes.clone()) {
-            drop(quorate_protocol::replica::open_copy(&merge.address, &merge.record));
+            drop(quorate_protocol::replica::decode_verified(&merge.address, &merge.record));
         }
         drop(ReadRequest::decode(bytes.clone()));
-        drop(ConsultRequest::decode(bytes.clone()));
-        if let Ok(told) = ConsultReply::decode(bytes.clone()) {
-            drop(ReadReply::decode(told.read));
+        drop(PreReadRequest::decode(bytes.clone()));
+        if let Ok(reply) = PreReadReply::decode(bytes.clone()) {
+            drop(ReadReply::decode(reply.read));
         }
-        if let Ok(ReadReply { result: ReadResult::Head(head), .. }) = ReadReply::decode(bytes.clone()) {
-            drop(Head::decode(&head));
+        if let Ok(ReadReply { result: ReadResult::Header(item_header), .. }) = ReadReply::decode(bytes.clone()) {
+            drop(ItemHeader::decode(&item_header));
         }
         drop(MergeReplies::decode(bytes.clone()));
     });
@@ -270,21 +273,22 @@ fn replication() {
 fn ranges() {
     let range = RangeRequest { until: Bytes::from_static(b"z"), reverse: true, ..RangeRequest::from(address()) };
     let got = GetReply { token: token(), versions: item().versions().to_vec() };
-    let (mut laid, mut page) = (LaidItems::default(), Vec::new());
-    laid.push(b"a", Some(&got));
-    laid.push(b"b", None);
-    LaidPage { end: false, reach: Bytes::from_static(b"b"), items: laid }.encode(&mut page);
+    let (mut encoded, mut page) = (EncodedItems::default(), Vec::new());
+    encoded.push(b"a", Some(&got));
+    encoded.push(b"b", None);
+    EncodedPage { end: false, last_sort_key: Bytes::from_static(b"b"), items: encoded }.encode(&mut page);
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone();
-    let (from, until) = (key.clone(), ItemKey::end_of(&address(), KeyHash::from_bits(5)));
-    let stretch = StretchRequest { partition: PartitionId::new(3), from, until, reverse: false, hash: 9 };
-    let told = StretchReply { unverified: true, keys: KeysReply { reach: Reach::More, items: vec![(key, 5); 3] } };
-    fuzz(&[body!(range), page, body!(stretch), body!(told)], |bytes| {
+    let (from, until) = (key.clone(), ItemKey::upper_bound(&address(), KeyHash::from_bits(5)));
+    let digest_range = RangeDigestRequest { partition: PartitionId::new(3), from, until, reverse: false, hash: 9 };
+    let reply =
+        RangeDigestReply { unverified: true, keys: KeysReply { status: PageStatus::More, items: vec![(key, 5); 3] } };
+    fuzz(&[body!(range), page, body!(digest_range), body!(reply)], |bytes| {
         if let Ok(range) = RangeRequest::decode(bytes.clone()) {
-            drop(range.clone().within_prefix().after(&Cursor::behind(range.until)));
+            drop(range.clone().within_prefix().after(&Cursor::after(range.until)));
         }
         drop(RangeReply::decode(bytes.clone()));
-        drop(StretchRequest::decode(bytes.clone()));
-        drop(StretchReply::decode(bytes.clone()));
+        drop(RangeDigestRequest::decode(bytes.clone()));
+        drop(RangeDigestReply::decode(bytes.clone()));
         drop(String::from_utf8_lossy(bytes).parse::<Cursor>());
     });
 }
@@ -293,29 +297,34 @@ fn ranges() {
 fn exchanges() {
     let partition = PartitionId::new(3);
     let compare = CompareRequest { partition, clock: 7, root: 9, inner: vec![1, 63] };
-    let compared =
-        CompareReply { ready: true, unverified: true, life: 4, clock: Bytes::from_static(b"clock"), sums: vec![5; 64] };
+    let compared = CompareReply {
+        ready: true,
+        unverified: true,
+        epoch: 4,
+        clock: Bytes::from_static(b"clock"),
+        sums: vec![5; 64],
+    };
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone();
     let keys = KeysRequest { partition, leaf: 4_095, after: key.clone(), until: key.clone(), hash: 8 };
-    let listed = KeysReply { reach: Reach::More, items: vec![(key.clone(), 3), (key, 4)] };
-    let stamp = TreeStamp { partition: 3, partition_bits: 6, sequence: 5, verified_ms: 9 };
-    let mut tree = Tree::new();
-    tree.begin_page([]);
-    let items = (1..9).map(|at: u8| Listed {
+    let listed = KeysReply { status: PageStatus::More, items: vec![(key.clone(), 3), (key, 4)] };
+    let metadata = TreeMetadata { partition: 3, partition_bits: 6, sequence: 5, verified_ms: 9 };
+    let mut tree = MerkleTree::new();
+    tree.start_page([]);
+    let items = (1..9).map(|at: u8| ListedItem {
         key: Bytes::from(vec![1, at, at, 3, 4, 5, 6, 7, 8]),
         hash: u64::from(at),
         reapable: false,
         expires_at: Expiry::NEVER,
     });
     tree.finish_page(items.collect(), false, 6);
-    let stored = tree.to_record(stamp).unwrap().to_vec();
+    let stored = tree.to_record(metadata).unwrap().to_vec();
     fuzz(&[body!(compare), body!(compared), body!(keys), body!(listed), stored], |bytes| {
         drop(CompareRequest::decode(bytes.clone()));
         drop(CompareReply::decode(bytes.clone()));
         drop(KeysRequest::decode(bytes.clone()));
         drop(KeysReply::decode(bytes.clone()));
-        if let Some((tree, stamp)) = Tree::from_record(bytes) {
-            assert_eq!(tree.to_record(stamp).as_ref(), Some(bytes), "an accepted record is canonical");
+        if let Some((tree, metadata)) = MerkleTree::from_record(bytes) {
+            assert_eq!(tree.to_record(metadata).as_ref(), Some(bytes), "an accepted record is canonical");
         }
     });
 }
@@ -331,11 +340,11 @@ fn records_tokens_and_keys() {
         if let Ok(item) = Siblings::decode(bytes) {
             assert_eq!(item.to_record(), bytes, "an accepted record is canonical");
         }
-        drop(Head::decode(bytes));
-        if let Ok(head) = Head::of(bytes) {
-            drop(Head::decode(&head));
+        drop(ItemHeader::decode(bytes));
+        if let Ok(item_header) = ItemHeader::extract(bytes) {
+            drop(ItemHeader::decode(&item_header));
         }
-        drop(Context::from_token(bytes, &address(), &keys()));
+        drop(CausalContext::from_token(bytes, &address(), &keys()));
         drop(PartitionClock::from_record(bytes));
         if let Some(key) = ItemKey::from_bytes(bytes.clone()) {
             assert!(key.parts().is_some());
@@ -357,50 +366,50 @@ fn control() {
         layouts: vec![LayoutId::new(1, 2)],
         features: Hello::LAYOUTS,
     };
-    let creation = creation();
+    let spec = cluster_spec();
     let view = ViewReply {
-        cluster: creation.cluster,
-        roster: creation.roster.clone(),
-        parameters: creation.parameters,
-        layout: creation.layout,
+        cluster: spec.cluster,
+        roster: spec.roster.clone(),
+        parameters: spec.parameters,
+        layout: spec.layout,
         read_quorum: 2,
         write_quorum: 2,
     };
     let layout = Layout::verified(&view.roster, view.parameters, view.layout).unwrap();
     let failure = Failure { stored: stored().copies, ..Failure::new(FailureCode::QuorumNotMet, "1 of 2") };
-    let state = NodeState { node: NodeId::new(1), name: "n1".to_owned(), creation: Some(creation.clone()) };
+    let state = NodeState { node: NodeId::new(1), name: "n1".to_owned(), spec: Some(spec.clone()) };
     let times = Histogram::<Seconds>::default();
-    let verb = VerbCounts { begun: 9, succeeded: 7, failed: 2, times: buckets_of(&times) };
-    let shard = ShardCounts { gets: verb.clone(), puts: verb, ..ShardCounts::default() };
-    let lives = vec![Life { process: 7, count: 3 }; 3];
-    let absent = Absent { node: NodeId::new(4), gone: true, lives: lives.clone() };
+    let verb = OperationCounts { started: 9, succeeded: 7, failed: 2, times: buckets_of(&times) };
+    let shard = ShardStatsReply { gets: verb.clone(), puts: verb, ..ShardStatsReply::default() };
+    let epochs = vec![DiskEpoch { process: 7, counter: 3 }; 3];
+    let absent = AbsentMember { node: NodeId::new(4), timed_out: true, epochs: epochs.clone() };
     let corpus = [
-        encode_control(&NodeCounts { shards: vec![shard; 2] }).to_vec(),
+        encode_control(&NodeStatsReply { shards: vec![shard; 2] }).to_vec(),
         encode_control(&hello).to_vec(),
-        encode_control(&creation).to_vec(),
+        encode_control(&spec).to_vec(),
         encode_control(&view).to_vec(),
         encode_with_layout(&view, &layout, &hello).to_vec(),
         layout.to_record(),
         encode_control(&failure).to_vec(),
         encode_control(&state).to_vec(),
-        encode_control(&Vouched { unknown: lives.clone(), absent: vec![absent; 2] }).to_vec(),
-        encode_control(&Vouch { now: Life { process: 9, count: 2 }, past: lives }).to_vec(),
+        encode_control(&EpochCheckReply { unknown: epochs.clone(), absent: vec![absent; 2] }).to_vec(),
+        encode_control(&EpochCheck { current: DiskEpoch { process: 9, counter: 2 }, previous: epochs }).to_vec(),
     ];
     fuzz(&corpus, |bytes| {
         drop(decode_control::<Hello>(bytes, "hello"));
         drop(decode_control::<Failure>(bytes, "error"));
         drop(decode_control::<NodeState>(bytes, "state"));
         drop(decode_control::<NodeStatus>(bytes, "status"));
-        drop(decode_control::<NodeCounts>(bytes, "counts"));
-        drop(decode_control::<Vouched>(bytes, "vouched"));
-        drop(decode_control::<Vouch>(bytes, "vouch"));
+        drop(decode_control::<NodeStatsReply>(bytes, "counts"));
+        drop(decode_control::<EpochCheckReply>(bytes, "vouched"));
+        drop(decode_control::<EpochCheck>(bytes, "vouch"));
         drop(Layout::from_record(bytes));
         // A layout that is not shown is planned: hostile parameters must not cost the node its life.
         if let Ok((view, record)) = decode_with_layout::<ViewReply>(bytes, "view") {
-            drop(Layout::named(view.layout, record, &view.roster, view.parameters));
+            drop(Layout::resolve(view.layout, record, &view.roster, view.parameters));
         }
-        if let Ok((creation, record)) = decode_with_layout::<Creation>(bytes, "create") {
-            drop(Layout::named(creation.layout, record, &creation.roster, creation.parameters));
+        if let Ok((spec, record)) = decode_with_layout::<ClusterSpec>(bytes, "create") {
+            drop(Layout::resolve(spec.layout, record, &spec.roster, spec.parameters));
         }
     });
 }

@@ -14,7 +14,7 @@ pub enum AddressError {
     TableEmpty,
     /// A table name over its limit.
     #[error("the table name has {0} bytes; the limit is {TABLE_BYTES_MAX}")]
-    TableLong(usize),
+    TableTooLong(usize),
     /// A byte that a table name may not have.
     #[error("the table name has the character {0:?}; use a-z 0-9 . _ -")]
     TableCharacter(char),
@@ -23,15 +23,15 @@ pub enum AddressError {
     KeyEmpty,
     /// A key over its limit.
     #[error("the key has {0} bytes; the limit is {KEY_BYTES_MAX}; put long names into the value")]
-    KeyLong(usize),
+    KeyTooLong(usize),
     /// A sort key over its limit.
     #[error("the sort key has {0} bytes; the limit is {SORT_KEY_BYTES_MAX}")]
-    SortKeyLong(usize),
+    SortKeyTooLong(usize),
 }
 
 /// Tables whose names begin with this belong to data models of several items: writing one of them alone would tear the
 /// others' meaning apart.
-const MODELS: &[u8] = b"quorate.";
+const MODEL_TABLE_PREFIX: &[u8] = b"quorate.";
 
 /// A table's name: 1 to 64 of `a-z 0-9 . _ -`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,7 +47,7 @@ impl TableName {
             return Err(AddressError::TableEmpty);
         }
         if name.len() > TABLE_BYTES_MAX {
-            return Err(AddressError::TableLong(name.len()));
+            return Err(AddressError::TableTooLong(name.len()));
         }
         let allowed = |b: &u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
         match name.iter().find(|b| !allowed(b)) {
@@ -58,8 +58,8 @@ impl TableName {
 
     /// Whether a data model owns the table, such as the one of buckets and objects. Plain writes to it are refused.
     #[must_use]
-    pub fn is_of_model(&self) -> bool {
-        self.0.starts_with(MODELS)
+    pub fn is_model_table(&self) -> bool {
+        self.0.starts_with(MODEL_TABLE_PREFIX)
     }
 
     /// The name's bytes, all of them ASCII.
@@ -103,10 +103,10 @@ impl Address {
             return Err(AddressError::KeyEmpty);
         }
         if key.len() > KEY_BYTES_MAX {
-            return Err(AddressError::KeyLong(key.len()));
+            return Err(AddressError::KeyTooLong(key.len()));
         }
         if sort.len() > SORT_KEY_BYTES_MAX {
-            return Err(AddressError::SortKeyLong(sort.len()));
+            return Err(AddressError::SortKeyTooLong(sort.len()));
         }
         Ok(Self { table, key, sort })
     }
@@ -115,9 +115,9 @@ impl Address {
     ///
     /// # Errors
     /// The sort key is over its limit. The address is as it was.
-    pub fn go_to(&mut self, sort: SortKey) -> Result<(), AddressError> {
+    pub fn set_sort(&mut self, sort: SortKey) -> Result<(), AddressError> {
         if sort.len() > SORT_KEY_BYTES_MAX {
-            return Err(AddressError::SortKeyLong(sort.len()));
+            return Err(AddressError::SortKeyTooLong(sort.len()));
         }
         self.sort = sort;
         Ok(())

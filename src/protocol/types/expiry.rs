@@ -28,10 +28,10 @@ pub enum ExpiryError {
         "a value can live for {limit} days at most, not for {0}; leave the ttl out to keep it for ever",
         limit = days(TTL_MAX)
     )]
-    Long(u64),
+    TooLong(u64),
     /// The value would never have been seen, and its writer would wonder why.
     #[error("the value was over {0} s ago by this node's clock; correct the writer's clock, or name a later time")]
-    Over(u64),
+    AlreadyExpired(u64),
 }
 
 impl Expiry {
@@ -39,7 +39,7 @@ impl Expiry {
     pub const NEVER: Self = Self(0);
     /// What a write names whose value is to have no end, where one that names none has that of its table. It is kept as
     /// [`Expiry::NEVER`].
-    pub const NEVER_AT_ALL: Self = Self(MILLIS_END - 1);
+    pub const EXPLICIT_NEVER: Self = Self(MILLIS_END - 1);
 
     /// The moment so many milliseconds after 1970; 0 for never. None beyond what a record can hold.
     #[must_use]
@@ -62,7 +62,7 @@ impl Expiry {
             return Err(ExpiryError::Zero);
         }
         if ttl > TTL_MAX {
-            return Err(ExpiryError::Long(days(ttl)));
+            return Err(ExpiryError::TooLong(days(ttl)));
         }
         let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1);
         Ok(Self(now.as_millis().saturating_add(ttl).min(MILLIS_END - 2)))
@@ -71,26 +71,26 @@ impl Expiry {
     /// The end of a value that is written now and lives until `end`.
     ///
     /// # Errors
-    /// As for [`Expiry::check`].
+    /// As for [`Expiry::validate`].
     pub fn until(end: WallTime, now: WallTime) -> Result<Self, ExpiryError> {
-        let far = ExpiryError::Long(days(Duration::from_millis(end.as_millis().saturating_sub(now.as_millis()))));
+        let far = ExpiryError::TooLong(days(Duration::from_millis(end.as_millis().saturating_sub(now.as_millis()))));
         let expiry = Self::from_millis(end.as_millis()).ok_or(far)?;
         if end.as_millis() == 0 {
-            Err(ExpiryError::Over(now.as_millis() / 1_000))
+            Err(ExpiryError::AlreadyExpired(now.as_millis() / 1_000))
         } else {
-            expiry.check(now).map(|()| expiry)
+            expiry.validate(now).map(|()| expiry)
         }
     }
 
     /// The moment, if there is one.
     #[must_use]
-    pub const fn moment(self) -> Option<WallTime> {
+    pub const fn time(self) -> Option<WallTime> {
         if self.0 == 0 { None } else { Some(WallTime::from_millis(self.0)) }
     }
 
     /// Whether a value with this end is over.
     #[must_use]
-    pub const fn is_over(self, now: WallTime) -> bool {
+    pub const fn is_expired(self, now: WallTime) -> bool {
         self.0 != 0 && self.0 <= now.as_millis()
     }
 
@@ -98,14 +98,14 @@ impl Expiry {
     ///
     /// # Errors
     /// It is more than [`TTL_MAX`] away, or was long ago.
-    pub fn check(self, now: WallTime) -> Result<(), ExpiryError> {
-        let Some(moment) = self.moment().filter(|_| self != Self::NEVER_AT_ALL) else { return Ok(()) };
-        let ahead = Duration::from_millis(moment.as_millis().saturating_sub(now.as_millis()));
-        let behind = Duration::from_millis(now.as_millis().saturating_sub(moment.as_millis()));
+    pub fn validate(self, now: WallTime) -> Result<(), ExpiryError> {
+        let Some(time) = self.time().filter(|_| self != Self::EXPLICIT_NEVER) else { return Ok(()) };
+        let ahead = Duration::from_millis(time.as_millis().saturating_sub(now.as_millis()));
+        let behind = Duration::from_millis(now.as_millis().saturating_sub(time.as_millis()));
         if ahead > TTL_MAX + HLC_AHEAD_MAX {
-            return Err(ExpiryError::Long(days(ahead)));
+            return Err(ExpiryError::TooLong(days(ahead)));
         }
-        if behind > HLC_AHEAD_MAX { Err(ExpiryError::Over(behind.as_secs())) } else { Ok(()) }
+        if behind > HLC_AHEAD_MAX { Err(ExpiryError::AlreadyExpired(behind.as_secs())) } else { Ok(()) }
     }
 }
 
@@ -124,28 +124,24 @@ mod tests {
     fn value_is_over_from_its_end_on_and_never_without_one() {
         let end = Expiry::after(Duration::from_secs(60), NOW).unwrap();
         let at = |millis| WallTime::from_millis(NOW.as_millis() + millis);
-        assert_eq!([59_999, 60_000, 60_001].map(|millis| end.is_over(at(millis))), [false, true, true]);
-        assert!(!Expiry::NEVER.is_over(WallTime::from_millis(u64::MAX)));
-        assert_eq!((Expiry::NEVER.moment(), end.moment()), (None, Some(at(60_000))));
-        assert_eq!(
-            Expiry::after(Duration::from_nanos(1), NOW).unwrap().moment(),
-            Some(at(1)),
-            "never becomes for ever"
-        );
+        assert_eq!([59_999, 60_000, 60_001].map(|millis| end.is_expired(at(millis))), [false, true, true]);
+        assert!(!Expiry::NEVER.is_expired(WallTime::from_millis(u64::MAX)));
+        assert_eq!((Expiry::NEVER.time(), end.time()), (None, Some(at(60_000))));
+        assert_eq!(Expiry::after(Duration::from_nanos(1), NOW).unwrap().time(), Some(at(1)), "never becomes for ever");
     }
 
     #[test]
     fn times_that_nobody_means_are_refused_with_the_way_out() {
         assert_eq!(Expiry::after(Duration::ZERO, NOW), Err(ExpiryError::Zero));
-        assert!(Expiry::after(TTL_MAX, NOW).unwrap().check(NOW).is_ok());
+        assert!(Expiry::after(TTL_MAX, NOW).unwrap().validate(NOW).is_ok());
         let long = Expiry::after(TTL_MAX + Duration::from_secs(1), NOW).unwrap_err().to_string();
         assert!(long.starts_with("a value can live for 3653 days at most, not for 3654;"), "{long}");
         let in_micros = Expiry::from_millis(NOW.as_millis() * 100).unwrap();
-        assert!(matches!(in_micros.check(NOW), Err(ExpiryError::Long(_))));
+        assert!(matches!(in_micros.validate(NOW), Err(ExpiryError::TooLong(_))));
         let ago = |time: Duration| Expiry::from_millis(NOW.as_millis() - u64::try_from(time.as_millis()).unwrap());
-        assert_eq!(ago(HLC_AHEAD_MAX).unwrap().check(NOW), Ok(()), "clocks differ");
-        assert_eq!(ago(Duration::from_secs(3_600)).unwrap().check(NOW), Err(ExpiryError::Over(3_600)));
+        assert_eq!(ago(HLC_AHEAD_MAX).unwrap().validate(NOW), Ok(()), "clocks differ");
+        assert_eq!(ago(Duration::from_secs(3_600)).unwrap().validate(NOW), Err(ExpiryError::AlreadyExpired(3_600)));
         assert_eq!(Expiry::from_millis(1 << 48), None);
-        assert_eq!(Expiry::NEVER_AT_ALL.check(NOW), Ok(()));
+        assert_eq!(Expiry::EXPLICIT_NEVER.validate(NOW), Ok(()));
     }
 }

@@ -22,7 +22,7 @@ pub trait Scale {
     /// Upper bounds, included, rising; in whole numbers of the scale's unit.
     const BOUNDS: &'static [u64];
     /// How many of the scale's units make one of what is shown to people.
-    const PER_SHOWN: f64;
+    const UNIT_DIVISOR: f64;
 }
 
 /// Durations: recorded in nanoseconds, shown in seconds.
@@ -51,25 +51,25 @@ impl Scale for Seconds {
         5_000_000_000,
         10_000_000_000,
     ];
-    const PER_SHOWN: f64 = 1e9;
+    const UNIT_DIVISOR: f64 = 1e9;
 }
 
 /// Numbers of things that come in bulk: inputs of a turn, writes of a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Things;
+pub struct BatchSizes;
 
-impl Scale for Things {
+impl Scale for BatchSizes {
     const BOUNDS: &'static [u64] = &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_024, 4_096, 16_384];
-    const PER_SHOWN: f64 = 1.0;
+    const UNIT_DIVISOR: f64 = 1.0;
 }
 
 /// Numbers of concurrent versions, up to the limit for clients' writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Versions;
+pub struct SiblingCounts;
 
-impl Scale for Versions {
+impl Scale for SiblingCounts {
     const BOUNDS: &'static [u64] = &[0, 1, 2, 3, 4, 8, 16, 32, 64];
-    const PER_SHOWN: f64 = 1.0;
+    const UNIT_DIVISOR: f64 = 1.0;
 }
 
 /// A distribution on a scale.
@@ -94,7 +94,7 @@ impl<S: Scale> Histogram<S> {
     }
 
     /// Adds what another one has counted.
-    pub fn absorb(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         for (count, more) in self.counts.iter_mut().zip(other.counts) {
             *count += more;
         }
@@ -110,7 +110,7 @@ impl<S: Scale> Histogram<S> {
     /// Their sum, as shown to people.
     #[must_use]
     pub fn sum(&self) -> f64 {
-        self.sum as f64 / S::PER_SHOWN
+        self.sum as f64 / S::UNIT_DIVISOR
     }
 
     /// Each bucket by its upper bound, in the scale's own unit, with the values in it. Above the last bound it is
@@ -124,7 +124,7 @@ impl<S: Scale> Histogram<S> {
         let mut below = 0;
         S::BOUNDS.iter().zip(self.counts).map(move |(bound, count)| {
             below += count;
-            (*bound as f64 / S::PER_SHOWN, below)
+            (*bound as f64 / S::UNIT_DIVISOR, below)
         })
     }
 }
@@ -178,12 +178,12 @@ mod tests {
 
     #[test]
     fn bounds_rise() {
-        assert!(rises(Seconds::BOUNDS) && rises(Things::BOUNDS) && rises(Versions::BOUNDS));
+        assert!(rises(Seconds::BOUNDS) && rises(BatchSizes::BOUNDS) && rises(SiblingCounts::BOUNDS));
     }
 
     #[test]
     fn a_value_on_a_bound_belongs_below_it() {
-        let mut versions = Histogram::<Versions>::default();
+        let mut versions = Histogram::<SiblingCounts>::default();
         for count in [0, 1, 1, 2, 5, 64, 65] {
             versions.record(count);
         }
@@ -213,20 +213,20 @@ mod tests {
             at in 0_usize..200,
         ) {
             let at = at.min(values.len());
-            let (mut whole, mut first, mut second) =
-                (Histogram::<Things>::default(), Histogram::default(), Histogram::default());
+            let (mut combined, mut first, mut second) =
+                (Histogram::<BatchSizes>::default(), Histogram::default(), Histogram::default());
             for value in &values {
-                whole.record(*value);
+                combined.record(*value);
             }
             values[..at].iter().for_each(|value| first.record(*value));
             values[at..].iter().for_each(|value| second.record(*value));
-            first.absorb(&second);
-            prop_assert_eq!(first, whole);
-            for (bound, count) in whole.cumulative() {
+            first.merge(&second);
+            prop_assert_eq!(first, combined);
+            for (bound, count) in combined.cumulative() {
                 let naive = values.iter().filter(|value| **value as f64 <= bound).count() as u64;
                 prop_assert_eq!(count, naive);
             }
-            prop_assert_eq!(whole.count(), values.len() as u64);
+            prop_assert_eq!(combined.count(), values.len() as u64);
         }
     }
 }

@@ -13,7 +13,7 @@ mod time;
 pub use address::{Address, AddressError, SortKey, TableName};
 pub use durability::Durability;
 pub use expiry::{Expiry, ExpiryError};
-pub use histogram::{Histogram, Scale, Seconds, Things, Versions};
+pub use histogram::{BatchSizes, Histogram, Scale, Seconds, SiblingCounts};
 pub use id::{ActorId, BootGeneration, ClusterId, DiskId, IdError, NodeId, PartitionId, WriteId};
 pub use policy::ConflictPolicy;
 pub use quorum::{Quorum, QuorumError, Strictness};

@@ -63,7 +63,7 @@ impl Hlc {
     /// Before every other reading.
     pub const ZERO: Self = Self(0);
     /// After every other reading: nothing is above it.
-    pub const LAST: Self = Self(u64::MAX);
+    pub const MAX: Self = Self(u64::MAX);
 
     /// The reading with these bits.
     #[must_use]
@@ -79,26 +79,26 @@ impl Hlc {
 
     /// The wall part.
     #[must_use]
-    pub const fn wall(self) -> WallTime {
+    pub const fn wall_time(self) -> WallTime {
         WallTime(self.0 >> 16)
     }
 
-    /// The smallest reading that is at least the wall's and above `self`; [`Hlc::LAST`] has none above it.
+    /// The smallest reading that is at least the wall's and above `self`; [`Hlc::MAX`] has none above it.
     #[must_use]
-    pub fn tick(self, wall: WallTime) -> Self {
-        let wall = Self((wall.0 & 0xffff_ffff_ffff) << 16);
-        wall.max(Self(self.0.saturating_add(1)))
+    pub fn tick(self, wall_time: WallTime) -> Self {
+        let wall_time = Self((wall_time.0 & 0xffff_ffff_ffff) << 16);
+        wall_time.max(Self(self.0.saturating_add(1)))
     }
 
-    /// How far the wall part is ahead of `wall`.
+    /// How far the wall part is ahead of `wall_time`.
     #[must_use]
-    pub const fn ahead_of(self, wall: WallTime) -> Duration {
-        Duration::from_millis((self.0 >> 16).saturating_sub(wall.0))
+    pub const fn ahead_of(self, wall_time: WallTime) -> Duration {
+        Duration::from_millis((self.0 >> 16).saturating_sub(wall_time.0))
     }
 }
 
-/// How long to wait after so many failures in a row: `first` after none, twice as long with each, and `most` at most.
+/// How long to wait after so many failures in a row: `initial` after none, twice as long with each, and `max` at most.
 #[must_use]
-pub fn backoff(first: Duration, failures: u32, most: Duration) -> Duration {
-    first.saturating_mul(2_u32.saturating_pow(failures)).min(most)
+pub fn backoff(initial: Duration, failures: u32, max: Duration) -> Duration {
+    initial.saturating_mul(2_u32.saturating_pow(failures)).min(max)
 }

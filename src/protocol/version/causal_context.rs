@@ -7,7 +7,7 @@ use crate::types::Hlc;
 
 /// What a client has seen of one item.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Context {
+pub struct CausalContext {
     /// Its causal past.
     pub vector: VersionVector,
     /// Its own last write, seen without the siblings beside it.
@@ -16,7 +16,7 @@ pub struct Context {
     pub hlc: Hlc,
 }
 
-impl Context {
+impl CausalContext {
     /// Whether the client has seen this write, or one that replaced it.
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {

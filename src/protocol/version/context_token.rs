@@ -22,8 +22,8 @@ use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::{Hasher128, SipHasher24};
 
-use super::causal_context::Context;
-use super::{Dot, Lone, Siblings, VersionVector};
+use super::causal_context::CausalContext;
+use super::{Dot, Siblings, SingleValue, VersionVector};
 use crate::types::limits::VECTOR_ENTRIES_MAX;
 use crate::types::{ActorId, Address, Hlc};
 
@@ -112,11 +112,11 @@ impl TokenKeys {
     }
 }
 
-impl Context {
+impl CausalContext {
     /// What a client has seen that was shown this item.
     #[must_use]
     pub fn of(item: &Siblings) -> Self {
-        item.seen()
+        item.causal_context()
     }
 
     /// What a client has seen that handed in `self` and was told that its write became `dot` of `item`.
@@ -132,7 +132,7 @@ impl Context {
     /// The token for a client, bound to the address.
     #[must_use]
     pub fn to_token(&self, address: &Address, keys: &TokenKeys) -> Bytes {
-        Mint::new(address, keys).token(self, address.sort())
+        TokenSigner::new(address, keys).token(self, address.sort())
     }
 
     /// Reads a token that a client hands back for `address`.
@@ -173,7 +173,7 @@ impl Context {
     /// Whether a token is that of a client which was shown an item of which nothing is known. For words to people:
     /// nobody has checked its MAC here.
     #[must_use]
-    pub fn is_token_of_nothing(token: &[u8]) -> bool {
+    pub fn is_empty_token(token: &[u8]) -> bool {
         token.len() == FIXED_BYTES && token.get(OWN_DOT).is_some_and(|own| own.iter().all(|byte| *byte == 0))
     }
 
@@ -196,13 +196,13 @@ impl Context {
 }
 
 /// Makes tokens for the items of one key: what their addresses have in common is hashed once.
-pub struct Mint {
+pub struct TokenSigner {
     key: TokenKey,
     /// Behind table and key.
     hash: SipHasher24,
 }
 
-impl Mint {
+impl TokenSigner {
     /// For the items that have table and key in common with this address.
     #[must_use]
     pub fn new(address: &Address, keys: &TokenKeys) -> Self {
@@ -211,22 +211,22 @@ impl Mint {
 
     /// The token for a client, bound to the item with this sort key.
     #[must_use]
-    pub fn token(&self, context: &Context, sort: &[u8]) -> Bytes {
-        let Context { vector, own, hlc } = context;
+    pub fn token(&self, context: &CausalContext, sort: &[u8]) -> Bytes {
+        let CausalContext { vector, own, hlc } = context;
         let mut token = Vec::with_capacity(FIXED_BYTES + vector.len() * ENTRY_BYTES);
-        self.lay(&mut token, (*hlc, *own), vector.iter(), sort);
+        self.encode(&mut token, (*hlc, *own), vector.iter(), sort);
         token.into()
     }
 
     /// Appends the token for a client that is shown this, and says how many bytes it has.
-    pub fn lay_for(&self, out: &mut Vec<u8>, lone: &Lone<'_>, sort: &[u8]) -> usize {
-        let begin = out.len();
-        self.lay(out, (lone.version.hlc, None), lone.seen(), sort);
-        out.len() - begin
+    pub fn encode_single(&self, out: &mut Vec<u8>, single: &SingleValue<'_>, sort: &[u8]) -> usize {
+        let start = out.len();
+        self.encode(out, (single.version.hlc, None), single.context_dots(), sort);
+        out.len() - start
     }
 
-    fn lay(&self, out: &mut Vec<u8>, (hlc, own): (Hlc, Option<Dot>), seen: impl Iterator<Item = Dot>, sort: &[u8]) {
-        let begin = out.len();
+    fn encode(&self, out: &mut Vec<u8>, (hlc, own): (Hlc, Option<Dot>), dots: impl Iterator<Item = Dot>, sort: &[u8]) {
+        let start = out.len();
         out.put_u8(FORMAT);
         out.put_u8(self.key.id);
         out.put_u128(address_hash(self.hash, sort));
@@ -236,12 +236,12 @@ impl Mint {
         let count_at = out.len();
         out.put_u16(0);
         let mut count = 0_u16;
-        for dot in seen {
+        for dot in dots {
             out.put_u128(dot.to_bits());
             count = count.saturating_add(1);
         }
         out[count_at..count_at + 2].copy_from_slice(&count.to_be_bytes());
-        let mac = mac(&out[begin..], &self.key);
+        let mac = mac(&out[start..], &self.key);
         out.put_u128(mac);
     }
 }
@@ -253,9 +253,9 @@ fn hash_of_key(address: &Address, key: &TokenKey) -> SipHasher24 {
     hash
 }
 
-fn address_hash(mut of_key: SipHasher24, sort: &[u8]) -> u128 {
-    write_part(&mut of_key, sort);
-    of_key.finish128().as_u128()
+fn address_hash(mut key_hasher: SipHasher24, sort: &[u8]) -> u128 {
+    write_part(&mut key_hasher, sort);
+    key_hasher.finish128().as_u128()
 }
 
 fn write_part(hash: &mut SipHasher24, bytes: &[u8]) {

@@ -10,17 +10,17 @@ use crate::types::WriteId;
 /// state of the item, has another one, and is another write: two of them are no twins, whatever their ids say. The
 /// mark decides nothing on its own, only between writes of one item that have one 128-bit id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark(u64);
+pub struct RequestFingerprint(u64);
 
-impl Mark {
+impl RequestFingerprint {
     /// Of a write that was logged before there were marks: it may be any request with its id.
     pub const UNKNOWN: Self = Self(0);
 
     /// Of a write with this checksum, whose client sent a context with this fingerprint
-    /// ([`Context::fingerprint`](super::Context::fingerprint)).
+    /// ([`CausalContext::fingerprint`](super::CausalContext::fingerprint)).
     #[must_use]
-    pub const fn new(checksum: u64, seen: u16) -> Self {
-        Self(checksum & !0xffff | seen as u64)
+    pub const fn new(checksum: u64, context_hash: u16) -> Self {
+        Self(checksum & !0xffff | context_hash as u64)
     }
 
     /// The mark with these bits.
@@ -50,13 +50,13 @@ impl Mark {
 
 /// What a write id was used for, as replicas tell it each other: a retry of the write is known by it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WriteUse {
+pub struct WriteIdUse {
     /// The client's name for the write.
     pub write_id: WriteId,
     /// The dot that it got.
     pub dot: Dot,
     /// Of its request.
-    pub mark: Mark,
+    pub fingerprint: RequestFingerprint,
     /// Hash of the item's key.
-    pub key: u64,
+    pub key_hash: u64,
 }

@@ -17,7 +17,7 @@ use super::{TokenKey, TokenKeys};
 
 /// One rotation, for all members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rotation {
+pub struct KeyRotation {
     /// What a member goes by until all others believe the new key.
     first: TokenKeys,
     /// What it goes by from then on.
@@ -26,11 +26,11 @@ pub struct Rotation {
     pub resumed: bool,
 }
 
-impl Rotation {
+impl KeyRotation {
     /// The rotation that follows from what all members have: the one that is under way, or a new one with this secret.
     /// None without members.
     #[must_use]
-    pub fn of(members: &[TokenKeys], secret: [u8; 16]) -> Option<Self> {
+    pub fn plan(members: &[TokenKeys], secret: [u8; 16]) -> Option<Self> {
         let first = members.first()?;
         let newest = members.iter().flat_map(TokenKeys::all).reduce(TokenKey::newer)?;
         if first.current == newest && members.iter().all(|keys| keys == first) {
@@ -51,14 +51,14 @@ impl Rotation {
         Self { first, second: TokenKeys { current: new, previous: Some(old) }, resumed }
     }
 
-    /// What a member with these keys has to be given next, if anything. `believed`: all members know the new key.
+    /// What a member with these keys has to be given next, if anything. `distributed`: all members know the new key.
     #[must_use]
-    pub fn next(&self, keys: &TokenKeys, believed: bool) -> Option<TokenKeys> {
-        let (goal, is_there) = match believed {
+    pub fn next(&self, keys: &TokenKeys, distributed: bool) -> Option<TokenKeys> {
+        let (goal, is_done) = match distributed {
             false => (self.first, *keys == self.first || *keys == self.second),
             true => (self.second, *keys == self.second),
         };
-        (!is_there).then_some(goal)
+        (!is_done).then_some(goal)
     }
 }
 
@@ -75,22 +75,22 @@ mod tests {
     }
 
     /// Every member believes whatever any member makes now.
-    fn all_believe_all(members: &[TokenKeys]) -> bool {
+    fn all_accept_all(members: &[TokenKeys]) -> bool {
         members.iter().all(|maker| members.iter().all(|reader| reader.all().any(|known| known == maker.current)))
     }
 
     /// Carries a rotation out, until it is stopped after so many changes.
-    fn carry_out(members: &mut [TokenKeys], secret: [u8; 16], mut changes: usize) -> bool {
-        let rotation = Rotation::of(members, secret).unwrap();
-        for believed in [false, true] {
+    fn run_rotation(members: &mut [TokenKeys], secret: [u8; 16], mut changes: usize) -> bool {
+        let rotation = KeyRotation::plan(members, secret).unwrap();
+        for distributed in [false, true] {
             for at in 0..members.len() {
-                let Some(next) = rotation.next(&members[at], believed) else { continue };
+                let Some(next) = rotation.next(&members[at], distributed) else { continue };
                 if changes == 0 {
                     return false;
                 }
                 changes -= 1;
                 members[at] = next;
-                assert!(all_believe_all(members), "{members:?}");
+                assert!(all_accept_all(members), "{members:?}");
             }
         }
         true
@@ -106,13 +106,13 @@ mod tests {
             let mut members = [TokenKeys { current: key(first), previous: None }; MEMBERS];
             for (secret, stop) in (1..).zip(stops) {
                 let before = members[0].current;
-                let finished = carry_out(&mut members, [secret; 16], stop);
+                let finished = run_rotation(&mut members, [secret; 16], stop);
                 if finished {
                     prop_assert!(members.iter().all(|keys| *keys == members[0]));
                     prop_assert!(members[0].all().any(|known| known == before), "the last key is still believed");
                 }
             }
-            prop_assert!(carry_out(&mut members, [99; 16], usize::MAX));
+            prop_assert!(run_rotation(&mut members, [99; 16], usize::MAX));
         }
     }
 
@@ -122,10 +122,10 @@ mod tests {
     #[test]
     fn rotation_after_two_at_once_goes_on_from_the_key_that_all_members_have() {
         let old = key(5);
-        let begun = |secret| TokenKeys { current: old, previous: Some(TokenKey::new(6, [secret; 16])) };
+        let started = |secret| TokenKeys { current: old, previous: Some(TokenKey::new(6, [secret; 16])) };
         for (one, two) in [(1, 2), (2, 1)] {
-            let mut members = [begun(one), begun(two), TokenKeys { current: old, previous: Some(key(4)) }];
-            assert!(carry_out(&mut members, [3; 16], usize::MAX));
+            let mut members = [started(one), started(two), TokenKeys { current: old, previous: Some(key(4)) }];
+            assert!(run_rotation(&mut members, [3; 16], usize::MAX));
             assert!(members.iter().all(|keys| keys.all().any(|known| known == old)), "clients hold contexts of it");
         }
     }
@@ -134,7 +134,7 @@ mod tests {
     fn member_whose_disk_is_older_than_the_last_rotation_is_brought_into_line() {
         let now = TokenKeys { current: key(5), previous: Some(key(4)) };
         let members = [now, TokenKeys { current: key(3), previous: Some(key(2)) }, now];
-        let rotation = Rotation::of(&members, [0; 16]).unwrap();
+        let rotation = KeyRotation::plan(&members, [0; 16]).unwrap();
         assert!(rotation.resumed);
         assert_eq!(rotation.second.current, key(5));
     }

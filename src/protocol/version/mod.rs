@@ -30,14 +30,14 @@ mod siblings;
 mod single_value;
 mod vector;
 
-pub use causal_context::Context;
-pub use context_token::{ContextError, Mint, TokenKey, TokenKeys};
+pub use causal_context::CausalContext;
+pub use context_token::{ContextError, TokenKey, TokenKeys, TokenSigner};
 pub use dot::Dot;
-pub use fingerprint::{Mark, WriteUse};
-pub use key_rotation::Rotation;
-pub use record::{Head, RecordError, first_expiry, is_reapable, shows_nothing};
-pub use siblings::{Precedence, Retired, Shown, Siblings, Version, checksum};
-pub use single_value::Lone;
+pub use fingerprint::{RequestFingerprint, WriteIdUse};
+pub use key_rotation::KeyRotation;
+pub use record::{ItemHeader, RecordError, first_expiry, has_no_live_value, is_reapable};
+pub use siblings::{Precedence, RetireCounts, Siblings, Version, VisibleItem, checksum};
+pub use single_value::SingleValue;
 pub use vector::VersionVector;
 
 pub use crate::types::ConflictPolicy;

@@ -31,10 +31,10 @@ pub(super) const ENTRY_BYTES: usize = 16;
 pub(super) const VERSION_BYTES: usize = 61;
 const FLAG_TOMBSTONE: u8 = 1;
 /// Written by the other policy than the one that the table began with. Programs of version 0.1 know none of these.
-const FLAG_TURNED: u8 = 2;
+const FLAG_POLICY_FLIPPED: u8 = 2;
 /// Where a version's flags are: behind dot, stamp and write id.
 const FLAGS_AT: usize = 40;
-/// Bits of `expires-at`. Those above it were always 0 in records of programs that did not know `seen`.
+/// Bits of `expires-at`. Those above it were always 0 in records of programs that did not know `context_hash`.
 const EXPIRES_BITS: u32 = 48;
 
 /// The bytes are not a record. Nothing changed; the copy is unreadable, which is "unknown" and never "not found".
@@ -69,9 +69,9 @@ pub enum RecordError {
 
 /// The causal part of a record, without its values: enough to compare an item, too little to show or store it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Head {
+pub struct ItemHeader {
     item: Siblings,
-    lacking: Vec<Dot>,
+    missing_values: Vec<Dot>,
 }
 
 impl Siblings {
@@ -101,7 +101,7 @@ impl Siblings {
             out.put_u64(version.hlc.to_bits());
             out.put_u128(version.write_id.as_u128());
             out.put_u8(flags_of(version));
-            out.put_u64(u64::from(version.seen) << EXPIRES_BITS | version.expires_at.as_millis());
+            out.put_u64(u64::from(version.context_hash) << EXPIRES_BITS | version.expires_at.as_millis());
             out.put_u32(length_u32(version.value.len()));
             out.put_u64(version.checksum);
         }
@@ -161,12 +161,12 @@ impl Siblings {
     }
 }
 
-impl Head {
+impl ItemHeader {
     /// The head of a record: its bytes up to the first value, nothing copied.
     ///
     /// # Errors
     /// The record is shorter than it says.
-    pub fn of(record: &Bytes) -> Result<Bytes, RecordError> {
+    pub fn extract(record: &Bytes) -> Result<Bytes, RecordError> {
         let values = payload_bytes(record)?;
         Ok(record.slice(..record.len() - values))
     }
@@ -175,38 +175,38 @@ impl Head {
     ///
     /// # Errors
     /// The first thing that is wrong with the bytes. Never panics.
-    pub fn decode(head: &Bytes) -> Result<Self, RecordError> {
-        let mut header = header_of(head)?;
+    pub fn decode(encoded: &Bytes) -> Result<Self, RecordError> {
+        let mut header = header_of(encoded)?;
         let vector = decode_vector(&mut header)?;
         let count = decode_count(&mut header, "versions", MERGED_VERSIONS_MAX, VERSION_BYTES)?;
         let mut versions = Vec::with_capacity(count);
-        let mut lacking = Vec::new();
+        let mut missing_values = Vec::new();
         for _ in 0..count {
             let (version, length) = decode_version(&mut header)?;
             if length > 0 {
-                lacking.push(version.dot);
+                missing_values.push(version.dot);
             }
             versions.push(version);
         }
         if header.has_remaining() {
             return Err(RecordError::Trailing(header.remaining()));
         }
-        let values = payload_bytes(head)?;
+        let values = payload_bytes(encoded)?;
         if values > 0 {
             return Err(RecordError::Trailing(values));
         }
-        verify_header(head)?;
+        verify_header(encoded)?;
         let item =
             Siblings::from_parts(vector, versions).ok_or(RecordError::Canonical("versions do not rise by dot"))?;
-        Ok(Self { item, lacking })
+        Ok(Self { item, missing_values })
     }
 
     /// How many bytes the value of each version has, in the versions' order: what a head says of values that it lacks.
     ///
     /// # Errors
-    /// As [`Head::decode`], without its last checks: for a head that it takes.
-    pub fn value_lengths(head: &Bytes) -> Result<Vec<usize>, RecordError> {
-        let mut header = header_of(head)?;
+    /// As [`ItemHeader::decode`], without its last checks: for a head that it takes.
+    pub fn value_lengths(encoded: &Bytes) -> Result<Vec<usize>, RecordError> {
+        let mut header = header_of(encoded)?;
         decode_vector(&mut header)?;
         let count = decode_count(&mut header, "versions", MERGED_VERSIONS_MAX, VERSION_BYTES)?;
         (0..count).map(|_| decode_version(&mut header).map(|(_, length)| length)).collect()
@@ -220,14 +220,14 @@ impl Head {
 
     /// The versions that have a value which is not here, by rising dot.
     #[must_use]
-    pub fn lacking(&self) -> &[Dot] {
-        &self.lacking
+    pub fn missing_values(&self) -> &[Dot] {
+        &self.missing_values
     }
 
     /// Item and dots of what is lacking.
     #[must_use]
     pub fn into_parts(self) -> (Siblings, Vec<Dot>) {
-        (self.item, self.lacking)
+        (self.item, self.missing_values)
     }
 }
 
@@ -249,10 +249,10 @@ pub fn is_reapable(record: &[u8]) -> bool {
 
 /// Whether a reader is shown nothing of a record at a moment. Believes what it looks at, as [`is_reapable`] does.
 #[must_use]
-pub fn shows_nothing(record: &[u8], now: WallTime) -> bool {
+pub fn has_no_live_value(record: &[u8], now: WallTime) -> bool {
     let nothing = || {
-        let (count, mut ends) = ends_of_values(versions_of(record)?)?;
-        (ends.len() == count).then(|| ends.all(|end| end.is_none_or(|end| end.is_over(now))))
+        let (count, mut expiries) = value_expiries(versions_of(record)?)?;
+        (expiries.len() == count).then(|| expiries.all(|expiry| expiry.is_none_or(|expiry| expiry.is_expired(now))))
     };
     nothing().unwrap_or(false)
 }
@@ -261,8 +261,8 @@ pub fn shows_nothing(record: &[u8], now: WallTime) -> bool {
 #[must_use]
 pub fn first_expiry(record: &[u8]) -> Expiry {
     let first = || {
-        let (_, ends) = ends_of_values(versions_of(record)?)?;
-        ends.flatten().filter(|end| *end != Expiry::NEVER).min()
+        let (_, expiries) = value_expiries(versions_of(record)?)?;
+        expiries.flatten().filter(|expiry| *expiry != Expiry::NEVER).min()
     };
     first().unwrap_or_default()
 }
@@ -274,12 +274,12 @@ fn versions_of(record: &[u8]) -> Option<&[u8]> {
 }
 
 fn has_only_tombstones(versions: &[u8]) -> Option<bool> {
-    let (count, ends) = ends_of_values(versions)?;
-    Some(ends.filter(Option::is_none).count() == count)
+    let (count, expiries) = value_expiries(versions)?;
+    Some(expiries.filter(Option::is_none).count() == count)
 }
 
 /// How many versions there should be, and until when the value of each lives that is there; none for a tombstone.
-fn ends_of_values(mut versions: &[u8]) -> Option<(usize, impl ExactSizeIterator<Item = Option<Expiry>>)> {
+fn value_expiries(mut versions: &[u8]) -> Option<(usize, impl ExactSizeIterator<Item = Option<Expiry>>)> {
     let count = usize::from(versions.try_get_u16().ok()?);
     let end = |version: &[u8]| {
         let mut fields = &version[FLAGS_AT..];
@@ -289,8 +289,8 @@ fn ends_of_values(mut versions: &[u8]) -> Option<(usize, impl ExactSizeIterator<
 }
 
 /// The lower bits of what stands before a version's length.
-fn expiry_of(seen_and_expires: u64) -> Expiry {
-    Expiry::from_millis(seen_and_expires & ((1 << EXPIRES_BITS) - 1)).expect("it has no more bits than that")
+fn expiry_of(hash_and_expiry: u64) -> Expiry {
+    Expiry::from_millis(hash_and_expiry & ((1 << EXPIRES_BITS) - 1)).expect("it has no more bits than that")
 }
 
 pub(super) fn header_of(record: &[u8]) -> Result<&[u8], RecordError> {
@@ -341,12 +341,12 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
     let hlc = Hlc::from_bits(header.get_u64());
     let write_id = WriteId::new(header.get_u128());
     let flags = header.get_u8();
-    let seen_and_expires = header.get_u64();
-    let expires_at = expiry_of(seen_and_expires);
-    let seen = u16::try_from(seen_and_expires >> EXPIRES_BITS).unwrap_or_default();
+    let hash_and_expiry = header.get_u64();
+    let expires_at = expiry_of(hash_and_expiry);
+    let context_hash = u16::try_from(hash_and_expiry >> EXPIRES_BITS).unwrap_or_default();
     let length = usize::try_from(header.get_u32()).map_err(|_| RecordError::Truncated)?;
     let checksum = header.get_u64();
-    if flags & !(FLAG_TOMBSTONE | FLAG_TURNED) != 0 {
+    if flags & !(FLAG_TOMBSTONE | FLAG_POLICY_FLIPPED) != 0 {
         return Err(RecordError::Canonical("unknown flag of a version"));
     }
     if dot.counter() == 0 {
@@ -355,16 +355,29 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
     if length > VALUE_BYTES_MAX {
         return Err(RecordError::Bound { what: "value bytes", found: length, bound: VALUE_BYTES_MAX });
     }
-    let (tombstone, turned) = (flags & FLAG_TOMBSTONE != 0, flags & FLAG_TURNED != 0);
+    let (tombstone, policy_flipped) = (flags & FLAG_TOMBSTONE != 0, flags & FLAG_POLICY_FLIPPED != 0);
     if tombstone && length > 0 {
         return Err(RecordError::Canonical("a tombstone with a value"));
     }
-    Ok((Version { dot, hlc, write_id, tombstone, expires_at, seen, turned, checksum, value: Bytes::new() }, length))
+    Ok((
+        Version {
+            dot,
+            hlc,
+            write_id,
+            tombstone,
+            expires_at,
+            context_hash,
+            policy_flipped,
+            checksum,
+            value: Bytes::new(),
+        },
+        length,
+    ))
 }
 
 const fn flags_of(version: &Version) -> u8 {
     let tombstone = if version.tombstone { FLAG_TOMBSTONE } else { 0 };
-    tombstone | if version.turned { FLAG_TURNED } else { 0 }
+    tombstone | if version.policy_flipped { FLAG_POLICY_FLIPPED } else { 0 }
 }
 
 fn length_u32(length: usize) -> u32 {

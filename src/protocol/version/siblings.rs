@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::{Context, Dot, Mark, VersionVector};
+use super::{CausalContext, Dot, RequestFingerprint, VersionVector};
 use crate::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
 
 /// Which of two versions stays where the last write wins: the greater one.
@@ -35,10 +35,10 @@ pub struct Version {
     pub tombstone: bool,
     /// From when on it is not shown any more, and may be made a tombstone.
     pub expires_at: Expiry,
-    /// The fingerprint of the context that its client sent ([`Context::fingerprint`]).
-    pub seen: u16,
+    /// The fingerprint of the context that its client sent ([`CausalContext::fingerprint`]).
+    pub context_hash: u16,
     /// Its coordinator went by the other policy than the one that its table began with ([`Version::policy`]).
-    pub turned: bool,
+    pub policy_flipped: bool,
     /// End-to-end checksum over address, write id, kind and value, made where the value entered ([`checksum`]).
     pub checksum: u64,
     /// The value; empty for a tombstone.
@@ -48,28 +48,28 @@ pub struct Version {
 impl Version {
     /// Whether both are the same but for the bytes of their values.
     #[must_use]
-    pub fn is_alike(&self, other: &Self) -> bool {
+    pub fn same_metadata(&self, other: &Self) -> bool {
         self.dot == other.dot
             && self.checksum == other.checksum
             && self.hlc == other.hlc
             && self.write_id == other.write_id
             && self.tombstone == other.tombstone
             && self.expires_at == other.expires_at
-            && self.seen == other.seen
-            && self.turned == other.turned
+            && self.context_hash == other.context_hash
+            && self.policy_flipped == other.policy_flipped
     }
 
-    /// The policy by which it was written, in a table that began with `first`. It is the version's own for ever: nodes
+    /// The policy by which it was written, in a table that began with `initial_policy`. It is the version's own for ever: nodes
     /// that know of different policies, or of none, make the same of it.
     #[must_use]
-    pub const fn policy(&self, first: ConflictPolicy) -> ConflictPolicy {
-        if self.turned { first.other() } else { first }
+    pub const fn policy(&self, initial_policy: ConflictPolicy) -> ConflictPolicy {
+        if self.policy_flipped { initial_policy.other() } else { initial_policy }
     }
 
     /// Whether a reader is shown it: it is no tombstone, and not over.
     #[must_use]
     pub const fn is_live(&self, now: WallTime) -> bool {
-        !self.tombstone && !self.expires_at.is_over(now)
+        !self.tombstone && !self.expires_at.is_expired(now)
     }
 
     /// The tombstone that takes the place of this value when its time is over. Its write is named by the dot that it
@@ -83,8 +83,8 @@ impl Version {
             write_id,
             tombstone: true,
             expires_at: self.expires_at,
-            seen: 0,
-            turned: self.turned,
+            context_hash: 0,
+            policy_flipped: self.policy_flipped,
             checksum: checksum(address, write_id, true, &[]),
             value: Bytes::new(),
         }
@@ -107,19 +107,19 @@ impl Version {
 
     /// What tells a retry of this write from its id used again.
     #[must_use]
-    pub const fn mark(&self) -> Mark {
-        Mark::new(self.checksum, self.seen)
+    pub const fn fingerprint(&self) -> RequestFingerprint {
+        RequestFingerprint::new(self.checksum, self.context_hash)
     }
 
     /// Whether both are one write under two dots: several owners coordinated it.
     #[must_use]
-    pub fn is_twin(&self, other: &Self) -> bool {
-        self.write_id == other.write_id && self.mark().is_same_request(other.mark())
+    pub fn is_duplicate_of(&self, other: &Self) -> bool {
+        self.write_id == other.write_id && self.fingerprint().is_same_request(other.fingerprint())
     }
 
     /// Whether the value is still the one that the client sent to this address.
     #[must_use]
-    pub fn is_intact(&self, address: &Address) -> bool {
+    pub fn has_valid_checksum(&self, address: &Address) -> bool {
         self.checksum == checksum(address, self.write_id, self.tombstone, &self.value)
     }
 }
@@ -151,29 +151,29 @@ pub struct Siblings {
 
 /// What [`Siblings::retire`] dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Retired {
+pub struct RetireCounts {
     /// Versions that were dropped.
     pub versions: usize,
     /// So many of them had a value.
     pub values: usize,
     /// Versions that were not.
-    pub rest: usize,
+    pub remaining: usize,
 }
 
 /// An item as a client sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shown {
+pub struct VisibleItem {
     /// Concurrent live versions, one per write, by rising dot. Empty when the item is absent or deleted.
     pub live: Vec<Version>,
     /// What a client has seen that is shown this.
-    pub context: Context,
+    pub context: CausalContext,
 }
 
-impl Shown {
+impl VisibleItem {
     /// The same as the reader of a table sees it that does this with concurrent versions now. Siblings of a time when
     /// it kept them are there until the item is written again, and covered by the context.
     #[must_use]
-    pub fn under(mut self, policy: ConflictPolicy) -> Self {
+    pub fn with_policy(mut self, policy: ConflictPolicy) -> Self {
         if policy == ConflictPolicy::LastWriterWins && self.live.len() > 1 {
             let latest = self.live.iter().map(|version| (version.hlc, version.dot)).max();
             self.live.retain(|version| Some((version.hlc, version.dot)) == latest);
@@ -211,18 +211,18 @@ impl Siblings {
     /// The past of a client that has seen all of this.
     #[must_use]
     pub fn context(&self) -> VersionVector {
-        let mut past = self.vector.clone();
+        let mut vector = self.vector.clone();
         for version in &self.versions {
-            past.add(version.dot);
+            vector.add(version.dot);
         }
-        past
+        vector
     }
 
     /// The highest counter of an actor in [`context`](Self::context).
     #[must_use]
     pub fn counter(&self, actor: ActorId) -> u64 {
-        let held = self.versions.iter().filter(|version| version.dot.actor() == actor);
-        held.map(|version| version.dot.counter()).fold(self.vector.counter(actor), u64::max)
+        let stored = self.versions.iter().filter(|version| version.dot.actor() == actor);
+        stored.map(|version| version.dot.counter()).fold(self.vector.counter(actor), u64::max)
     }
 
     /// Whether the write is known here: held, or replaced.
@@ -238,15 +238,15 @@ impl Siblings {
     }
 
     /// What a client has seen that is shown this item.
-    pub(super) fn seen(&self) -> Context {
-        Context { vector: self.context(), own: None, hlc: self.hlc() }
+    pub(super) fn causal_context(&self) -> CausalContext {
+        CausalContext { vector: self.context(), own: None, hlc: self.hlc() }
     }
 
     /// Whether everything that the client has seen is known here.
     #[must_use]
-    pub fn knows_all(&self, seen: &Context) -> bool {
-        let own = seen.own.is_none_or(|dot| self.knows(dot));
-        own && seen.vector.iter().all(|dot| self.counter(dot.actor()) >= dot.counter())
+    pub fn knows_all(&self, context: &CausalContext) -> bool {
+        let own = context.own.is_none_or(|dot| self.knows(dot));
+        own && context.vector.iter().all(|dot| self.counter(dot.actor()) >= dot.counter())
     }
 
     /// The versions with this write id that are held: several when several owners coordinated the write.
@@ -275,56 +275,61 @@ impl Siblings {
 
     /// Whether both are the same but for the bytes of their values: the values' checksums say what those are.
     #[must_use]
-    pub fn is_alike(&self, other: &Self) -> bool {
-        let alike = |(ours, theirs): (&Version, &Version)| ours.is_alike(theirs);
+    pub fn same_metadata(&self, other: &Self) -> bool {
+        let same = |(ours, theirs): (&Version, &Version)| ours.same_metadata(theirs);
         self.vector == other.vector
             && self.versions.len() == other.versions.len()
-            && self.versions.iter().zip(&other.versions).all(alike)
+            && self.versions.iter().zip(&other.versions).all(same)
     }
 
     /// Takes the values that are empty here from the same versions of another copy, whose checksums were verified.
-    pub fn fill(&mut self, from: &Self) {
+    pub fn fill_values(&mut self, from: &Self) {
         for version in self.versions.iter_mut().filter(|version| version.value.is_empty()) {
-            if let Ok(at) = from.versions.binary_search_by_key(&version.dot, |held| held.dot)
-                && let Some(held) = from.versions.get(at).filter(|held| held.is_alike(version))
+            if let Ok(at) = from.versions.binary_search_by_key(&version.dot, |stored| stored.dot)
+                && let Some(stored) = from.versions.get(at).filter(|stored| stored.same_metadata(version))
             {
-                version.value = held.value.clone();
+                version.value = stored.value.clone();
             }
         }
     }
 
     /// These versions and nothing else: no item, but a way to send their values.
     #[must_use]
-    pub fn only(&self, wanted: &[Dot]) -> Self {
-        let versions = self.versions.iter().filter(|version| wanted.contains(&version.dot)).cloned().collect();
+    pub fn select(&self, dots: &[Dot]) -> Self {
+        let versions = self.versions.iter().filter(|version| dots.contains(&version.dot)).cloned().collect();
         Self { vector: VersionVector::new(), versions }
     }
 
     /// A new write: drops the versions that its client had seen, with their twins, and adds it. The caller minted its
     /// dot above everything that this item knows of the actor, and for a last-writer-wins version its HLC above all of
-    /// it. `first` is the policy that the table began with.
-    pub fn put(&mut self, seen: &Context, version: Version, first: ConflictPolicy) {
-        self.retire_twins_of(seen);
-        self.replace_seen(seen, version, first);
+    /// it. `initial_policy` is the policy that the table began with.
+    pub fn put(&mut self, context: &CausalContext, version: Version, initial_policy: ConflictPolicy) {
+        self.retire_duplicates_of(context);
+        self.replace_seen(context, version, initial_policy);
     }
 
     /// Injected bug: like [`put`](Self::put), but keeps the other dots of a write that `seen` covers, which violates
     /// I3 (retries are idempotent).
     #[cfg(feature = "fault-injection")]
-    pub fn put_beside_twins(&mut self, seen: &Context, version: Version, first: ConflictPolicy) {
-        self.replace_seen(seen, version, first);
+    pub fn put_keeping_duplicates(
+        &mut self,
+        context: &CausalContext,
+        version: Version,
+        initial_policy: ConflictPolicy,
+    ) {
+        self.replace_seen(context, version, initial_policy);
     }
 
     /// Adds `version` and drops the versions that `seen` covers.
-    fn replace_seen(&mut self, seen: &Context, version: Version, first: ConflictPolicy) {
+    fn replace_seen(&mut self, context: &CausalContext, version: Version, initial_policy: ConflictPolicy) {
         assert!(!self.knows(version.dot), "a dot is minted once");
-        self.versions.retain(|held| !seen.covers(held.dot));
-        self.vector.join(&seen.vector);
-        if let Some(own) = seen.own {
+        self.versions.retain(|stored| !context.covers(stored.dot));
+        self.vector.join(&context.vector);
+        if let Some(own) = context.own {
             self.vector.add(own);
         }
         self.insert(version);
-        self.settle(first);
+        self.resolve_lww(initial_policy);
     }
 
     /// Whether the join with `older` is this state, byte for byte: everything that it has is here or replaced here.
@@ -332,15 +337,15 @@ impl Siblings {
     /// stamps decide.
     #[must_use]
     pub fn dominates(&self, older: &Self) -> bool {
-        let holds = |dot: Dot| self.versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
-        let replaced = |version: &Version| holds(version.dot) || self.vector.covers(version.dot);
+        let contains = |dot: Dot| self.versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
+        let replaced = |version: &Version| contains(version.dot) || self.vector.covers(version.dot);
         let kept = |version: &Version| !older.vector.covers(version.dot) || older.versions.contains(version);
         self.vector.descends(&older.vector) && older.versions.iter().all(replaced) && self.versions.iter().all(kept)
     }
 
     /// Joins what another replica holds. Returns whether anything here changed.
     ///
-    /// `first` is the policy that the table began with, which all nodes know. What it does now is not asked: that may
+    /// `initial_policy` is the policy that the table began with, which all nodes know. What it does now is not asked: that may
     /// have changed, and not everybody hears of it at once. Each version is judged by the policy under which it was
     /// written, so all nodes make the same of the same copies:
     ///
@@ -349,14 +354,14 @@ impl Siblings {
     ///   of several last writes                                      the latest stays
     ///   a sibling                                                   gives way to no last write that had not seen it
     /// ```
-    pub fn join(&mut self, other: &Self, first: ConflictPolicy) -> bool {
+    pub fn join(&mut self, other: &Self, initial_policy: ConflictPolicy) -> bool {
         let before = self.clone();
         // Between last writes causality is not asked: every coordinator raised its stamp above what it replaced, so the
         // greatest stamp is never an old one, and a maximum of a total order cannot depend on the order of joins.
-        let by_stamps = are_only_last(&self.versions, first) && are_only_last(&other.versions, first);
+        let by_stamps = all_lww(&self.versions, initial_policy) && all_lww(&other.versions, initial_policy);
         if !by_stamps {
-            let holds = |dot: Dot| other.versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
-            self.versions.retain(|held| holds(held.dot) || !other.vector.covers(held.dot));
+            let contains = |dot: Dot| other.versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
+            self.versions.retain(|stored| contains(stored.dot) || !other.vector.covers(stored.dot));
         }
         for version in &other.versions {
             if by_stamps || !self.vector.covers(version.dot) {
@@ -364,19 +369,19 @@ impl Siblings {
             }
         }
         self.vector.join(&other.vector);
-        self.settle(first);
+        self.resolve_lww(initial_policy);
         *self != before
     }
 
     /// Whether nothing here has a value: only deletes, or nothing but a past.
     #[must_use]
-    pub fn is_dead(&self) -> bool {
+    pub fn is_deleted(&self) -> bool {
         self.versions.iter().all(|version| version.tombstone)
     }
 
     /// Drops the versions that are known to be obsolete; their dots enter the past. Returns what was dropped.
-    pub fn retire(&mut self, obsolete: impl Fn(Dot) -> bool) -> Retired {
-        let mut retired = Retired { versions: 0, values: 0, rest: 0 };
+    pub fn retire(&mut self, obsolete: impl Fn(Dot) -> bool) -> RetireCounts {
+        let mut retired = RetireCounts { versions: 0, values: 0, remaining: 0 };
         let vector = &mut self.vector;
         self.versions.retain(|version| {
             let drop = obsolete(version.dot);
@@ -385,7 +390,7 @@ impl Siblings {
                 retired.versions += 1;
                 retired.values += usize::from(!version.tombstone);
             } else {
-                retired.rest += 1;
+                retired.remaining += 1;
             }
             !drop
         });
@@ -394,10 +399,10 @@ impl Siblings {
 
     /// Drops the versions that are known to be obsolete, and says nothing of them: something else than what is held
     /// here has replaced them.
-    pub fn leave_out(&mut self, obsolete: impl Fn(Dot) -> bool) -> Retired {
-        let past = self.vector.clone();
+    pub fn leave_out(&mut self, obsolete: impl Fn(Dot) -> bool) -> RetireCounts {
+        let vector = self.vector.clone();
         let retired = self.retire(obsolete);
-        self.vector = past;
+        self.vector = vector;
         retired
     }
 
@@ -406,15 +411,15 @@ impl Siblings {
     /// deleted value that it is known here.
     pub fn retire_reaped(&mut self, obsolete: impl Fn(Dot) -> bool) {
         let retired = self.retire(obsolete);
-        if retired.versions > 0 && retired.rest == 0 {
+        if retired.versions > 0 && retired.remaining == 0 {
             *self = Self::default();
         }
     }
 
     /// The same item without these entries of its past.
     #[must_use]
-    pub fn without_entries(&self, stripped: &[Dot]) -> Self {
-        let kept = self.vector.iter().filter(|dot| !stripped.contains(dot));
+    pub fn without_entries(&self, pruned: &[Dot]) -> Self {
+        let kept = self.vector.iter().filter(|dot| !pruned.contains(dot));
         let entries = kept.map(|dot| (dot.actor(), dot.counter())).collect();
         let vector = VersionVector::from_sorted(entries).expect("a part of a vector rises as the vector does");
         Self { vector, versions: self.versions.clone() }
@@ -425,60 +430,60 @@ impl Siblings {
     ///
     /// The context covers what is over as well: whoever writes with it replaces that, as if it were deleted already.
     #[must_use]
-    pub fn show(&self, now: WallTime) -> Shown {
+    pub fn visible(&self, now: WallTime) -> VisibleItem {
         let mut live: Vec<Version> = Vec::with_capacity(self.versions.len());
         for version in self.versions.iter().filter(|version| version.is_live(now)) {
             if !live.iter().any(|kept| (kept.write_id, kept.checksum) == (version.write_id, version.checksum)) {
                 live.push(version.clone());
             }
         }
-        Shown { live, context: self.seen() }
+        VisibleItem { live, context: self.causal_context() }
     }
 
     /// The same, of an item that nobody needs afterwards: its values are handed on.
     #[must_use]
-    pub fn into_shown(mut self, now: WallTime) -> Shown {
+    pub fn into_visible(mut self, now: WallTime) -> VisibleItem {
         if self.versions.len() > 1 {
-            return self.show(now);
+            return self.visible(now);
         }
-        let context = self.seen();
+        let context = self.causal_context();
         self.versions.retain(|version| version.is_live(now));
-        Shown { live: self.versions, context }
+        VisibleItem { live: self.versions, context }
     }
 
     /// Drops the twins of what the client had seen: a write that two owners coordinated has two dots, and whoever has
     /// replaced it under one of them has replaced it under both. The twin's dot enters the past, and by the meaning of
     /// an entry all earlier dots of its actor do. That takes nothing along: whoever holds a version came to it with
     /// whole items, so each earlier dot of its actor is held here, and stays, or was replaced.
-    fn retire_twins_of(&mut self, seen: &Context) {
+    fn retire_duplicates_of(&mut self, context: &CausalContext) {
         if self.versions.len() < 2 {
             return;
         }
-        let (replaced, kept): (Vec<&Version>, _) = self.versions.iter().partition(|held| seen.covers(held.dot));
-        let is_twin = |held: &&Version| replaced.iter().any(|version| version.is_twin(held));
-        let twins: Vec<Dot> = kept.into_iter().filter(is_twin).map(|held| held.dot).collect();
-        if !twins.is_empty() {
-            self.retire(|dot| twins.contains(&dot));
+        let (replaced, kept): (Vec<&Version>, _) = self.versions.iter().partition(|stored| context.covers(stored.dot));
+        let is_duplicate = |stored: &&Version| replaced.iter().any(|version| version.is_duplicate_of(stored));
+        let duplicates: Vec<Dot> = kept.into_iter().filter(is_duplicate).map(|stored| stored.dot).collect();
+        if !duplicates.is_empty() {
+            self.retire(|dot| duplicates.contains(&dot));
         }
     }
 
     fn insert(&mut self, version: Version) {
-        if let Err(at) = self.versions.binary_search_by_key(&version.dot, |held| held.dot) {
+        if let Err(at) = self.versions.binary_search_by_key(&version.dot, |stored| stored.dot) {
             self.versions.insert(at, version);
         }
     }
 
     /// Of the last writes the latest stays; the losers' dots enter the vector. Siblings stay beside it.
-    fn settle(&mut self, first: ConflictPolicy) {
+    fn resolve_lww(&mut self, initial_policy: ConflictPolicy) {
         if self.versions.len() < 2 {
             return;
         }
-        let is_last = |version: &&Version| version.policy(first) == ConflictPolicy::LastWriterWins;
-        let latest = self.versions.iter().filter(is_last).max_by_key(|version| version.precedence());
+        let is_lww = |version: &&Version| version.policy(initial_policy) == ConflictPolicy::LastWriterWins;
+        let latest = self.versions.iter().filter(is_lww).max_by_key(|version| version.precedence());
         let Some(latest) = latest.map(|version| version.dot) else { return };
         let vector = &mut self.vector;
         self.versions.retain(|version| {
-            let stays = version.dot == latest || !is_last(&version);
+            let stays = version.dot == latest || !is_lww(&version);
             if !stays {
                 vector.add(version.dot);
             }
@@ -488,7 +493,7 @@ impl Siblings {
 }
 
 /// Whether nothing but last writes was ever joined to an item, as far as its versions tell.
-fn are_only_last(versions: &[Version], first: ConflictPolicy) -> bool {
-    let is_last = |version: &Version| version.policy(first) == ConflictPolicy::LastWriterWins;
-    versions.iter().all(is_last) && (first == ConflictPolicy::LastWriterWins || !versions.is_empty())
+fn all_lww(versions: &[Version], initial_policy: ConflictPolicy) -> bool {
+    let is_lww = |version: &Version| version.policy(initial_policy) == ConflictPolicy::LastWriterWins;
+    versions.iter().all(is_lww) && (initial_policy == ConflictPolicy::LastWriterWins || !versions.is_empty())
 }

@@ -12,42 +12,43 @@ use crate::types::Expiry;
 
 /// What there is to be shown of such an item.
 #[derive(Debug)]
-pub struct Lone<'a> {
+pub struct SingleValue<'a> {
     /// What it has replaced: the entries of a vector.
-    past: &'a [u8],
+    vector: &'a [u8],
     /// Without its value.
     pub version: Version,
     /// What was written.
     pub value: &'a [u8],
 }
 
-impl<'a> Lone<'a> {
+impl<'a> SingleValue<'a> {
     /// None where there is anything else to a record; [`Siblings::decode`](super::Siblings::decode) says what.
     #[must_use]
-    pub fn of(record: &'a [u8]) -> Option<Self> {
+    pub fn parse(record: &'a [u8]) -> Option<Self> {
         let mut header = header_of(record).ok()?;
         let entries = usize::from(header.try_get_u16().ok()?);
-        let (past, mut header) = header.split_at_checked(entries * ENTRY_BYTES)?;
+        let (vector, mut header) = header.split_at_checked(entries * ENTRY_BYTES)?;
         if header.try_get_u16().ok()? != 1 || header.len() != VERSION_BYTES {
             return None;
         }
         let (version, length) = decode_version(&mut header).ok()?;
-        let is_so = !version.tombstone && version.expires_at == Expiry::NEVER && payload_bytes(record).ok()? == length;
-        verify_header(record).ok().filter(|()| is_so)?;
-        Some(Self { past, version, value: record.get(record.len() - length..)? })
+        let is_plain =
+            !version.tombstone && version.expires_at == Expiry::NEVER && payload_bytes(record).ok()? == length;
+        verify_header(record).ok().filter(|()| is_plain)?;
+        Some(Self { vector, version, value: record.get(record.len() - length..)? })
     }
 
-    fn past(&self) -> impl Iterator<Item = Dot> {
-        let entries = self.past.chunks_exact(ENTRY_BYTES);
+    fn vector(&self) -> impl Iterator<Item = Dot> {
+        let entries = self.vector.chunks_exact(ENTRY_BYTES);
         entries.map(|mut entry| Dot::from_bits(entry.get_u128()))
     }
 
     /// What somebody has seen who is shown the item: one dot of each actor, in their order.
-    pub fn seen(&self) -> impl Iterator<Item = Dot> {
+    pub fn context_dots(&self) -> impl Iterator<Item = Dot> {
         let own = self.version.dot;
-        let before = self.past().take_while(move |dot| dot.actor() < own.actor());
-        let after = self.past().skip_while(move |dot| dot.actor() <= own.actor());
-        let newest = self.past().find(|dot| dot.actor() == own.actor()).map_or(own, |dot| dot.max(own));
+        let before = self.vector().take_while(move |dot| dot.actor() < own.actor());
+        let after = self.vector().skip_while(move |dot| dot.actor() <= own.actor());
+        let newest = self.vector().find(|dot| dot.actor() == own.actor()).map_or(own, |dot| dot.max(own));
         before.chain(once(newest)).chain(after)
     }
 }

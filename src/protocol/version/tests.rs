@@ -58,7 +58,7 @@ impl History {
     }
 }
 
-struct World {
+struct ModelState {
     items: Vec<Siblings>,
     states: Vec<Siblings>,
     history: History,
@@ -73,8 +73,8 @@ fn version(dot: Dot, hlc: u64) -> Version {
         write_id,
         tombstone: false,
         expires_at: Expiry::NEVER,
-        seen: 0,
-        turned: false,
+        context_hash: 0,
+        policy_flipped: false,
         checksum: 0,
         value,
     }
@@ -82,17 +82,17 @@ fn version(dot: Dot, hlc: u64) -> Version {
 
 /// Runs a history with stamps as skewed as `hlc_lag` says. In a last-writer-wins table a coordinator raises its
 /// stamp above what it knows, unless `raise` is off.
-fn run(steps: &[Step], policy: ConflictPolicy, raise: bool) -> World {
+fn run(steps: &[Step], policy: ConflictPolicy, raise: bool) -> ModelState {
     let mut items = vec![Siblings::default(); REPLICAS];
     let mut states = vec![Siblings::default()];
     let mut history = History::default();
-    let mut slots = vec![(Context::default(), BTreeSet::new()); 4];
+    let mut slots = vec![(CausalContext::default(), BTreeSet::new()); 4];
     let mut chains = slots.clone();
     let mut counters = [0_u64; REPLICAS];
     for (time, step) in (100_u64..).zip(steps) {
         match *step {
             Step::Read { replica, slot } => {
-                slots[slot] = (Context::of(&items[replica]), history.known[replica].clone());
+                slots[slot] = (CausalContext::of(&items[replica]), history.known[replica].clone());
             }
             Step::Put { .. } | Step::BlindPut { .. } | Step::Chain { .. } => {
                 let (replica, (seen, mut seen_dots), lag, chain) = match *step {
@@ -135,7 +135,7 @@ fn run(steps: &[Step], policy: ConflictPolicy, raise: bool) -> World {
         }
         states.extend(items.iter().cloned());
     }
-    World { items, states, history }
+    ModelState { items, states, history }
 }
 
 fn joined(a: &Siblings, b: &Siblings, policy: ConflictPolicy) -> Siblings {
@@ -161,8 +161,8 @@ proptest! {
     ) {
         for policy in [ConflictPolicy::Siblings, ConflictPolicy::LastWriterWins] {
             for raise in [true, false] {
-                let world = run(&steps, policy, raise);
-                let [a, b, c] = picks.map(|pick| pick.get(&world.states).clone());
+                let model = run(&steps, policy, raise);
+                let [a, b, c] = picks.map(|pick| pick.get(&model.states).clone());
                 assert_laws(&a, &b, &c, policy);
             }
         }
@@ -173,30 +173,30 @@ proptest! {
         steps in prop::collection::vec(step(), 1..60),
         picks in prop::array::uniform2(any::<prop::sample::Index>()),
     ) {
-        let world = run(&steps, ConflictPolicy::Siblings, true);
-        let [a, b] = picks.map(|pick| pick.get(&world.states).clone());
+        let model = run(&steps, ConflictPolicy::Siblings, true);
+        let [a, b] = picks.map(|pick| pick.get(&model.states).clone());
         prop_assert_eq!(a.dominates(&b), joined(&a, &b, ConflictPolicy::Siblings) == a);
     }
 
     #[test]
     fn siblings_agree_with_the_full_history(steps in prop::collection::vec(step(), 1..80)) {
-        let world = run(&steps, ConflictPolicy::Siblings, true);
-        for (replica, item) in world.items.iter().enumerate() {
-            let held: Vec<Dot> = item.versions().iter().map(|version| version.dot).collect();
-            prop_assert_eq!(held, world.history.maximal(replica));
+        let model = run(&steps, ConflictPolicy::Siblings, true);
+        for (replica, item) in model.items.iter().enumerate() {
+            let stored: Vec<Dot> = item.versions().iter().map(|version| version.dot).collect();
+            prop_assert_eq!(stored, model.history.maximal(replica));
         }
     }
 
     #[test]
     fn last_writer_wins_keeps_one_version_and_never_an_overwritten_one(steps in prop::collection::vec(step(), 1..80)) {
-        let world = run(&steps, ConflictPolicy::LastWriterWins, true);
-        for (replica, item) in world.items.iter().enumerate() {
+        let model = run(&steps, ConflictPolicy::LastWriterWins, true);
+        for (replica, item) in model.items.iter().enumerate() {
             prop_assert!(item.versions().len() <= 1);
             for version in item.versions() {
                 let overwrites = |(by, seen): &(Dot, BTreeSet<Dot>)| {
-                    world.history.known[replica].contains(by) && seen.contains(&version.dot)
+                    model.history.known[replica].contains(by) && seen.contains(&version.dot)
                 };
-                prop_assert!(!world.history.seen.iter().any(overwrites), "{} was overwritten", version.dot);
+                prop_assert!(!model.history.seen.iter().any(overwrites), "{} was overwritten", version.dot);
             }
         }
     }
@@ -209,16 +209,16 @@ proptest! {
             let back = Siblings::decode(&record).unwrap();
             prop_assert_eq!(&back, &item);
             prop_assert_eq!(back.to_record(), record.clone());
-            let head = Head::decode(&Head::of(&record).unwrap()).unwrap();
-            prop_assert!(head.item().is_alike(&item));
+            let item_header = ItemHeader::decode(&ItemHeader::extract(&record).unwrap()).unwrap();
+            prop_assert!(item_header.item().same_metadata(&item));
             let with_values = item.versions().iter().filter(|version| !version.value.is_empty());
-            prop_assert_eq!(head.lacking(), with_values.map(|version| version.dot).collect::<Vec<_>>());
+            prop_assert_eq!(item_header.missing_values(), with_values.map(|version| version.dot).collect::<Vec<_>>());
             let lengths: Vec<usize> = item.versions().iter().map(|version| version.value.len()).collect();
-            prop_assert_eq!(Head::value_lengths(&Head::of(&record).unwrap()), Ok(lengths));
-            let mut filled = head.item().clone();
-            filled.fill(&item);
+            prop_assert_eq!(ItemHeader::value_lengths(&ItemHeader::extract(&record).unwrap()), Ok(lengths));
+            let mut filled = item_header.item().clone();
+            filled.fill_values(&item);
             prop_assert_eq!(&filled, &item);
-            prop_assert_eq!(Head::decode(&record).is_ok(), item.value_bytes() == 0, "a record with values is no head");
+            prop_assert_eq!(ItemHeader::decode(&record).is_ok(), item.value_bytes() == 0, "a record with values is no head");
         }
     }
 
@@ -292,10 +292,10 @@ fn two_versions_of_one_write_are_shown_once_and_replaced_together() {
     let one = version(dot(1, 1), 1);
     let two = Version { dot: dot(2, 1), ..one.clone() };
     let mut both = joined(&item(&[], vec![one]), &item(&[], vec![two]), ConflictPolicy::Siblings);
-    let shown = both.show(WallTime::default());
-    assert_eq!(shown.live.len(), 1);
-    assert_eq!(shown.live[0].dot, dot(1, 1));
-    both.put(&shown.context, version(dot(1, 2), 3), ConflictPolicy::Siblings);
+    let visible = both.visible(WallTime::default());
+    assert_eq!(visible.live.len(), 1);
+    assert_eq!(visible.live[0].dot, dot(1, 1));
+    both.put(&visible.context, version(dot(1, 2), 3), ConflictPolicy::Siblings);
     assert_eq!(both.versions().len(), 1);
 }
 
@@ -305,8 +305,8 @@ fn two_versions_of_one_write_are_shown_once_and_replaced_together() {
 fn put_over_one_twin_replaces_the_other_and_no_sibling_of_its_actor() {
     let one = version(dot(1, 2), 1);
     let two = Version { dot: dot(2, 1), ..one.clone() };
-    let seen_in_full = Context::of(&item(&[], vec![two.clone()]));
-    let own_only = Context { own: Some(dot(2, 1)), ..Context::default() };
+    let seen_in_full = CausalContext::of(&item(&[], vec![two.clone()]));
+    let own_only = CausalContext { own: Some(dot(2, 1)), ..CausalContext::default() };
     for seen in [seen_in_full, own_only] {
         let mut state = item(&[], vec![version(dot(1, 1), 1), one.clone(), two.clone()]);
         state.put(&seen, version(dot(3, 1), 2), ConflictPolicy::Siblings);
@@ -314,7 +314,7 @@ fn put_over_one_twin_replaces_the_other_and_no_sibling_of_its_actor() {
         assert!(state.has_replaced(dot(1, 2)) && !state.has_replaced(dot(1, 1)) && !state.has_replaced(dot(3, 1)));
     }
     let mut state = item(&[], vec![one.clone(), two]);
-    state.put(&Context::default(), version(dot(3, 1), 2), ConflictPolicy::Siblings);
+    state.put(&CausalContext::default(), version(dot(3, 1), 2), ConflictPolicy::Siblings);
     assert_eq!(state.versions().len(), 3, "who has seen neither replaces neither");
 }
 
@@ -322,22 +322,22 @@ fn put_over_one_twin_replaces_the_other_and_no_sibling_of_its_actor() {
 fn put_with_old_context_creates_sibling() {
     let mut state = Siblings::default();
     let policy = ConflictPolicy::Siblings;
-    state.put(&Context::default(), version(dot(1, 1), 1), policy);
-    let old = Context::of(&state);
+    state.put(&CausalContext::default(), version(dot(1, 1), 1), policy);
+    let old = CausalContext::of(&state);
     state.put(&old, version(dot(1, 2), 2), policy);
     state.put(&old, version(dot(1, 3), 3), policy);
-    assert_eq!(state.show(WallTime::default()).live.len(), 2);
-    state.put(&Context::of(&state), version(dot(1, 4), 4), policy);
-    assert_eq!(state.show(WallTime::default()).live.len(), 1);
+    assert_eq!(state.visible(WallTime::default()).live.len(), 2);
+    state.put(&CausalContext::of(&state), version(dot(1, 4), 4), policy);
+    assert_eq!(state.visible(WallTime::default()).live.len(), 1);
 }
 
 #[test]
 fn tombstone_beside_one_live_version_reads_as_that_version() {
     let tomb = Version { tombstone: true, value: Bytes::new(), ..version(dot(1, 1), 1) };
     let state = item(&[], vec![tomb, version(dot(2, 1), 2)]);
-    let shown = state.show(WallTime::default());
-    assert_eq!(shown.live.len(), 1);
-    assert!(shown.context.covers(dot(1, 1)));
+    let visible = state.visible(WallTime::default());
+    assert_eq!(visible.live.len(), 1);
+    assert!(visible.context.covers(dot(1, 1)));
 }
 
 mod token {
@@ -351,20 +351,20 @@ mod token {
         Address::new(Bytes::from_static(b"t"), Bytes::from_static(key.as_bytes()), Bytes::new()).unwrap()
     }
 
-    fn context() -> Context {
+    fn context() -> CausalContext {
         let mut vector = VersionVector::new();
         vector.add(dot(9, 4));
         vector.add(dot(3, 2));
-        Context { vector, own: Some(dot(5, 6)), hlc: Hlc::from_bits(77) }
+        CausalContext { vector, own: Some(dot(5, 6)), hlc: Hlc::from_bits(77) }
     }
 
     #[test]
     fn token_comes_back_as_it_went() {
         let token = context().to_token(&address("k"), &keys());
-        let text = Context::token_to_text(&token);
+        let text = CausalContext::token_to_text(&token);
         assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_'));
-        let back = Context::token_from_text(&text).unwrap();
-        assert_eq!(Context::from_token(&back, &address("k"), &keys()), Ok(context()));
+        let back = CausalContext::token_from_text(&text).unwrap();
+        assert_eq!(CausalContext::from_token(&back, &address("k"), &keys()), Ok(context()));
     }
 
     #[test]
@@ -373,39 +373,42 @@ mod token {
         for at in 0..token.len() {
             let mut forged = token.to_vec();
             forged[at] ^= 1;
-            assert!(Context::from_token(&forged, &address("k"), &keys()).is_err(), "byte {at}");
+            assert!(CausalContext::from_token(&forged, &address("k"), &keys()).is_err(), "byte {at}");
         }
     }
 
     #[test]
     fn token_of_another_address_is_refused_as_such() {
         let token = context().to_token(&address("k"), &keys());
-        assert_eq!(Context::from_token(&token, &address("l"), &keys()), Err(ContextError::Address));
+        assert_eq!(CausalContext::from_token(&token, &address("l"), &keys()), Err(ContextError::Address));
     }
 
     #[test]
     fn token_of_a_rotated_key_is_believed_until_the_key_is_dropped() {
         let token = context().to_token(&address("k"), &keys());
         let rotated = TokenKeys { current: TokenKey::new(2, [8; 16]), previous: Some(keys().current) };
-        assert!(Context::from_token(&token, &address("k"), &rotated).is_ok());
+        assert!(CausalContext::from_token(&token, &address("k"), &rotated).is_ok());
         let dropped = TokenKeys { previous: None, ..rotated };
-        assert_eq!(Context::from_token(&token, &address("k"), &dropped), Err(ContextError::Key(1)));
+        assert_eq!(CausalContext::from_token(&token, &address("k"), &dropped), Err(ContextError::Key(1)));
     }
 
     #[test]
     fn truncated_foreign_and_garbage_tokens_are_told_apart() {
         let token = context().to_token(&address("k"), &keys());
-        assert!(matches!(Context::from_token(&token[..10], &address("k"), &keys()), Err(ContextError::Length(10))));
+        assert!(matches!(
+            CausalContext::from_token(&token[..10], &address("k"), &keys()),
+            Err(ContextError::Length(10))
+        ));
         let mut foreign = token.to_vec();
         foreign[0] = 9;
-        assert_eq!(Context::from_token(&foreign, &address("k"), &keys()), Err(ContextError::Format(9)));
-        assert_eq!(Context::token_from_text("no spaces!"), Err(ContextError::Text));
+        assert_eq!(CausalContext::from_token(&foreign, &address("k"), &keys()), Err(ContextError::Format(9)));
+        assert_eq!(CausalContext::token_from_text("no spaces!"), Err(ContextError::Text));
     }
 
     proptest! {
         #[test]
         fn token_reader_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            prop_assert!(Context::from_token(&bytes, &address("k"), &keys()).is_err());
+            prop_assert!(CausalContext::from_token(&bytes, &address("k"), &keys()).is_err());
         }
     }
 }
@@ -416,12 +419,12 @@ mod token {
 fn context_of_a_write_does_not_cover_the_sibling_beside_it() {
     let mut state = Siblings::default();
     let policy = ConflictPolicy::Siblings;
-    state.put(&Context::default(), version(dot(1, 1), 1), policy);
-    state.put(&Context::default(), version(dot(1, 2), 2), policy);
-    let answered = Context::default().after_write(dot(1, 2), &state);
+    state.put(&CausalContext::default(), version(dot(1, 1), 1), policy);
+    state.put(&CausalContext::default(), version(dot(1, 2), 2), policy);
+    let answered = CausalContext::default().after_write(dot(1, 2), &state);
     state.put(&answered, version(dot(1, 3), 3), policy);
-    let held: Vec<Dot> = state.versions().iter().map(|version| version.dot).collect();
-    assert_eq!(held, [dot(1, 1), dot(1, 3)]);
+    let stored: Vec<Dot> = state.versions().iter().map(|version| version.dot).collect();
+    assert_eq!(stored, [dot(1, 1), dot(1, 3)]);
 }
 
 /// Of the header of the golden record.
@@ -476,10 +479,10 @@ fn record_says_until_when_it_shows_something() {
         let record = item.to_record();
         assert_eq!((first_expiry(&record), item.first_expiry().as_millis()), (item.first_expiry(), first));
         for now in [1, 39, 40, 49, 50, 51] {
-            assert_eq!(shows_nothing(&record, at(now)), item.show(at(now)).live.is_empty(), "{item:?} at {now}");
+            assert_eq!(has_no_live_value(&record, at(now)), item.visible(at(now)).live.is_empty(), "{item:?} at {now}");
         }
         for cut in 0..record.len() {
-            assert!(!shows_nothing(&record[..cut], at(1)) || cut >= record.len() - item.value_bytes());
+            assert!(!has_no_live_value(&record[..cut], at(1)) || cut >= record.len() - item.value_bytes());
             std::hint::black_box(first_expiry(&record[..cut]));
         }
     }
@@ -499,7 +502,7 @@ fn reapable_is_what_has_no_value_or_a_long_past() {
     ] {
         let record = item.to_record();
         assert_eq!(is_reapable(&record), reapable, "{item:?}");
-        assert_eq!(item.is_dead() || item.vector().len() > VECTOR_ENTRIES_KEPT, reapable, "{item:?}");
+        assert_eq!(item.is_deleted() || item.vector().len() > VECTOR_ENTRIES_KEPT, reapable, "{item:?}");
         for cut in 0..record.len() {
             std::hint::black_box(is_reapable(&record[..cut]));
         }
@@ -511,7 +514,7 @@ fn what_is_retired_enters_the_past() {
     let tomb = Version { tombstone: true, value: Bytes::new(), ..version(dot(2, 3), 5) };
     let mut state = item(&[(1, 4)], vec![version(dot(2, 1), 7), tomb, version(dot(3, 1), 8)]);
     let retired = state.retire(|of| of.actor() == ActorId::new(2));
-    assert_eq!(retired, Retired { versions: 2, values: 1, rest: 1 });
+    assert_eq!(retired, RetireCounts { versions: 2, values: 1, remaining: 1 });
     assert_eq!(state, item(&[(1, 4), (2, 3)], vec![version(dot(3, 1), 8)]));
     assert_eq!(state.without_entries(&[dot(1, 4)]), item(&[(2, 3)], vec![version(dot(3, 1), 8)]));
 }

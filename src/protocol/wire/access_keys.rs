@@ -46,9 +46,9 @@ pub struct AccessKeys(BTreeMap<String, AccessKey>);
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AccessKeysRequest {
     /// [`AccessKeys::digest`] of the asker's.
-    pub seen: u64,
+    pub digest: u64,
     /// To be joined with the member's own. A revoked one ends it there.
-    pub news: AccessKeys,
+    pub updates: AccessKeys,
 }
 
 impl AccessSecret {
@@ -74,7 +74,7 @@ impl fmt::Debug for AccessSecret {
 impl AccessKeys {
     /// One key.
     #[must_use]
-    pub fn of(id: String, key: AccessKey) -> Self {
+    pub fn single(id: String, key: AccessKey) -> Self {
         Self([(id, key)].into())
     }
 
@@ -104,8 +104,8 @@ impl AccessKeys {
     /// The keys with this name or id, revoked.
     #[must_use]
     pub fn revoked(&self, name: &str) -> Self {
-        let meant = self.0.iter().filter(|(id, key)| !key.revoked && (*id == name || key.name == name));
-        let revoked = meant.map(|(id, key)| {
+        let matching = self.0.iter().filter(|(id, key)| !key.revoked && (*id == name || key.name == name));
+        let revoked = matching.map(|(id, key)| {
             let key = AccessKey { revoked: true, secret: AccessSecret::default(), ..key.clone() };
             (id.clone(), key)
         });
@@ -142,7 +142,8 @@ mod tests {
 
     #[test]
     fn members_that_tell_each_other_end_with_the_same_keys_and_a_revoked_one_stays_revoked() {
-        let (ann, bob) = (AccessKeys::of("A".to_owned(), key("ann")), AccessKeys::of("B".to_owned(), key("bob")));
+        let (ann, bob) =
+            (AccessKeys::single("A".to_owned(), key("ann")), AccessKeys::single("B".to_owned(), key("bob")));
         let both = ann.clone().join(bob.clone());
         assert_eq!(both, bob.clone().join(ann.clone()));
         let without = both.clone().join(both.revoked("ann"));
@@ -156,6 +157,6 @@ mod tests {
 
     #[test]
     fn no_log_shows_a_secret() {
-        assert!(!format!("{:?}", AccessKeys::of("A".to_owned(), key("ann"))).contains("secret of"));
+        assert!(!format!("{:?}", AccessKeys::single("A".to_owned(), key("ann"))).contains("secret of"));
     }
 }

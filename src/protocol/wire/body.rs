@@ -11,7 +11,7 @@ pub trait Body {
 
     /// Bytes of the body. Nothing is copied for it.
     fn body_bytes(&self) -> usize {
-        let mut length = Length(0);
+        let mut length = ByteCounter(0);
         self.encode(&mut length);
         length.0
     }
@@ -63,9 +63,9 @@ impl Sink for Vec<u8> {
 }
 
 /// Counts bytes, and keeps none.
-struct Length(usize);
+struct ByteCounter(usize);
 
-impl Sink for Length {
+impl Sink for ByteCounter {
     #[inline]
     fn put_slice(&mut self, bytes: &[u8]) {
         self.0 += bytes.len();

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, Bytes};
 
-use crate::ring::HoldingError;
+use crate::ring::ReplicaConfigError;
 use crate::types::{Address, AddressError};
 use crate::version::{Dot, RecordError};
 
@@ -45,7 +45,7 @@ pub enum WireError {
     Record(#[from] RecordError),
     /// A bad holding.
     #[error(transparent)]
-    Holding(#[from] HoldingError),
+    ReplicaConfig(#[from] ReplicaConfigError),
     /// A control message that postcard refuses.
     #[error("the {0} message is malformed")]
     Control(&'static str),
@@ -61,22 +61,22 @@ impl Reader {
         Self { rest: body }
     }
 
-    fn need(&self, bytes: usize, what: &'static str) -> Result<(), WireError> {
+    fn ensure_remaining(&self, bytes: usize, what: &'static str) -> Result<(), WireError> {
         if self.rest.len() < bytes { Err(WireError::Truncated(what)) } else { Ok(()) }
     }
 
     pub(super) fn u8(&mut self, what: &'static str) -> Result<u8, WireError> {
-        self.need(1, what)?;
+        self.ensure_remaining(1, what)?;
         Ok(self.rest.get_u8())
     }
 
     pub(super) fn u16(&mut self, what: &'static str) -> Result<u16, WireError> {
-        self.need(2, what)?;
+        self.ensure_remaining(2, what)?;
         Ok(self.rest.get_u16())
     }
 
     pub(super) fn u32(&mut self, what: &'static str) -> Result<u32, WireError> {
-        self.need(4, what)?;
+        self.ensure_remaining(4, what)?;
         Ok(self.rest.get_u32())
     }
 
@@ -85,18 +85,18 @@ impl Reader {
     }
 
     pub(super) fn u64(&mut self, what: &'static str) -> Result<u64, WireError> {
-        self.need(8, what)?;
+        self.ensure_remaining(8, what)?;
         Ok(self.rest.get_u64())
     }
 
     pub(super) fn u128(&mut self, what: &'static str) -> Result<u128, WireError> {
-        self.need(16, what)?;
+        self.ensure_remaining(16, what)?;
         Ok(self.rest.get_u128())
     }
 
     /// A slice of the frame itself: nothing is copied or allocated.
     pub(super) fn bytes(&mut self, length: usize, what: &'static str) -> Result<Bytes, WireError> {
-        self.need(length, what)?;
+        self.ensure_remaining(length, what)?;
         Ok(self.rest.split_to(length))
     }
 
@@ -121,7 +121,7 @@ impl Reader {
     /// A count whose elements of at least `bytes_each` can still be in the frame.
     pub(super) fn count(&mut self, bytes_each: usize, what: &'static str) -> Result<usize, WireError> {
         let count = usize::from(self.u16(what)?);
-        self.need(count * bytes_each, what)?;
+        self.ensure_remaining(count * bytes_each, what)?;
         Ok(count)
     }
 

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
-use crate::ring::{Layout, LayoutError, LayoutId, Parameters, Roster, TableSettings};
+use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
 use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, NodeId, PartitionId};
 use crate::version::{ConflictPolicy, TokenKey, TokenKeys};
 
@@ -112,13 +112,13 @@ pub struct TableChange {
 
 /// Everything that makes a set of nodes a cluster. The same on every node, byte for byte.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Creation {
+pub struct ClusterSpec {
     /// The cluster.
     pub cluster: ClusterId,
     /// Its members.
     pub roster: Roster,
     /// Partitions, replicas, hash seed.
-    pub parameters: Parameters,
+    pub parameters: RingParameters,
     /// Layout 1. Its record is beside this one: in `Create` frames behind it, in stores under a name of its own.
     pub layout: LayoutId,
     /// The keys of context tokens. Secret: only administrators are sent them.
@@ -127,18 +127,18 @@ pub struct Creation {
     pub tables: Vec<TableRecord>,
 }
 
-impl Creation {
+impl ClusterSpec {
     /// A cluster on its first day, of which these members own everything. `secret` is for the keys of context tokens.
     ///
     /// # Errors
     /// There is no such layout.
-    pub fn first(
+    pub fn initial(
         cluster: ClusterId,
         roster: Roster,
-        parameters: Parameters,
+        parameters: RingParameters,
         secret: [u8; 16],
     ) -> Result<Self, LayoutError> {
-        let layout = Layout::first(&roster, parameters)?.id();
+        let layout = Layout::initial(&roster, parameters)?.id();
         let token_keys = TokenKeys { current: TokenKey::new(1, secret), previous: None };
         Ok(Self { cluster, roster, parameters, layout, token_keys, tables: Vec::new() })
     }
@@ -152,13 +152,13 @@ pub struct NodeState {
     /// Its label in its own configuration.
     pub name: String,
     /// What created it; none while it waits.
-    pub creation: Option<Creation>,
+    pub spec: Option<ClusterSpec>,
 }
 
 /// Has a member go by other keys of context tokens. It refuses unless it has those that are expected, so that two
 /// administrators do not undo each other's steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rekey {
+pub struct RekeyRequest {
     /// What it has.
     pub expected: TokenKeys,
     /// What it gets.
@@ -173,7 +173,7 @@ pub struct ViewReply {
     /// Its members.
     pub roster: Roster,
     /// Partitions, replicas, hash seed.
-    pub parameters: Parameters,
+    pub parameters: RingParameters,
     /// The newest layout. Its record comes behind this message, for who can read it.
     pub layout: LayoutId,
     /// The read quorum used when a request names none.
@@ -183,42 +183,42 @@ pub struct ViewReply {
 }
 
 /// How far a data directory has come under one process. Members remember each other's, and so find out when one is a
-/// new disk or an older copy (`protocol::lives`).
+/// new disk or an older copy (`protocol::epochs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct Life {
+pub struct DiskEpoch {
     /// Drawn by the process at its start.
     pub process: u64,
     /// Raised by the process while it writes.
-    pub count: u32,
+    pub counter: u32,
 }
 
 /// A node asks a member whether it remembers more of its directory than the directory knows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Vouch {
+pub struct EpochCheck {
     /// Where the directory is.
-    pub now: Life,
+    pub current: DiskEpoch,
     /// What may be forgotten for that: earlier lives of the directory, and what its node has noted that it lacks.
-    pub past: Vec<Life>,
+    pub previous: Vec<DiskEpoch>,
 }
 
 /// What a member says to that.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Vouched {
+pub struct EpochCheckReply {
     /// What it remembers and the directory does not know; empty when it vouches.
-    pub unknown: Vec<Life>,
+    pub unknown: Vec<DiskEpoch>,
     /// Who does not answer it, and what it remembers of them: they cannot say so themselves.
-    pub absent: Vec<Absent>,
+    pub absent: Vec<AbsentMember>,
 }
 
 /// A member to which another has no connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Absent {
+pub struct AbsentMember {
     /// The member that is away.
     pub node: NodeId,
     /// It has been away for so long that nobody need wait for its word.
-    pub gone: bool,
+    pub timed_out: bool,
     /// How far its directory had come.
-    pub lives: Vec<Life>,
+    pub epochs: Vec<DiskEpoch>,
 }
 
 /// What a node has of one partition.
@@ -229,9 +229,9 @@ pub struct PartitionCopy {
     /// Bytes here: table files and memtables, as they were seconds ago.
     pub bytes: u64,
     /// What the node is to it: `owner`, `joining`, `guest` or `leaving`.
-    pub part: String,
+    pub role: String,
     /// Whether the partition is on the move.
-    pub moves: bool,
+    pub is_moving: bool,
     /// Whom its move waits for, as far as this node sees.
     pub waits_for: Vec<NodeId>,
 }
@@ -259,7 +259,7 @@ pub struct PeerStatus {
     /// Why not, when there is none: the last error. With a connection: that it has another roster or layout.
     pub error: Option<String>,
     /// What this node believes of it: `alive`, `suspect` or `unreachable`.
-    pub standing: String,
+    pub liveness: String,
 }
 
 /// How a node sees itself.
@@ -288,7 +288,7 @@ pub struct NodeStatus {
     /// It may have lost acknowledged writes; its answers do not count toward R.
     pub unverified: bool,
     /// How much room its disk has: `plenty`, `reserve` (new values are refused) or `emergency` (larger copies too).
-    pub room: String,
+    pub disk_level: String,
     /// Bytes that are free on it.
     pub disk_free: u64,
     /// Bytes of its reserve.
@@ -334,7 +334,7 @@ pub fn decode_control<T: DeserializeOwned>(body: &[u8], what: &'static str) -> R
     if rest.is_empty() { Ok(message) } else { Err(WireError::Trailing(rest.len())) }
 }
 
-/// Reads a message that a layout's record may follow. The record is for [`Layout::named`]; it is empty when the sender
+/// Reads a message that a layout's record may follow. The record is for [`Layout::resolve`]; it is empty when the sender
 /// has shown none.
 pub fn decode_with_layout<'a, T: DeserializeOwned>(
     body: &'a [u8],

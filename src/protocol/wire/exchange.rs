@@ -42,7 +42,7 @@ pub struct CompareReply {
     /// The answerer may lack acknowledged writes.
     pub unverified: bool,
     /// The answerer's process, by a number that it drew.
-    pub life: u64,
+    pub epoch: u64,
     /// The record of the answerer's clock; empty when its fingerprint is the one in the question.
     pub clock: Bytes,
     /// The sums; none when the root is that of the question.
@@ -68,7 +68,7 @@ pub struct KeysRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysReply {
     /// How far it goes.
-    pub reach: Reach,
+    pub status: PageStatus,
     /// Item keys and the hashes of what is stored there, rising by key.
     pub items: Vec<(Bytes, u64)>,
 }
@@ -94,7 +94,7 @@ pub struct PageReply {
 /// How far a page goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Reach {
+pub enum PageStatus {
     /// These are all.
     All = 0,
     /// There may be more after the last.
@@ -109,7 +109,7 @@ pub struct SettleRequest {
     /// In which partition.
     pub partition: PartitionId,
     /// The process that was compared. Another one may have less on its disk.
-    pub life: u64,
+    pub epoch: u64,
     /// The record of the asker's clock.
     pub clock: Bytes,
 }
@@ -144,7 +144,7 @@ impl CompareRequest {
 impl Body for CompareReply {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u8(u8::from(self.ready) * (1 + 2 * u8::from(self.unverified)));
-        out.put_u64(self.life);
+        out.put_u64(self.epoch);
         put_bytes_u32(out, &self.clock);
         out.put_u16(u16::try_from(self.sums.len()).expect("a tree has 4,096 leaves"));
         for sum in &self.sums {
@@ -158,7 +158,7 @@ impl CompareReply {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let ready = reader.u8("ready")?;
-        let life = reader.u64("life")?;
+        let epoch = reader.u64("life")?;
         let clock = reader.bytes_u32("clock")?;
         let count = reader.count(8, "sums")?;
         let mut sums = Vec::with_capacity(count);
@@ -166,7 +166,7 @@ impl CompareReply {
             sums.push(reader.u64("sum")?);
         }
         reader.finish()?;
-        Ok(Self { ready: ready != 0, unverified: ready & 2 != 0, life, clock, sums })
+        Ok(Self { ready: ready != 0, unverified: ready & 2 != 0, epoch, clock, sums })
     }
 }
 
@@ -194,7 +194,7 @@ impl KeysRequest {
 
 impl Body for KeysReply {
     fn encode(&self, out: &mut impl Sink) {
-        out.put_u8(self.reach as u8);
+        out.put_u8(self.status as u8);
         out.put_u16(u16::try_from(self.items.len()).expect("a page is bounded by 1,024 items"));
         for (key, hash) in &self.items {
             put_bytes_u16(out, key);
@@ -207,10 +207,10 @@ impl KeysReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let reach = match reader.u8("reach")? {
-            0 => Reach::All,
-            1 => Reach::More,
-            2 => Reach::Same,
+        let status = match reader.u8("reach")? {
+            0 => PageStatus::All,
+            1 => PageStatus::More,
+            2 => PageStatus::Same,
             other => return Err(WireError::Field { what: "reach", found: u64::from(other) }),
         };
         let count = reader.count(10, "items")?;
@@ -219,7 +219,7 @@ impl KeysReply {
             items.push((reader.bytes_u16("key")?, reader.u64("hash")?));
         }
         reader.finish()?;
-        Ok(Self { reach, items })
+        Ok(Self { status, items })
     }
 }
 
@@ -269,7 +269,7 @@ impl PageReply {
 impl Body for SettleRequest {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
-        out.put_u64(self.life);
+        out.put_u64(self.epoch);
         out.put_slice(&self.clock);
     }
 }
@@ -279,6 +279,6 @@ impl SettleRequest {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let partition = PartitionId::new(reader.u16("partition")?);
-        Ok(Self { partition, life: reader.u64("life")?, clock: reader.rest() })
+        Ok(Self { partition, epoch: reader.u64("life")?, clock: reader.rest() })
     }
 }

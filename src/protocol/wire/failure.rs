@@ -120,8 +120,8 @@ impl Failure {
     /// The same in words that help, if it is what a node of version 0.1 says to a put with an expiry, or to a scan by a
     /// quorum: there those requests end earlier. Another owner may know them.
     #[must_use]
-    pub fn of_old_version(&self, asked: Kind, name: &str) -> Option<Self> {
-        let (beyond, lacks) = match asked {
+    pub fn of_old_version(&self, kind: Kind, name: &str) -> Option<Self> {
+        let (beyond, lacks) = match kind {
             Kind::Put => (
                 EXPIRY_BYTES,
                 "knows no values that are over some time, and no other owner could take the write; nothing was \

@@ -22,13 +22,13 @@ const FLAG_FSYNC: u16 = 2;
 /// Another owner, which counts, holds what this replica called obsolete: it is to take it back.
 const FLAG_CONTESTED: u16 = 4;
 /// The head of a large item will do: its asker has, or asks somebody else for, the values.
-const FLAG_HEAD: u16 = 8;
+const FLAG_HEADER_ONLY: u16 = 8;
 /// The write is a data model's own, and may go to its tables.
 const FLAG_MODEL: u16 = 16;
 /// The asker of a `Get` reads until when values live. Programs of version 0.1 do not.
 const FLAG_EXPIRIES: u16 = 32;
 /// The asker of a `Merge` reads an answer that is to several.
-const FLAG_SHARED_ANSWER: u16 = 64;
+const FLAG_BATCHED_ACKS: u16 = 64;
 
 /// What is known of a frame before its body is decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,26 +112,26 @@ impl Header {
 
     /// Whether the head of a large item is answer enough. A node that does not know the flag sends the whole item.
     #[must_use]
-    pub const fn wants_head(&self) -> bool {
-        self.flags & FLAG_HEAD != 0
+    pub const fn wants_header_only(&self) -> bool {
+        self.flags & FLAG_HEADER_ONLY != 0
     }
 
     /// The same header, for a read to which a head is answer enough.
     #[must_use]
-    pub const fn with_head(mut self) -> Self {
-        self.flags |= FLAG_HEAD;
+    pub const fn with_header_only(mut self) -> Self {
+        self.flags |= FLAG_HEADER_ONLY;
         self
     }
 
     /// Whether a data model writes. A node that does not know the flag takes every write for one.
     #[must_use]
-    pub const fn is_by_model(&self) -> bool {
+    pub const fn is_model_write(&self) -> bool {
         self.flags & FLAG_MODEL != 0
     }
 
     /// The same header, for a write of a data model.
     #[must_use]
-    pub const fn as_by_model(mut self) -> Self {
+    pub const fn as_model_write(mut self) -> Self {
         self.flags |= FLAG_MODEL;
         self
     }
@@ -152,14 +152,14 @@ impl Header {
     /// Whether the asker of a `Merge` reads an answer that is to several. A node that does not know the flag answers
     /// each by itself.
     #[must_use]
-    pub const fn shares_answer(&self) -> bool {
-        self.flags & FLAG_SHARED_ANSWER != 0
+    pub const fn accepts_batched_acks(&self) -> bool {
+        self.flags & FLAG_BATCHED_ACKS != 0
     }
 
     /// The same header, for a `Merge` whose asker does.
     #[must_use]
-    pub const fn sharing_answer(mut self) -> Self {
-        self.flags |= FLAG_SHARED_ANSWER;
+    pub const fn with_batched_acks(mut self) -> Self {
+        self.flags |= FLAG_BATCHED_ACKS;
         self
     }
 
@@ -171,7 +171,7 @@ impl Header {
 
     /// Whether the sender's newest layout is this one.
     #[must_use]
-    pub const fn names(&self, layout: LayoutId) -> bool {
+    pub const fn has_layout(&self, layout: LayoutId) -> bool {
         self.layout_number == layout.number() && self.layout_hash == layout.hash_prefix()
     }
 
@@ -220,7 +220,7 @@ impl Frame {
     /// # Panics
     /// When the bytes are no frame. What comes from outside goes through a [`FrameDecoder`].
     #[must_use]
-    pub fn from_own(mut bytes: Bytes) -> Self {
+    pub fn from_trusted(mut bytes: Bytes) -> Self {
         let header = Header::decode(&mut bytes).expect("this program speaks its own protocol");
         Self { header, body: bytes }
     }
@@ -241,24 +241,24 @@ impl Frame {
     }
 
     /// A message straight behind its header.
-    pub fn of(header: Header, body: &impl Body) -> Bytes {
+    pub fn encode(header: Header, body: &impl Body) -> Bytes {
         Self::build(header, body.body_bytes(), |out| body.encode(out))
     }
 
     /// The same of a body that is laid from parts.
-    pub(super) fn build(header: Header, body_bytes: usize, lay: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    pub(super) fn build(header: Header, body_bytes: usize, write_body: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         let mut out = Vec::with_capacity(HEADER_BYTES + body_bytes);
         header.encode(body_bytes, &mut out);
-        lay(&mut out);
+        write_body(&mut out);
         assert_eq!(out.len(), HEADER_BYTES + body_bytes, "a message's length is computed before it is laid");
         out.into()
     }
 }
 
 /// Bytes that came beside a frame and that it may keep from being freed: as many to each of its own ..
-const KEPT_TO_ONE: usize = 8;
+const PINNED_RATIO_MAX: usize = 8;
 /// .. or so many in all. Below that a copy costs more than it saves.
-const KEPT_BYTES_MAX: usize = 8 * 1024;
+const PINNED_BYTES_MAX: usize = 8 * 1024;
 /// What comes behind a frame above this is moved away from it: a copy of one read's bytes at most.
 const LARGE_FRAME_BYTES: usize = 64 * 1024;
 
@@ -270,44 +270,44 @@ pub struct FrameDecoder {
     allocated: usize,
     limit: usize,
     /// Bytes still to come of a frame that was given up.
-    passed_over: usize,
+    to_discard: usize,
 }
 
 impl FrameDecoder {
     /// A decoder that refuses frames above `limit` bytes as soon as their length is known.
     #[must_use]
     pub fn new(limit: usize) -> Self {
-        Self { buffer: BytesMut::new(), allocated: 0, limit, passed_over: 0 }
+        Self { buffer: BytesMut::new(), allocated: 0, limit, to_discard: 0 }
     }
 
     /// Takes what arrived.
-    pub fn extend(&mut self, piece: &[u8]) {
-        self.make_room(piece.len());
-        self.append(piece);
+    pub fn extend(&mut self, chunk: &[u8]) {
+        self.reserve(chunk.len());
+        self.append(chunk);
     }
 
     /// Takes what arrived together in several pieces. The frames in them share one allocation, no larger than it has to
     /// be.
-    pub fn extend_by(&mut self, pieces: &[Bytes]) {
-        self.make_room(pieces.iter().map(Bytes::len).sum());
-        for piece in pieces {
-            self.append(piece);
+    pub fn extend_chunks(&mut self, chunks: &[Bytes]) {
+        self.reserve(chunks.iter().map(Bytes::len).sum());
+        for chunk in chunks {
+            self.append(chunk);
         }
     }
 
-    fn append(&mut self, piece: &[u8]) {
-        let passed_over = self.passed_over.min(piece.len());
-        self.passed_over -= passed_over;
-        self.buffer.extend_from_slice(&piece[passed_over..]);
+    fn append(&mut self, chunk: &[u8]) {
+        let discarded = self.to_discard.min(chunk.len());
+        self.to_discard -= discarded;
+        self.buffer.extend_from_slice(&chunk[discarded..]);
     }
 
     /// Room for so many bytes more, and at once for all of a frame that has begun, so that it is not moved as it grows.
-    fn make_room(&mut self, bytes: usize) {
-        let bytes = bytes.saturating_sub(self.passed_over);
+    fn reserve(&mut self, bytes: usize) {
+        let bytes = bytes.saturating_sub(self.to_discard);
         if self.buffer.capacity() - self.buffer.len() >= bytes {
             return;
         }
-        let rest = self.begun().map_or(0, |whole| whole - self.buffer.len());
+        let rest = self.partial_frame_bytes().map_or(0, |frame_bytes| frame_bytes - self.buffer.len());
         // Not `reserve`: it makes a buffer twice as large as it was, and never smaller than its first.
         let mut buffer = BytesMut::with_capacity(self.buffer.len() + bytes.max(rest));
         buffer.extend_from_slice(&self.buffer);
@@ -325,52 +325,54 @@ impl FrameDecoder {
         if length < HEADER_BYTES - LENGTH_BYTES {
             return Err(WireError::Field { what: "length", found: length as u64 });
         }
-        let whole = LENGTH_BYTES + length;
-        if self.buffer.len() < whole {
+        let frame_bytes = LENGTH_BYTES + length;
+        if self.buffer.len() < frame_bytes {
             return Ok(None);
         }
-        let mut body = self.cut(whole);
+        let mut body = self.split_frame(frame_bytes);
         let header = Header::decode(&mut body)?;
         Ok(Some(Frame { header, body }))
     }
 
     /// Cuts the first frame off. A request of a hundred bytes that waits for a silent peer must not keep the megabytes
     /// that came beside it, for nobody has counted those.
-    fn cut(&mut self, whole: usize) -> Bytes {
-        if self.allocated > KEPT_BYTES_MAX.max(whole * KEPT_TO_ONE) {
-            let frame = Bytes::copy_from_slice(&self.buffer[..whole]);
-            self.buffer.advance(whole);
+    fn split_frame(&mut self, frame_bytes: usize) -> Bytes {
+        if self.allocated > PINNED_BYTES_MAX.max(frame_bytes * PINNED_RATIO_MAX) {
+            let frame = Bytes::copy_from_slice(&self.buffer[..frame_bytes]);
+            self.buffer.advance(frame_bytes);
             if self.buffer.is_empty() {
                 self.buffer = BytesMut::new();
             }
             return frame;
         }
-        if self.buffer.len() == whole || whole > LARGE_FRAME_BYTES {
+        if self.buffer.len() == frame_bytes || frame_bytes > LARGE_FRAME_BYTES {
             // What comes behind it moves, or would keep it; and an emptied buffer would for as long as nothing comes.
-            let rest = BytesMut::from(&self.buffer[whole..]);
+            let rest = BytesMut::from(&self.buffer[frame_bytes..]);
             self.allocated = rest.capacity();
             let mut frame = std::mem::replace(&mut self.buffer, rest);
-            frame.truncate(whole);
+            frame.truncate(frame_bytes);
             return frame.freeze();
         }
-        self.buffer.split_to(whole).freeze()
+        self.buffer.split_to(frame_bytes).freeze()
     }
 
     /// The bytes of the frame that has begun and is not whole, once its length is known: what it will take.
     #[must_use]
-    pub fn begun(&self) -> Option<usize> {
+    pub fn partial_frame_bytes(&self) -> Option<usize> {
         let length = self.buffer.get(..LENGTH_BYTES)?.get_u32();
         // One above the limit is an error of `next_frame`, and gets no room.
-        let whole = LENGTH_BYTES + usize::try_from(length).ok().filter(|length| *length <= self.limit)?;
-        (self.buffer.len() < whole).then_some(whole)
+        let frame_bytes = LENGTH_BYTES + usize::try_from(length).ok().filter(|length| *length <= self.limit)?;
+        (self.buffer.len() < frame_bytes).then_some(frame_bytes)
     }
 
     /// Gives up the frame that has begun, and holds nothing of it any more: the rest is passed over as it comes. None,
     /// and nothing is given up, while its header has not arrived.
-    pub fn give_up(&mut self) -> Result<Option<Header>, WireError> {
-        let (Some(whole), Some(front)) = (self.begun(), self.buffer.get(..HEADER_BYTES)) else { return Ok(None) };
+    pub fn discard_partial(&mut self) -> Result<Option<Header>, WireError> {
+        let (Some(frame_bytes), Some(front)) = (self.partial_frame_bytes(), self.buffer.get(..HEADER_BYTES)) else {
+            return Ok(None);
+        };
         let header = Header::decode(&mut &front[..])?;
-        self.passed_over = whole - self.buffer.len();
+        self.to_discard = frame_bytes - self.buffer.len();
         self.buffer = BytesMut::new();
         Ok(Some(header))
     }
@@ -384,6 +386,6 @@ impl FrameDecoder {
     /// Whether the stream stopped inside a frame.
     #[must_use]
     pub fn is_mid_frame(&self) -> bool {
-        !self.buffer.is_empty() || self.passed_over > 0
+        !self.buffer.is_empty() || self.to_discard > 0
     }
 }

@@ -6,7 +6,7 @@
 //!                 | the head, or why not, as text
 //! ```
 //!
-//! The head is that of the record as it lies on the disk ([`Head`](crate::version::Head)); the values behind
+//! The head is that of the record as it lies on the disk ([`Header`](crate::version::Header)); the values behind
 //! it were verified when it was read, so that a damaged copy says "unreadable" here too. The kinds are apart from those
 //! of replicas: who may inspect may not ask for copies, and is sent none.
 
@@ -32,9 +32,9 @@ pub struct InspectRequest {
 
 /// What a node holds of an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Inspected {
+pub enum InspectResult {
     /// The head of its record.
-    Head(Bytes),
+    Header(Bytes),
     /// Nothing.
     Absent,
     /// It cannot read what it holds, and why.
@@ -45,7 +45,7 @@ pub enum Inspected {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InspectReply {
     /// What it holds.
-    pub found: Inspected,
+    pub result: InspectResult,
     /// It may have lost acknowledged writes: its copy does not count toward R.
     pub unverified: bool,
     /// It is no owner: these are the hints that it keeps for owners, joined.
@@ -70,10 +70,10 @@ impl InspectRequest {
 
 impl Body for InspectReply {
     fn encode(&self, out: &mut impl Sink) {
-        out.put_u8(match self.found {
-            Inspected::Head(_) => 0,
-            Inspected::Absent => 1,
-            Inspected::Unreadable(_) => 2,
+        out.put_u8(match self.result {
+            InspectResult::Header(_) => 0,
+            InspectResult::Absent => 1,
+            InspectResult::Unreadable(_) => 2,
         });
         out.put_u8((u8::from(self.unverified) * FLAG_UNVERIFIED) | (u8::from(self.hinted) * FLAG_HINTED));
         out.put_slice(self.rest());
@@ -83,10 +83,10 @@ impl Body for InspectReply {
 impl InspectReply {
     /// A longer reason than fits is cut.
     fn rest(&self) -> &[u8] {
-        match &self.found {
-            Inspected::Head(head) => head,
-            Inspected::Absent => &[],
-            Inspected::Unreadable(reason) => {
+        match &self.result {
+            InspectResult::Header(item_header) => item_header,
+            InspectResult::Absent => &[],
+            InspectResult::Unreadable(reason) => {
                 let longest = reason.len().min(REASON_BYTES_MAX);
                 (0..=longest).rev().find_map(|end| reason.get(..end)).unwrap_or_default().as_bytes()
             }
@@ -100,20 +100,20 @@ impl InspectReply {
         let flags = reader.u8("flags")?;
         let (unverified, hinted) = (flags & FLAG_UNVERIFIED != 0, flags & FLAG_HINTED != 0);
         let found = match result {
-            0 => Inspected::Head(reader.rest()),
+            0 => InspectResult::Header(reader.rest()),
             1 => {
                 reader.finish()?;
-                Inspected::Absent
+                InspectResult::Absent
             }
             2 => {
                 let reason = reader.rest();
                 if reason.len() > REASON_BYTES_MAX {
                     return Err(WireError::Field { what: "length of a reason", found: reason.len() as u64 });
                 }
-                Inspected::Unreadable(String::from_utf8_lossy(&reason).into_owned())
+                InspectResult::Unreadable(String::from_utf8_lossy(&reason).into_owned())
             }
             other => return Err(WireError::Field { what: "result", found: u64::from(other) }),
         };
-        Ok(Self { found, unverified, hinted })
+        Ok(Self { result: found, unverified, hinted })
     }
 }

@@ -2,7 +2,7 @@
 
 /// Who is at the other end of a connection, by certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sender {
+pub enum SenderRole {
     /// A member of the roster.
     Node,
     /// A client.
@@ -184,7 +184,7 @@ impl Kind {
     /// Whether a sender may ask this of a node. Clients never send dots, merges or hints: a client that could would be
     /// able to overwrite what it has not seen.
     #[must_use]
-    pub const fn may_ask(self, sender: Sender) -> bool {
+    pub const fn is_allowed_from(self, sender: SenderRole) -> bool {
         match self {
             Self::Hello
             | Self::Ping
@@ -197,11 +197,11 @@ impl Kind {
             | Self::Put
             | Self::Scan
             | Self::Range => true,
-            Self::Inspect => matches!(sender, Sender::Client | Sender::Admin),
+            Self::Inspect => matches!(sender, SenderRole::Client | SenderRole::Admin),
             Self::Create | Self::State | Self::Rekey | Self::Change | Self::ChangeTable | Self::Join => {
-                matches!(sender, Sender::Admin)
+                matches!(sender, SenderRole::Admin)
             }
-            Self::Charter | Self::AccessKeys => matches!(sender, Sender::Node | Sender::Admin),
+            Self::Charter | Self::AccessKeys => matches!(sender, SenderRole::Node | SenderRole::Admin),
             Self::Read
             | Self::Consult
             | Self::Stretch
@@ -218,7 +218,7 @@ impl Kind {
             | Self::Log
             | Self::Vouch
             | Self::Members => {
-                matches!(sender, Sender::Node)
+                matches!(sender, SenderRole::Node)
             }
             Self::Error
             | Self::Pong

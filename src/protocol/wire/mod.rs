@@ -32,29 +32,31 @@ pub use access_keys::{ACCESS_KEYS_MAX, AccessKey, AccessKeys, AccessKeysRequest,
 pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, WireError};
 pub use control::{
-    Absent, Creation, Hello, Life, NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, Rekey,
-    TableChange, TableRecord, ViewReply, Vouch, Vouched, decode_control, decode_with_layout, encode_control,
-    encode_with_layout,
+    AbsentMember, ClusterSpec, DiskEpoch, EpochCheck, EpochCheckReply, Hello, NodeMoves, NodeState, NodeStatus,
+    PartitionCopy, PeerStatus, ProcessId, RekeyRequest, TableChange, TableRecord, ViewReply, decode_control,
+    decode_with_layout, encode_control, encode_with_layout,
 };
 pub use exchange::{
-    CompareReply, CompareRequest, KeysReply, KeysRequest, PageReply, PageRequest, Reach, SettleRequest,
+    CompareReply, CompareRequest, KeysReply, KeysRequest, PageReply, PageRequest, PageStatus, SettleRequest,
 };
 pub use failure::{Failure, FailureCode};
 pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
-pub use inspection::{InspectReply, InspectRequest, Inspected};
-pub use kind::{Kind, Sender};
-pub use pre_read::{ConsultReply, ConsultRequest, Repeated, USES_MAX};
+pub use inspection::{InspectReply, InspectRequest, InspectResult};
+pub use kind::{Kind, SenderRole};
+pub use pre_read::{PreReadReply, PreReadRequest, RetriedWrite, USES_MAX};
 pub use range::{
-    Cursor, CursorError, LaidItems, LaidPage, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeReply, RangeRequest, StretchReply,
-    StretchRequest,
+    Cursor, CursorError, EncodedItems, EncodedPage, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply,
+    RangeDigestRequest, RangeReply, RangeRequest,
 };
 pub use reaping::{ConfirmReply, ConfirmRequest, Confirmed, REAPING_ITEMS_MAX, ReapRequest, Reapable, Reaped};
-pub use replica_config::{HeldReply, HoldRequest, LogReply, LogRequest};
+pub use replica_config::{LogReply, LogRequest, ReplicaConfigReply, ReplicaConfigRequest};
 pub use replication::{
     HintRequest, MergeReplies, MergeReply, MergeRequest, ReadReply, ReadRequest, ReadResult, Refused,
 };
-pub use request::{GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, Stored, StoredCopy, Want};
-pub use stats::{Bucket, NodeCounts, ShardCounts, VerbCounts, buckets_of};
+pub use request::{
+    GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, StoredCopies, StoredCopy, WriteMode,
+};
+pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply, buckets_of};
 
 #[cfg(test)]
 mod tests;
@@ -62,7 +64,7 @@ mod tests;
 /// Tries every decoder of this module on a body; the result of each is dropped. What the fuzz target and the laws call:
 /// whatever a peer sends as a body ends up in one of these.
 pub fn decode_any(body: &bytes::Bytes) -> usize {
-    use crate::version::{Head, Siblings};
+    use crate::version::{ItemHeader, Siblings};
     [
         GetRequest::decode(body.clone()).is_ok(),
         GetReply::decode(body.clone()).is_ok(),
@@ -74,11 +76,11 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         InspectReply::decode(body.clone()).is_ok(),
         ReadRequest::decode(body.clone()).is_ok(),
         ReadReply::decode(body.clone()).is_ok(),
-        ConsultRequest::decode(body.clone()).is_ok(),
-        ConsultReply::decode(body.clone()).is_ok_and(|reply| ReadReply::decode(reply.read).is_ok()),
-        Head::decode(body).is_ok(),
+        PreReadRequest::decode(body.clone()).is_ok(),
+        PreReadReply::decode(body.clone()).is_ok_and(|reply| ReadReply::decode(reply.read).is_ok()),
+        ItemHeader::decode(body).is_ok(),
         MergeRequest::decode(body.clone()).is_ok_and(|merge| Siblings::decode(&merge.record).is_ok()),
-        Repeated::decode(body.clone()).is_ok(),
+        RetriedWrite::decode(body.clone()).is_ok(),
         MergeReplies::decode(body.clone()).is_ok(),
         HintRequest::decode(body.clone()).is_ok_and(|hint| Siblings::decode(&hint.record).is_ok()),
         CompareRequest::decode(body.clone()).is_ok(),
@@ -93,21 +95,21 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         ConfirmRequest::decode(body.clone()).is_ok(),
         ConfirmReply::decode(body.clone()).is_ok(),
         ReapRequest::decode(body.clone()).is_ok(),
-        HoldRequest::decode(body.clone()).is_ok(),
-        HeldReply::decode(body.clone()).is_ok(),
+        ReplicaConfigRequest::decode(body.clone()).is_ok(),
+        ReplicaConfigReply::decode(body.clone()).is_ok(),
         RangeRequest::decode(body.clone()).is_ok(),
         RangeReply::decode(body.clone()).is_ok(),
-        StretchRequest::decode(body.clone()).is_ok(),
-        StretchReply::decode(body.clone()).is_ok(),
+        RangeDigestRequest::decode(body.clone()).is_ok(),
+        RangeDigestReply::decode(body.clone()).is_ok(),
         decode_control::<Hello>(body, "hello").is_ok(),
-        decode_control::<Creation>(body, "create").is_ok(),
+        decode_control::<ClusterSpec>(body, "create").is_ok(),
         decode_control::<NodeState>(body, "state").is_ok(),
-        decode_control::<Rekey>(body, "rekey").is_ok(),
+        decode_control::<RekeyRequest>(body, "rekey").is_ok(),
         decode_control::<ViewReply>(body, "view").is_ok(),
         decode_control::<AccessKeysRequest>(body, "access keys").is_ok(),
         decode_control::<AccessKeys>(body, "access keys").is_ok(),
         decode_control::<NodeStatus>(body, "status").is_ok(),
-        decode_control::<NodeCounts>(body, "counts").is_ok(),
+        decode_control::<NodeStatsReply>(body, "counts").is_ok(),
         decode_control::<NodeMoves>(body, "moves").is_ok(),
         decode_control::<Failure>(body, "error").is_ok(),
     ]

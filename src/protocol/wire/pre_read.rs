@@ -24,7 +24,7 @@ use super::frame::{Frame, Header};
 use super::kind::Kind;
 use super::replication::{MergeRequest, ReadReply, ReadRequest};
 use crate::types::{Address, WriteId};
-use crate::version::{Dot, Mark, Siblings, Version};
+use crate::version::{Dot, RequestFingerprint, Siblings, Version};
 
 /// Uses of one id that are told at most. A write has a dot for each owner that coordinated it, and there are 7 owners.
 pub const USES_MAX: usize = 64;
@@ -32,7 +32,7 @@ const USE_BYTES: usize = 24;
 
 /// Asks a replica for its copy of an item, on behalf of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConsultRequest {
+pub struct PreReadRequest {
     /// The write that is to replace what is read.
     pub write_id: WriteId,
     /// The question for the copy.
@@ -41,39 +41,39 @@ pub struct ConsultRequest {
 
 /// The copy, and what is known of the write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConsultReply {
+pub struct PreReadReply {
     /// What the write id was used for at this item.
-    pub uses: Vec<(Dot, Mark)>,
+    pub uses: Vec<(Dot, RequestFingerprint)>,
     /// The body of a [`ReadReply`], still to be decoded.
     pub read: Bytes,
 }
 
 /// A write that copies confirm which have no version of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Repeated {
+pub struct RetriedWrite {
     /// Its client's name for it.
     pub write_id: WriteId,
     /// The dot that its client is told.
     pub dot: Dot,
     /// Of the request.
-    pub mark: Mark,
+    pub fingerprint: RequestFingerprint,
 }
 
-impl Repeated {
+impl RetriedWrite {
     /// The write that a version is.
     #[must_use]
     pub fn of(version: &Version) -> Self {
-        Self { write_id: version.write_id, dot: version.dot, mark: version.mark() }
+        Self { write_id: version.write_id, dot: version.dot, fingerprint: version.fingerprint() }
     }
 
     /// The whole frame for an item, with its record as its end.
     #[must_use]
-    pub fn frame_of(self, header: Header, address: &Address, item: &Siblings) -> Bytes {
+    pub fn encode_frame(self, header: Header, address: &Address, item: &Siblings) -> Bytes {
         let header = Header { kind: Kind::Repeat.as_u8(), ..header };
         Frame::build(header, size_of::<u128>() + USE_BYTES + address.body_bytes() + item.record_bytes(), |out| {
             out.put_u128(self.write_id.as_u128());
             out.put_u128(self.dot.to_bits());
-            out.put_u64(self.mark.to_bits());
+            out.put_u64(self.fingerprint.to_bits());
             address.encode(out);
             item.encode(out);
         })
@@ -83,19 +83,19 @@ impl Repeated {
     pub fn decode(body: Bytes) -> Result<(Self, MergeRequest), WireError> {
         let mut reader = Reader::new(body);
         let (write_id, dot) = (WriteId::new(reader.u128("write id")?), reader.dot()?);
-        let mark = Mark::from_bits(reader.u64("mark")?);
-        Ok((Self { write_id, dot, mark }, MergeRequest::decode(reader.rest())?))
+        let fingerprint = RequestFingerprint::from_bits(reader.u64("mark")?);
+        Ok((Self { write_id, dot, fingerprint }, MergeRequest::decode(reader.rest())?))
     }
 }
 
-impl Body for ConsultRequest {
+impl Body for PreReadRequest {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u128(self.write_id.as_u128());
         self.read.encode(out);
     }
 }
 
-impl ConsultRequest {
+impl PreReadRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -104,11 +104,11 @@ impl ConsultRequest {
     }
 }
 
-impl ConsultReply {
+impl PreReadReply {
     /// The whole frame. Uses beyond [`USES_MAX`] are left out.
     #[must_use]
-    pub fn frame_of(header: Header, uses: &[(Dot, Mark)], read: &ReadReply) -> Bytes {
-        Frame::of(header, &Consulted { uses: uses.get(..USES_MAX).unwrap_or(uses), read })
+    pub fn encode_frame(header: Header, uses: &[(Dot, RequestFingerprint)], read: &ReadReply) -> Bytes {
+        Frame::encode(header, &PreReadReplyRef { uses: uses.get(..USES_MAX).unwrap_or(uses), read })
     }
 
     /// Reads the body.
@@ -121,24 +121,24 @@ impl ConsultReply {
         let mut uses = Vec::with_capacity(count);
         for _ in 0..count {
             let dot = reader.dot()?;
-            uses.push((dot, Mark::from_bits(reader.u64("mark")?)));
+            uses.push((dot, RequestFingerprint::from_bits(reader.u64("mark")?)));
         }
         Ok(Self { uses, read: reader.rest() })
     }
 }
 
-/// A [`ConsultReply`] as its sender has it.
-struct Consulted<'a> {
-    uses: &'a [(Dot, Mark)],
+/// A [`PreReadReply`] as its sender has it.
+struct PreReadReplyRef<'a> {
+    uses: &'a [(Dot, RequestFingerprint)],
     read: &'a ReadReply,
 }
 
-impl Body for Consulted<'_> {
+impl Body for PreReadReplyRef<'_> {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u16(u16::try_from(self.uses.len()).expect("at most 64"));
-        for (dot, mark) in self.uses {
+        for (dot, fingerprint) in self.uses {
             out.put_u128(dot.to_bits());
-            out.put_u64(mark.to_bits());
+            out.put_u64(fingerprint.to_bits());
         }
         self.read.encode(out);
     }

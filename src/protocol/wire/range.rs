@@ -10,10 +10,10 @@
 //! ```
 //!
 //! An item that is *settled* is as good as one that was read by itself. One to *ask* for may differ between replicas,
-//! or is not safe yet: whoever asked for the range reads it with a `Get`, which knows how to do all that. It may turn
+//! or is not safe yet: whoever asked for the range reads it with a `ReadQuorum`, which knows how to do all that. It may turn
 //! out to be nothing.
 //!
-//! The state of a range is its `reach`, the sort key that was looked at last, and nowhere else: the next page begins
+//! The state of a range is its `last_sort_key`, the sort key that was looked at last, and nowhere else: the next page begins
 //! behind it, at any node, whatever happened since.
 
 use std::fmt;
@@ -30,7 +30,7 @@ use super::exchange::KeysReply;
 use super::request::{GetReply, strictness, strictness_u8};
 use crate::types::limits::SORT_KEY_BYTES_MAX;
 use crate::types::{Address, PartitionId, Strictness};
-use crate::version::{Lone, Mint};
+use crate::version::{SingleValue, TokenSigner};
 
 /// Items of a page at most.
 pub const RANGE_ITEMS_MAX: u16 = 1_000;
@@ -74,32 +74,32 @@ pub struct RangeReply {
     /// There is nothing behind the page.
     pub end: bool,
     /// The sort key that was looked at last. A page may be empty and not the end: behind many deleted items.
-    pub reach: Bytes,
+    pub last_sort_key: Bytes,
     /// Sort keys in order, with what there is; none where the item has to be read by itself.
     pub items: Vec<(Bytes, Option<GetReply>)>,
 }
 
 /// The items of a page while it is put together: as they go over the wire.
 #[derive(Debug, Default)]
-pub struct LaidItems {
+pub struct EncodedItems {
     bytes: Vec<u8>,
     count: u16,
 }
 
 /// A [`RangeReply`] as its sender has it.
 #[derive(Debug)]
-pub struct LaidPage {
+pub struct EncodedPage {
     /// There is nothing behind the page.
     pub end: bool,
     /// The sort key that was looked at last.
-    pub reach: Bytes,
+    pub last_sort_key: Bytes,
     /// What it shows.
-    pub items: LaidItems,
+    pub items: EncodedItems,
 }
 
 /// Asks a replica whether it has the same items in a stretch of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StretchRequest {
+pub struct RangeDigestRequest {
     /// Of which partition.
     pub partition: PartitionId,
     /// From this item key on, inclusive.
@@ -114,7 +114,7 @@ pub struct StretchRequest {
 
 /// What a replica has in a stretch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StretchReply {
+pub struct RangeDigestReply {
     /// It may have lost acknowledged writes: it does not count toward R.
     pub unverified: bool,
     /// "The same", or its items in the order that was asked for.
@@ -144,8 +144,8 @@ const CURSOR_FORMAT: u8 = 1;
 impl Cursor {
     /// The cursor behind this sort key.
     #[must_use]
-    pub const fn behind(reach: Bytes) -> Self {
-        Self(reach)
+    pub const fn after(last_sort_key: Bytes) -> Self {
+        Self(last_sort_key)
     }
 }
 
@@ -161,8 +161,8 @@ impl FromStr for Cursor {
     fn from_str(text: &str) -> Result<Self, CursorError> {
         let bytes = URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).map_err(|_| CursorError::Text)?;
         match bytes.split_first() {
-            Some((&CURSOR_FORMAT, reach)) if reach.len() <= SORT_KEY_BYTES_MAX => {
-                Ok(Self(Bytes::copy_from_slice(reach)))
+            Some((&CURSOR_FORMAT, last_sort_key)) if last_sort_key.len() <= SORT_KEY_BYTES_MAX => {
+                Ok(Self(Bytes::copy_from_slice(last_sort_key)))
             }
             _ => Err(CursorError::Text),
         }
@@ -208,20 +208,20 @@ impl RangeRequest {
     }
 
     /// What is behind an earlier page of the same range.
-    pub fn after(mut self, Cursor(reach): &Cursor) -> Result<Self, CursorError> {
-        if reach < self.first.sort() || !self.until.is_empty() && *reach >= self.until {
+    pub fn after(mut self, Cursor(last_sort_key): &Cursor) -> Result<Self, CursorError> {
+        if last_sort_key < self.first.sort() || !self.until.is_empty() && *last_sort_key >= self.until {
             return Err(CursorError::Outside);
         }
         if self.reverse {
             // Below the least sort key there is nothing, and its page was the end.
-            if reach.is_empty() {
+            if last_sort_key.is_empty() {
                 return Err(CursorError::Outside);
             }
-            self.until = reach.clone();
+            self.until = last_sort_key.clone();
             return Ok(self);
         }
         let (table, key) = (self.first.table().as_bytes().clone(), self.first.key().clone());
-        self.first = Address::new(table, key, reach.clone()).map_err(|_| CursorError::Outside)?;
+        self.first = Address::new(table, key, last_sort_key.clone()).map_err(|_| CursorError::Outside)?;
         self.after_first = true;
         Ok(self)
     }
@@ -264,24 +264,24 @@ impl RangeReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let (end, reach) = (reader.u8("end")? != 0, reader.bytes_u16("reach")?);
+        let (end, last_sort_key) = (reader.u8("end")? != 0, reader.bytes_u16("reach")?);
         let count = reader.count(3, "items")?;
         let mut items = Vec::with_capacity(count);
         for _ in 0..count {
             let sort = reader.bytes_u16("sort key")?;
-            let got = match reader.u8("state")? {
+            let reply = match reader.u8("state")? {
                 0 => Some(GetReply::decode(reader.bytes_u32("item")?)?),
                 1 => None,
                 other => return Err(WireError::Field { what: "state of an item", found: u64::from(other) }),
             };
-            items.push((sort, got));
+            items.push((sort, reply));
         }
         reader.finish()?;
-        Ok(Self { end, reach, items })
+        Ok(Self { end, last_sort_key, items })
     }
 }
 
-impl LaidItems {
+impl EncodedItems {
     /// None yet, with room for so many bytes.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
@@ -301,41 +301,41 @@ impl LaidItems {
     }
 
     /// An item as a get of it would show it; none for one that has to be read by itself.
-    pub fn push(&mut self, sort: &[u8], got: Option<&GetReply>) {
-        self.begin(sort, got.is_none());
-        if let Some(got) = got {
-            self.bytes.put_u32(u32::try_from(got.body_bytes()).expect("a page is bounded by 4 MiB and one item"));
-            got.encode(&mut self.bytes);
+    pub fn push(&mut self, sort: &[u8], reply: Option<&GetReply>) {
+        self.start_item(sort, reply.is_none());
+        if let Some(reply) = reply {
+            self.bytes.put_u32(u32::try_from(reply.body_bytes()).expect("a page is bounded by 4 MiB and one item"));
+            reply.encode(&mut self.bytes);
         }
     }
 
     /// The same of an item with one value, by whose record it is shown.
-    pub fn push_lone(&mut self, sort: &[u8], lone: &Lone<'_>, mint: &Mint) {
-        self.begin(sort, false);
+    pub fn push_single(&mut self, sort: &[u8], single: &SingleValue<'_>, signer: &TokenSigner) {
+        self.start_item(sort, false);
         let length_at = self.bytes.len();
         self.bytes.put_u32(0);
-        GetReply::encode_lone(&mut self.bytes, sort, lone, mint);
+        GetReply::encode_single(&mut self.bytes, sort, single, signer);
         let length = u32::try_from(self.bytes.len() - length_at - 4).expect("a page is bounded by 4 MiB and one item");
         self.bytes[length_at..length_at + 4].copy_from_slice(&length.to_be_bytes());
     }
 
-    fn begin(&mut self, sort: &[u8], is_to_be_read: bool) {
+    fn start_item(&mut self, sort: &[u8], needs_get: bool) {
         self.count = self.count.checked_add(1).expect("a page has 1,000 items at most");
         put_bytes_u16(&mut self.bytes, sort);
-        self.bytes.put_u8(u8::from(is_to_be_read));
+        self.bytes.put_u8(u8::from(needs_get));
     }
 }
 
-impl Body for LaidPage {
+impl Body for EncodedPage {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u8(u8::from(self.end));
-        put_bytes_u16(out, &self.reach);
+        put_bytes_u16(out, &self.last_sort_key);
         out.put_u16(self.items.count);
         out.put_slice(&self.items.bytes);
     }
 }
 
-impl Body for StretchRequest {
+impl Body for RangeDigestRequest {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
         put_bytes_u16(out, &self.from);
@@ -345,7 +345,7 @@ impl Body for StretchRequest {
     }
 }
 
-impl StretchRequest {
+impl RangeDigestRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -361,14 +361,14 @@ impl StretchRequest {
     }
 }
 
-impl Body for StretchReply {
+impl Body for RangeDigestReply {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u8(u8::from(self.unverified));
         self.keys.encode(out);
     }
 }
 
-impl StretchReply {
+impl RangeDigestReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
@@ -394,10 +394,10 @@ mod tests {
         let first = Address::new("t".into(), "k".into(), "b".into()).unwrap();
         let range = RangeRequest { until: "d".into(), ..RangeRequest::from(first) };
         for outside in ["a", "d", "e"] {
-            let cursor = Cursor::behind(outside.into());
+            let cursor = Cursor::after(outside.into());
             assert_eq!(range.clone().after(&cursor), Err(CursorError::Outside), "{outside}");
         }
-        let cursor: Cursor = Cursor::behind("c".into()).to_string().parse().unwrap();
+        let cursor: Cursor = Cursor::after("c".into()).to_string().parse().unwrap();
         let next = range.clone().after(&cursor).unwrap();
         assert_eq!((next.first.sort().as_ref(), next.after_first), (&b"c"[..], true));
         let next = RangeRequest { reverse: true, ..range }.after(&cursor).unwrap();
@@ -409,40 +409,41 @@ mod tests {
         use crate::types::{ActorId, Expiry, Hlc, WallTime, WriteId};
         use crate::version::{Dot, Siblings, TokenKey, TokenKeys, Version, VersionVector};
         let first = Address::new("t".into(), "k".into(), "b".into()).unwrap();
-        let mint = Mint::new(&first, &TokenKeys { current: TokenKey::new(3, [7; 16]), previous: None });
-        let lone = |past: &[(u64, u64)], change: &dyn Fn(&mut Version)| {
+        let signer = TokenSigner::new(&first, &TokenKeys { current: TokenKey::new(3, [7; 16]), previous: None });
+        let single = |vector: &[(u64, u64)], change: &dyn Fn(&mut Version)| {
             let mut version = Version {
                 dot: Dot::new(ActorId::new(5), 9),
                 hlc: Hlc::from_bits(1 << 40),
                 write_id: WriteId::new(77),
                 tombstone: false,
                 expires_at: Expiry::NEVER,
-                seen: 4,
-                turned: true,
+                context_hash: 4,
+                policy_flipped: true,
                 checksum: 11,
                 value: "value".into(),
             };
             change(&mut version);
-            let past = past.iter().map(|(actor, counter)| (ActorId::new(*actor), *counter)).collect();
-            Siblings::from_parts(VersionVector::from_sorted(past).unwrap(), vec![version]).unwrap()
+            let vector = vector.iter().map(|(actor, counter)| (ActorId::new(*actor), *counter)).collect();
+            Siblings::from_parts(VersionVector::from_sorted(vector).unwrap(), vec![version]).unwrap()
         };
-        for past in [&[][..], &[(4, 1)], &[(5, 3)], &[(5, 12)], &[(6, 1)], &[(1, 1), (4, 2), (5, 8), (6, 7), (9, 9)]] {
+        for vector in [&[][..], &[(4, 1)], &[(5, 3)], &[(5, 12)], &[(6, 1)], &[(1, 1), (4, 2), (5, 8), (6, 7), (9, 9)]]
+        {
             for value in [Bytes::new(), vec![7; 3_000].into()] {
-                let item = lone(past, &|version| version.value = value.clone());
-                let (mut laid, mut shown) = (LaidItems::default(), LaidItems::default());
-                laid.push_lone(b"sort", &Lone::of(&item.to_record()).unwrap(), &mint);
-                let seen = item.show(WallTime::from_millis(5));
-                let got = GetReply { token: mint.token(&seen.context, b"sort"), versions: seen.live };
-                shown.push(b"sort", Some(&got));
-                assert_eq!((laid.count, laid.bytes), (shown.count, shown.bytes), "{past:?}");
+                let item = single(vector, &|version| version.value = value.clone());
+                let (mut encoded, mut shown) = (EncodedItems::default(), EncodedItems::default());
+                encoded.push_single(b"sort", &SingleValue::parse(&item.to_record()).unwrap(), &signer);
+                let seen = item.visible(WallTime::from_millis(5));
+                let reply = GetReply { token: signer.token(&seen.context, b"sort"), versions: seen.live };
+                shown.push(b"sort", Some(&reply));
+                assert_eq!((encoded.count, encoded.bytes), (shown.count, shown.bytes), "{vector:?}");
             }
         }
-        let ends = lone(&[], &|version| version.expires_at = Expiry::from_millis(9).unwrap());
-        let deleted = lone(&[], &|version| (version.tombstone, version.value) = (true, Bytes::new()));
-        let mut damaged = lone(&[(4, 1)], &|_| {}).to_record().to_vec();
-        damaged[20] ^= 1;
-        for other in [ends.to_record(), deleted.to_record(), Siblings::default().to_record(), damaged.into()] {
-            assert!(Lone::of(&other).is_none(), "{other:?}");
+        let ends = single(&[], &|version| version.expires_at = Expiry::from_millis(9).unwrap());
+        let deleted = single(&[], &|version| (version.tombstone, version.value) = (true, Bytes::new()));
+        let mut corrupt = single(&[(4, 1)], &|_| {}).to_record().to_vec();
+        corrupt[20] ^= 1;
+        for other in [ends.to_record(), deleted.to_record(), Siblings::default().to_record(), corrupt.into()] {
+            assert!(SingleValue::parse(&other).is_none(), "{other:?}");
         }
     }
 }

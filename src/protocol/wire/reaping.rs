@@ -151,7 +151,7 @@ impl Body for ConfirmRequest {
 impl ConfirmRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let (partition, items) = read_items(body, |key, hash, past| Reapable { key, hash, past })?;
+        let (partition, items) = read_items(body, |key, hash, vector| Reapable { key, hash, past: vector })?;
         Ok(Self { partition, items })
     }
 }

@@ -15,30 +15,30 @@ use bytes::Bytes;
 use super::WireError;
 use super::body::{Body, Sink};
 use super::codec::Reader;
-use crate::ring::{Claim, Holding};
+use crate::ring::{CatchUpStatus, ReplicaConfig};
 use crate::types::{NodeId, PartitionId, WriteId};
-use crate::version::{Mark, WriteUse};
+use crate::version::{RequestFingerprint, WriteIdUse};
 
 /// Tells a member who owns a partition, as far as the sender knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HoldRequest {
+pub struct ReplicaConfigRequest {
     /// Which partition.
     pub partition: PartitionId,
     /// Who tells it.
     pub from: NodeId,
     /// What it says of itself under the holding's name.
-    pub claim: Option<Claim>,
+    pub catch_up: Option<CatchUpStatus>,
     /// By what it goes.
-    pub holding: Holding,
+    pub config: ReplicaConfig,
 }
 
 /// What the answerer knows of who owns a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HeldReply {
+pub struct ReplicaConfigReply {
     /// Which partition.
     pub partition: PartitionId,
     /// By what it goes.
-    pub holding: Holding,
+    pub config: ReplicaConfig,
 }
 
 /// Asks an owner which writes it has stored lately.
@@ -52,7 +52,7 @@ pub struct LogRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogReply {
     /// What their ids were used for.
-    pub uses: Vec<WriteUse>,
+    pub uses: Vec<WriteIdUse>,
 }
 
 impl Body for LogRequest {
@@ -74,10 +74,10 @@ impl LogRequest {
 impl Body for LogReply {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u32(u32::try_from(self.uses.len()).expect("a log of a mebibyte has thousands of writes"));
-        for WriteUse { write_id, dot, mark, key } in &self.uses {
+        for WriteIdUse { write_id, dot, fingerprint, key_hash: key } in &self.uses {
             out.put_u128(write_id.as_u128());
             out.put_u128(dot.to_bits());
-            out.put_u64(mark.to_bits());
+            out.put_u64(fingerprint.to_bits());
             out.put_u64(*key);
         }
     }
@@ -92,58 +92,58 @@ impl LogReply {
         for _ in 0..count {
             let write_id = WriteId::new(reader.u128("write id")?);
             let dot = reader.dot()?;
-            let (mark, key) = (Mark::from_bits(reader.u64("mark")?), reader.u64("key")?);
-            uses.push(WriteUse { write_id, dot, mark, key });
+            let (fingerprint, key) = (RequestFingerprint::from_bits(reader.u64("mark")?), reader.u64("key")?);
+            uses.push(WriteIdUse { write_id, dot, fingerprint, key_hash: key });
         }
         reader.finish()?;
         Ok(Self { uses })
     }
 }
 
-impl Body for HoldRequest {
+impl Body for ReplicaConfigRequest {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
         out.put_u128(self.from.as_u128());
-        out.put_u8(match self.claim {
+        out.put_u8(match self.catch_up {
             None => 0,
-            Some(Claim::Warm) => 1,
-            Some(Claim::Ready) => 2,
+            Some(CatchUpStatus::Warm) => 1,
+            Some(CatchUpStatus::Ready) => 2,
         });
-        out.put_slice(&self.holding.to_record());
+        out.put_slice(&self.config.to_record());
     }
 }
 
-impl HoldRequest {
+impl ReplicaConfigRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let partition = PartitionId::new(reader.u16("partition")?);
         let from = NodeId::new(reader.u128("node")?);
-        let claim = match reader.u8("claim")? {
+        let catch_up = match reader.u8("claim")? {
             0 => None,
-            1 => Some(Claim::Warm),
-            2 => Some(Claim::Ready),
+            1 => Some(CatchUpStatus::Warm),
+            2 => Some(CatchUpStatus::Ready),
             other => return Err(WireError::Field { what: "claim", found: other.into() }),
         };
-        Ok(Self { partition, from, claim, holding: holding(reader)? })
+        Ok(Self { partition, from, catch_up, config: read_config(reader)? })
     }
 }
 
-impl Body for HeldReply {
+impl Body for ReplicaConfigReply {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
-        out.put_slice(&self.holding.to_record());
+        out.put_slice(&self.config.to_record());
     }
 }
 
-impl HeldReply {
+impl ReplicaConfigReply {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        Ok(Self { partition: PartitionId::new(reader.u16("partition")?), holding: holding(reader)? })
+        Ok(Self { partition: PartitionId::new(reader.u16("partition")?), config: read_config(reader)? })
     }
 }
 
-fn holding(reader: Reader) -> Result<Holding, WireError> {
-    Ok(Holding::from_record(&reader.rest())?)
+fn read_config(reader: Reader) -> Result<ReplicaConfig, WireError> {
+    Ok(ReplicaConfig::from_record(&reader.rest())?)
 }

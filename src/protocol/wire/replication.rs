@@ -25,7 +25,7 @@ use super::codec::Reader;
 use super::frame::{Frame, Header};
 use crate::types::limits::MERGED_VERSIONS_MAX;
 use crate::types::{Address, NodeId};
-use crate::version::{Dot, Retired, Siblings};
+use crate::version::{Dot, RetireCounts, Siblings};
 
 const FLAG_UNVERIFIED: u8 = 1;
 const FLAG_FSYNCED: u8 = 1;
@@ -40,7 +40,7 @@ pub struct ReadRequest {
     /// Which item.
     pub address: Address,
     /// Only these versions; none for the whole item.
-    pub wanted: Vec<Dot>,
+    pub dots: Vec<Dot>,
 }
 
 /// What a replica found.
@@ -53,9 +53,9 @@ pub enum ReadResult {
     /// It cannot read its copy: unknown, which is never "not found".
     Unreadable,
     /// The head of its record, whose values were verified.
-    Head(Bytes),
+    Header(Bytes),
     /// A record of the versions that were asked for, without a past.
-    Part(Bytes),
+    Partial(Bytes),
 }
 
 /// A replica's copy.
@@ -80,7 +80,7 @@ pub struct MergeRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HintRequest {
     /// The owner that could not be reached.
-    pub home: NodeId,
+    pub target: NodeId,
     /// Which item.
     pub address: Address,
     /// The sender's whole item.
@@ -102,7 +102,7 @@ pub struct MergeReplies {
     /// What became of each.
     pub reply: MergeReply,
     /// Their correlations.
-    pub further: Vec<u64>,
+    pub other_correlations: Vec<u64>,
 }
 
 /// What of an item a replica refused as obsolete.
@@ -116,21 +116,21 @@ pub struct Refused {
     pub all: bool,
 }
 
-impl From<Retired> for Refused {
-    fn from(retired: Retired) -> Self {
+impl From<RetireCounts> for Refused {
+    fn from(retired: RetireCounts) -> Self {
         let any = retired.versions > 0;
-        Self { any, value: retired.values > 0, all: any && retired.rest == 0 }
+        Self { any, value: retired.values > 0, all: any && retired.remaining == 0 }
     }
 }
 
 impl Body for ReadRequest {
     fn encode(&self, out: &mut impl Sink) {
         self.address.encode(out);
-        if self.wanted.is_empty() {
+        if self.dots.is_empty() {
             return;
         }
-        out.put_u16(u16::try_from(self.wanted.len()).expect("an item has 4,096 versions at most"));
-        for dot in &self.wanted {
+        out.put_u16(u16::try_from(self.dots.len()).expect("an item has 4,096 versions at most"));
+        for dot in &self.dots {
             out.put_u128(dot.to_bits());
         }
     }
@@ -140,7 +140,7 @@ impl ReadRequest {
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let mut out = Self { address: reader.address()?, wanted: Vec::new() };
+        let mut out = Self { address: reader.address()?, dots: Vec::new() };
         if reader.is_at_end() {
             return Ok(out);
         }
@@ -149,7 +149,7 @@ impl ReadRequest {
             return Err(WireError::Field { what: "number of versions", found: count as u64 });
         }
         for _ in 0..count {
-            out.wanted.push(reader.dot()?);
+            out.dots.push(reader.dot()?);
         }
         reader.finish()?;
         Ok(out)
@@ -162,12 +162,14 @@ impl Body for ReadReply {
             ReadResult::Found(_) => 0,
             ReadResult::Absent => 1,
             ReadResult::Unreadable => 2,
-            ReadResult::Head(_) => 3,
-            ReadResult::Part(_) => 4,
+            ReadResult::Header(_) => 3,
+            ReadResult::Partial(_) => 4,
         });
         out.put_u8(u8::from(self.unverified) * FLAG_UNVERIFIED);
         match &self.result {
-            ReadResult::Found(record) | ReadResult::Head(record) | ReadResult::Part(record) => out.put_slice(record),
+            ReadResult::Found(record) | ReadResult::Header(record) | ReadResult::Partial(record) => {
+                out.put_slice(record)
+            }
             ReadResult::Absent | ReadResult::Unreadable => {}
         }
     }
@@ -183,8 +185,8 @@ impl ReadReply {
             0 => return Ok(Self { result: ReadResult::Found(reader.rest()), unverified }),
             1 => ReadResult::Absent,
             2 => ReadResult::Unreadable,
-            3 => return Ok(Self { result: ReadResult::Head(reader.rest()), unverified }),
-            4 => return Ok(Self { result: ReadResult::Part(reader.rest()), unverified }),
+            3 => return Ok(Self { result: ReadResult::Header(reader.rest()), unverified }),
+            4 => return Ok(Self { result: ReadResult::Partial(reader.rest()), unverified }),
             other => return Err(WireError::Field { what: "result", found: u64::from(other) }),
         };
         reader.finish()?;
@@ -202,7 +204,7 @@ impl Body for MergeRequest {
 impl MergeRequest {
     /// The whole frame for an item, its record encoded straight into it, as its end.
     #[must_use]
-    pub fn frame_of(header: Header, address: &Address, item: &Siblings) -> Bytes {
+    pub fn encode_frame(header: Header, address: &Address, item: &Siblings) -> Bytes {
         Frame::build(header, address.body_bytes() + item.record_bytes(), |out| {
             address.encode(out);
             item.encode(out);
@@ -219,7 +221,7 @@ impl MergeRequest {
 
 impl Body for HintRequest {
     fn encode(&self, out: &mut impl Sink) {
-        out.put_u128(self.home.as_u128());
+        out.put_u128(self.target.as_u128());
         self.address.encode(out);
         out.put_slice(&self.record);
     }
@@ -229,9 +231,9 @@ impl HintRequest {
     /// Reads the body; the record is still to be decoded.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let home = NodeId::new(reader.u128("home node")?);
+        let target = NodeId::new(reader.u128("home node")?);
         let address = reader.address()?;
-        Ok(Self { home, address, record: reader.rest() })
+        Ok(Self { target, address, record: reader.rest() })
     }
 }
 
@@ -262,7 +264,7 @@ impl MergeReply {
 impl Body for MergeReplies {
     fn encode(&self, out: &mut impl Sink) {
         self.reply.encode(out);
-        for correlation in &self.further {
+        for correlation in &self.other_correlations {
             out.put_u64(*correlation);
         }
     }
@@ -272,9 +274,9 @@ impl MergeReplies {
     /// Reads the body, also that of a plain [`MergeReply`].
     pub fn decode(mut body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body.split_off(body.len().min(1)));
-        let mut replies = Self { reply: MergeReply::decode(body)?, further: Vec::new() };
+        let mut replies = Self { reply: MergeReply::decode(body)?, other_correlations: Vec::new() };
         while !reader.is_at_end() {
-            replies.further.push(reader.u64("correlation")?);
+            replies.other_correlations.push(reader.u64("correlation")?);
         }
         Ok(replies)
     }

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! An expiry is in wall milliseconds. Programs of version 0.1 know none: what has none reads there as it always did, a
-//! put with one is refused, and a `Get` says in its header whether its asker reads them.
+//! put with one is refused, and a `ReadQuorum` says in its header whether its asker reads them.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ use super::WireError;
 use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
 use crate::types::{Address, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
-use crate::version::{Dot, Lone, Mint, Version};
+use crate::version::{Dot, SingleValue, TokenSigner, Version};
 
 /// Reads an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,28 +47,28 @@ pub struct GetReply {
 
 /// What a put is meant to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Want {
+pub enum WriteMode {
     /// Store the value over what the context has seen.
-    Value,
+    Put,
     /// Store a tombstone over what the context has seen.
     Delete,
     /// Read a quorum first and store a tombstone over what that saw.
-    DeleteSeen,
+    DeleteCurrent,
     /// Read a quorum first and store the value over what that saw. What races with it stays beside it.
     Replace,
 }
 
-impl Want {
+impl WriteMode {
     /// Whether it stores a tombstone.
     #[must_use]
     pub const fn is_delete(self) -> bool {
-        matches!(self, Self::Delete | Self::DeleteSeen)
+        matches!(self, Self::Delete | Self::DeleteCurrent)
     }
 
     /// Whether its coordinator reads a quorum first, to learn what it replaces.
     #[must_use]
     pub const fn reads_first(self) -> bool {
-        matches!(self, Self::DeleteSeen | Self::Replace)
+        matches!(self, Self::DeleteCurrent | Self::Replace)
     }
 }
 
@@ -80,7 +80,7 @@ pub struct PutRequest {
     /// The client's name for the write, the same in every retry.
     pub write_id: WriteId,
     /// Value or tombstone.
-    pub want: Want,
+    pub mode: WriteMode,
     /// How many copies must be stored; 0 for the node's default.
     pub w: u8,
     /// Whether copies on fallbacks count.
@@ -110,12 +110,12 @@ pub struct StoredCopy {
 
 /// The copies of a write.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Stored {
+pub struct StoredCopies {
     /// In the order in which they were confirmed.
     pub copies: Vec<StoredCopy>,
 }
 
-impl Stored {
+impl StoredCopies {
     /// Copies on owners.
     #[must_use]
     pub fn primaries(&self) -> usize {
@@ -147,7 +147,7 @@ pub struct PutReply {
     /// A context that has seen the item as the coordinator has it now.
     pub token: Bytes,
     /// Where it is.
-    pub stored: Stored,
+    pub stored: StoredCopies,
 }
 
 /// Lists the addresses that a partition has, in key order.
@@ -163,7 +163,7 @@ pub struct ScanRequest {
     pub after: Bytes,
     /// As a quorum of its owners has them, whichever node is asked. Else as that node alone has, which is all that
     /// version 0.1 knows, and what owners ask each other.
-    pub of_quorum: bool,
+    pub use_quorum: bool,
 }
 
 /// A page of item keys.
@@ -196,7 +196,7 @@ fn expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
 }
 
 /// The end of a value that has one: that there is none nobody writes, so that a request has one form only.
-fn end(reader: &mut Reader) -> Result<Expiry, WireError> {
+fn explicit_expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
     match expiry(reader)? {
         Expiry::NEVER => Err(WireError::Field { what: "expiry", found: 0 }),
         end => Ok(end),
@@ -222,10 +222,10 @@ impl GetRequest {
 }
 
 /// dot, hlc, write id, checksum, length.
-const SHOWN_BYTES: usize = 16 + 8 + 16 + 8 + 4;
+const VERSION_FIXED_BYTES: usize = 16 + 8 + 16 + 8 + 4;
 pub(super) const EXPIRY_BYTES: usize = 8;
 
-fn put_shown(out: &mut impl Sink, version: &Version, value: &[u8]) {
+fn put_version(out: &mut impl Sink, version: &Version, value: &[u8]) {
     out.put_u128(version.dot.to_bits());
     out.put_u64(version.hlc.to_bits());
     out.put_u128(version.write_id.as_u128());
@@ -238,7 +238,7 @@ impl Body for GetReply {
         put_bytes_u32(out, &self.token);
         out.put_u16(u16::try_from(self.versions.len()).expect("an item's versions are bounded by 4,096"));
         for version in &self.versions {
-            put_shown(out, version, &version.value);
+            put_version(out, version, &version.value);
         }
         if self.has_expiries() {
             self.versions.iter().for_each(|version| out.put_u64(version.expires_at.as_millis()));
@@ -259,20 +259,21 @@ impl GetReply {
     }
 
     /// Appends the body that shows this, with the token for whoever is shown it.
-    pub(super) fn encode_lone(out: &mut Vec<u8>, sort: &[u8], lone: &Lone<'_>, mint: &Mint) {
+    pub(super) fn encode_single(out: &mut Vec<u8>, sort: &[u8], single: &SingleValue<'_>, signer: &TokenSigner) {
         let length_at = out.len();
         out.put_u32(0);
-        let length = u32::try_from(mint.lay_for(out, lone, sort)).expect("a token is bounded by an item's vector");
+        let length =
+            u32::try_from(signer.encode_single(out, single, sort)).expect("a token is bounded by an item's vector");
         out[length_at..length_at + 4].copy_from_slice(&length.to_be_bytes());
         out.put_u16(1);
-        put_shown(out, &lone.version, lone.value);
+        put_version(out, &single.version, single.value);
     }
 
     /// Reads the body.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let token = reader.bytes_u32("context")?;
-        let count = reader.count(SHOWN_BYTES, "versions")?;
+        let count = reader.count(VERSION_FIXED_BYTES, "versions")?;
         let mut versions = Vec::with_capacity(count);
         for _ in 0..count {
             versions.push(Version {
@@ -281,8 +282,8 @@ impl GetReply {
                 write_id: WriteId::new(reader.u128("write id")?),
                 tombstone: false,
                 expires_at: Expiry::NEVER,
-                seen: 0,
-                turned: false,
+                context_hash: 0,
+                policy_flipped: false,
                 checksum: reader.u64("checksum")?,
                 value: reader.bytes_u32("value")?,
             });
@@ -301,11 +302,11 @@ impl Body for PutRequest {
     fn encode(&self, out: &mut impl Sink) {
         self.address.encode(out);
         out.put_u128(self.write_id.as_u128());
-        out.put_u8(match self.want {
-            Want::Value => 0,
-            Want::Delete => 1,
-            Want::DeleteSeen => 2,
-            Want::Replace => 3,
+        out.put_u8(match self.mode {
+            WriteMode::Put => 0,
+            WriteMode::Delete => 1,
+            WriteMode::DeleteCurrent => 2,
+            WriteMode::Replace => 3,
         });
         out.put_u8(self.w);
         out.put_u8(strictness_u8(self.strictness));
@@ -325,11 +326,11 @@ impl PutRequest {
         let out = Self {
             address: reader.address()?,
             write_id: WriteId::new(reader.u128("write id")?),
-            want: match reader.u8("want")? {
-                0 => Want::Value,
-                1 => Want::Delete,
-                2 => Want::DeleteSeen,
-                3 => Want::Replace,
+            mode: match reader.u8("want")? {
+                0 => WriteMode::Put,
+                1 => WriteMode::Delete,
+                2 => WriteMode::DeleteCurrent,
+                3 => WriteMode::Replace,
                 other => return Err(WireError::Field { what: "want", found: u64::from(other) }),
             },
             w: reader.u8("w")?,
@@ -337,13 +338,13 @@ impl PutRequest {
             token: reader.bytes_u32("context")?,
             checksum: reader.u64("checksum")?,
             value: reader.bytes_u32("value")?,
-            expires_at: if reader.is_at_end() { Expiry::NEVER } else { end(&mut reader)? },
+            expires_at: if reader.is_at_end() { Expiry::NEVER } else { explicit_expiry(&mut reader)? },
         };
         reader.finish()?;
-        if out.want.is_delete() && !out.value.is_empty() {
+        if out.mode.is_delete() && !out.value.is_empty() {
             return Err(WireError::Field { what: "value of a delete (bytes)", found: out.value.len() as u64 });
         }
-        if out.want.is_delete() && out.expires_at != Expiry::NEVER {
+        if out.mode.is_delete() && out.expires_at != Expiry::NEVER {
             return Err(WireError::Field { what: "expiry of a delete", found: out.expires_at.as_millis() });
         }
         Ok(out)
@@ -377,7 +378,7 @@ impl PutReply {
         let versions = reader.u16("versions")?;
         let token = reader.bytes_u32("context")?;
         let count = reader.count(COPY_BYTES, "copies")?;
-        let mut stored = Stored { copies: Vec::with_capacity(count) };
+        let mut stored = StoredCopies { copies: Vec::with_capacity(count) };
         for _ in 0..count {
             let node = NodeId::new(reader.u128("node")?);
             let flags = reader.u8("copy flags")?;
@@ -395,7 +396,7 @@ impl Body for ScanRequest {
         out.put_u16(self.limit);
         put_bytes_u16(out, &self.table);
         put_bytes_u16(out, &self.after);
-        if self.of_quorum {
+        if self.use_quorum {
             out.put_u8(1);
         }
     }
@@ -410,7 +411,7 @@ impl ScanRequest {
             limit: reader.u16("limit")?,
             table: reader.bytes_u16("table")?,
             after: reader.bytes_u16("cursor")?,
-            of_quorum: !reader.is_at_end() && reader.u8("quorum")? != 0,
+            use_quorum: !reader.is_at_end() && reader.u8("quorum")? != 0,
         };
         reader.finish()?;
         Ok(out)
@@ -430,10 +431,10 @@ impl Body for ScanReply {
 impl ScanReply {
     /// Reads the answer to a request. Its keys have to rise, from behind the one that was named: an owner that does not
     /// go on would be asked for the same page for ever.
-    pub fn answering(request: &ScanRequest, body: Bytes) -> Result<Self, WireError> {
+    pub fn decode_for(request: &ScanRequest, body: Bytes) -> Result<Self, WireError> {
         let page = Self::decode(body)?;
-        let goes_on = page.keys.first().is_none_or(|first| *first > request.after);
-        match goes_on && page.keys.is_sorted_by(|a, b| a < b) {
+        let advances = page.keys.first().is_none_or(|first| *first > request.after);
+        match advances && page.keys.is_sorted_by(|a, b| a < b) {
             true => Ok(page),
             false => Err(WireError::Field { what: "order of keys", found: 0 }),
         }

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::ring::{Layout, LayoutId, Member, Parameters, Roster};
+use crate::ring::{Layout, LayoutId, Member, RingParameters, Roster};
 use crate::types::{
     ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId,
 };
-use crate::version::{Dot, Mark, Siblings, Version, VersionVector};
+use crate::version::{Dot, RequestFingerprint, Siblings, Version, VersionVector};
 
 fn any_bytes(range: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), range).prop_map(Bytes::from)
@@ -27,7 +27,7 @@ fn any_dot() -> impl Strategy<Value = Dot> {
     any::<(u64, u64)>().prop_map(|(actor, counter)| Dot::new(ActorId::new(actor), counter))
 }
 
-fn any_past() -> impl Strategy<Value = VersionVector> {
+fn any_vector() -> impl Strategy<Value = VersionVector> {
     let entries = prop::collection::btree_map(any::<u64>(), 1..u64::MAX, 0..5);
     entries.prop_map(|entries| {
         let entries = entries.into_iter().map(|(actor, counter)| (ActorId::new(actor), counter)).collect();
@@ -51,13 +51,13 @@ fn any_put() -> impl Strategy<Value = PutRequest> {
         any::<u64>(),
         any_bytes(0..500),
     )
-        .prop_map(|(address, write_id, want, w, strictness, token, checksum, value)| {
-            let wants = [Want::Value, Want::Delete, Want::DeleteSeen, Want::Replace];
-            let want = wants[usize::try_from(want).unwrap()];
-            let value = if want.is_delete() { Bytes::new() } else { value };
-            let expires_at = if want.is_delete() { Expiry::NEVER } else { any_expiry(checksum) };
+        .prop_map(|(address, write_id, mode, w, strictness, token, checksum, value)| {
+            let modes = [WriteMode::Put, WriteMode::Delete, WriteMode::DeleteCurrent, WriteMode::Replace];
+            let mode = modes[usize::try_from(mode).unwrap()];
+            let value = if mode.is_delete() { Bytes::new() } else { value };
+            let expires_at = if mode.is_delete() { Expiry::NEVER } else { any_expiry(checksum) };
             let write_id = WriteId::new(write_id);
-            PutRequest { address, write_id, want, w, strictness, token, checksum, value, expires_at }
+            PutRequest { address, write_id, mode, w, strictness, token, checksum, value, expires_at }
         })
 }
 
@@ -69,8 +69,8 @@ fn any_get_reply() -> impl Strategy<Value = GetReply> {
         write_id: WriteId::new(write_id),
         tombstone: false,
         expires_at: any_expiry(checksum),
-        seen: 0,
-        turned: false,
+        context_hash: 0,
+        policy_flipped: false,
         checksum,
         value,
     });
@@ -83,7 +83,7 @@ fn any_put_reply() -> impl Strategy<Value = PutReply> {
     (any_dot(), any::<u128>(), any::<u16>(), any_bytes(0..100), copies).prop_map(
         |(dot, write_id, versions, token, copies)| {
             let copy = |(node, primary, fsynced)| StoredCopy { node: NodeId::new(node), primary, fsynced };
-            let stored = Stored { copies: copies.into_iter().map(copy).collect() };
+            let stored = StoredCopies { copies: copies.into_iter().map(copy).collect() };
             PutReply { dot, write_id: WriteId::new(write_id), versions, token, stored }
         },
     )
@@ -102,28 +102,28 @@ proptest! {
         prop_assert_eq!(GetReply::decode(reply.to_body()).unwrap(), reply.clone());
         prop_assert_eq!(PutReply::decode(put_reply.to_body()).unwrap(), put_reply);
         let (partition, table) = (PartitionId::new(9), Bytes::from_static(b"t"));
-        let scan = ScanRequest { partition, limit: 7, table, after, of_quorum: r % 2 == 0 };
+        let scan = ScanRequest { partition, limit: 7, table, after, use_quorum: r % 2 == 0 };
         prop_assert_eq!(ScanRequest::decode(scan.to_body()).unwrap(), scan.clone());
         let scanned = ScanReply { more: true, keys: keys.clone() };
         prop_assert_eq!(ScanReply::decode(scanned.to_body()).unwrap(), scanned);
         for wanted in [Vec::new(), vec![Dot::new(ActorId::new(7), 5)], vec![Dot::new(ActorId::new(7), 5); 4096]] {
-            let read = ReadRequest { address: get_address.clone(), wanted };
+            let read = ReadRequest { address: get_address.clone(), dots: wanted };
             prop_assert_eq!(ReadRequest::decode(read.to_body()).unwrap(), read.clone());
-            let consult = ConsultRequest { write_id: put.write_id, read };
-            prop_assert_eq!(ConsultRequest::decode(consult.to_body()).unwrap(), consult);
+            let consult = PreReadRequest { write_id: put.write_id, read };
+            prop_assert_eq!(PreReadRequest::decode(consult.to_body()).unwrap(), consult);
         }
         for result in [
             ReadResult::Found(record.clone()),
             ReadResult::Absent,
             ReadResult::Unreadable,
-            ReadResult::Head(record.clone()),
-            ReadResult::Part(record.clone()),
+            ReadResult::Header(record.clone()),
+            ReadResult::Partial(record.clone()),
         ] {
             let found = ReadReply { result, unverified };
-            let uses = vec![(Dot::new(ActorId::new(7), 5), Mark::from_bits(put.checksum)); usize::from(r) % USES_MAX];
+            let uses = vec![(Dot::new(ActorId::new(7), 5), RequestFingerprint::from_bits(put.checksum)); usize::from(r) % USES_MAX];
             let header = Header::new(Kind::Consulted, 1, 0, LayoutId::default());
-            let told = ConsultReply::frame_of(header, &uses, &found).slice(HEADER_BYTES..);
-            prop_assert_eq!(ConsultReply::decode(told).unwrap(), ConsultReply { uses, read: found.to_body() });
+            let reply_body = PreReadReply::encode_frame(header, &uses, &found).slice(HEADER_BYTES..);
+            prop_assert_eq!(PreReadReply::decode(reply_body).unwrap(), PreReadReply { uses, read: found.to_body() });
             prop_assert_eq!(ReadReply::decode(found.to_body()).unwrap(), found);
         }
         for flag in [false, true] {
@@ -138,26 +138,26 @@ proptest! {
             prop_assert_eq!(RangeRequest::decode(range.to_body()).unwrap(), range);
         }
         let items = keys.iter().cloned().zip([Some(reply.clone()), None].into_iter().cycle()).collect();
-        let page = RangeReply { end: unverified, reach: record.clone(), items };
-        let mut laid = LaidItems::default();
-        page.items.iter().for_each(|(sort, got)| laid.push(sort, got.as_ref()));
-        let body = LaidPage { end: page.end, reach: page.reach.clone(), items: laid }.to_body();
+        let page = RangeReply { end: unverified, last_sort_key: record.clone(), items };
+        let mut encoded = EncodedItems::default();
+        page.items.iter().for_each(|(sort, got)| encoded.push(sort, got.as_ref()));
+        let body = EncodedPage { end: page.end, last_sort_key: page.last_sort_key.clone(), items: encoded }.to_body();
         prop_assert_eq!(RangeReply::decode(body).unwrap(), page);
         let (from, until) = (record.clone(), scan.after.clone());
-        let stretch = StretchRequest { partition: scan.partition, from, until, reverse: unverified, hash: 7 };
-        prop_assert_eq!(StretchRequest::decode(stretch.to_body()).unwrap(), stretch);
-        let listed = KeysReply { reach: Reach::More, items: keys.iter().map(|key| (key.clone(), 5)).collect() };
-        let told = StretchReply { unverified, keys: listed };
-        prop_assert_eq!(StretchReply::decode(told.to_body()).unwrap(), told);
+        let digest_range = RangeDigestRequest { partition: scan.partition, from, until, reverse: unverified, hash: 7 };
+        prop_assert_eq!(RangeDigestRequest::decode(digest_range.to_body()).unwrap(), digest_range);
+        let listed = KeysReply { status: PageStatus::More, items: keys.iter().map(|key| (key.clone(), 5)).collect() };
+        let reply_body = RangeDigestReply { unverified, keys: listed };
+        prop_assert_eq!(RangeDigestReply::decode(reply_body.to_body()).unwrap(), reply_body);
         let inspect = InspectRequest { address: get_address.clone() };
         prop_assert_eq!(InspectRequest::decode(inspect.to_body()).unwrap(), inspect);
         for found in [
-            Inspected::Head(record.clone()),
-            Inspected::Absent,
-            Inspected::Unreadable("the record is cut short".to_owned()),
+            InspectResult::Header(record.clone()),
+            InspectResult::Absent,
+            InspectResult::Unreadable("the record is cut short".to_owned()),
         ] {
-            let told = InspectReply { found, unverified, hinted: !unverified };
-            prop_assert_eq!(InspectReply::decode(told.to_body()).unwrap(), told);
+            let reply_body = InspectReply { result: found, unverified, hinted: !unverified };
+            prop_assert_eq!(InspectReply::decode(reply_body.to_body()).unwrap(), reply_body);
         }
         let merge = MergeRequest { address: get_address, record };
         prop_assert_eq!(MergeRequest::decode(merge.to_body()).unwrap(), merge);
@@ -165,15 +165,15 @@ proptest! {
 
     #[test]
     fn questions_about_reaping_come_back_as_they_went(
-        keys in prop::collection::vec((any_bytes(0..40), any::<u64>(), any_past()), 0..9), hints in any::<u64>(),
+        keys in prop::collection::vec((any_bytes(0..40), any::<u64>(), any_vector()), 0..9), hints in any::<u64>(),
         actor in any::<Option<u64>>(), answers in prop::collection::vec(0_u8..6, 0..9),
         cut in any::<prop::sample::Index>(),
     ) {
         let partition = PartitionId::new(9);
-        let items = keys.iter().cloned().map(|(key, hash, past)| Reapable { key, hash, past }).collect();
+        let items = keys.iter().cloned().map(|(key, hash, vector)| Reapable { key, hash, past: vector }).collect();
         let confirm = ConfirmRequest { partition, items };
         prop_assert_eq!(ConfirmRequest::decode(confirm.to_body()).unwrap(), confirm.clone());
-        let items = keys.into_iter().map(|(key, hash, stripped)| Reaped { key, hash, stripped }).collect();
+        let items = keys.into_iter().map(|(key, hash, pruned)| Reaped { key, hash, stripped: pruned }).collect();
         let reap = ReapRequest { partition, items };
         prop_assert_eq!(ReapRequest::decode(reap.to_body()).unwrap(), reap);
         let known = [
@@ -197,15 +197,15 @@ proptest! {
         let partition = PartitionId::new(leaf);
         let compare = CompareRequest { partition, clock, root, inner };
         prop_assert_eq!(CompareRequest::decode(compare.to_body()).unwrap(), compare);
-        let compared = CompareReply { ready: more, unverified: false, life: root, clock: record.clone(), sums };
+        let compared = CompareReply { ready: more, unverified: false, epoch: root, clock: record.clone(), sums };
         prop_assert_eq!(CompareReply::decode(compared.to_body()).unwrap(), compared);
         let keys = KeysRequest { partition, leaf, after, until, hash };
         prop_assert_eq!(KeysRequest::decode(keys.to_body()).unwrap(), keys);
-        for reach in [Reach::All, Reach::More, Reach::Same] {
-            let listed = KeysReply { reach, items: items.clone() };
+        for reach in [PageStatus::All, PageStatus::More, PageStatus::Same] {
+            let listed = KeysReply { status: reach, items: items.clone() };
             prop_assert_eq!(KeysReply::decode(listed.to_body()).unwrap(), listed);
         }
-        let settle = SettleRequest { partition, life: clock, clock: record };
+        let settle = SettleRequest { partition, epoch: clock, clock: record };
         prop_assert_eq!(SettleRequest::decode(settle.to_body()).unwrap(), settle);
     }
 
@@ -214,8 +214,8 @@ proptest! {
         let body = put.to_body();
         let cut = cut.index(body.len());
         // Cut off right before its end it is a put without one. Frames say how long they are, so none comes like this.
-        let is_whole = put.expires_at != Expiry::NEVER && cut == body.len() - super::request::EXPIRY_BYTES;
-        prop_assert_eq!(PutRequest::decode(body.slice(..cut)).is_ok(), is_whole);
+        let is_complete = put.expires_at != Expiry::NEVER && cut == body.len() - super::request::EXPIRY_BYTES;
+        prop_assert_eq!(PutRequest::decode(body.slice(..cut)).is_ok(), is_complete);
     }
 
     #[test]
@@ -231,10 +231,10 @@ proptest! {
         bit in 0_u8..8,
     ) {
         for body in [put.to_body(), reply.to_body()] {
-            let mut damaged = body.to_vec();
-            let at = at.index(damaged.len());
-            damaged[at] ^= 1 << bit;
-            super::decode_any(&Bytes::from(damaged));
+            let mut corrupt = body.to_vec();
+            let at = at.index(corrupt.len());
+            corrupt[at] ^= 1 << bit;
+            super::decode_any(&Bytes::from(corrupt));
         }
     }
 
@@ -254,7 +254,7 @@ proptest! {
             decoder.extend(chunk);
             while let Some(frame) = decoder.next_frame().unwrap() {
                 prop_assert_eq!(frame.header.correlation, seen.len() as u64);
-                prop_assert!(frame.header.names(LayoutId::new(1, 7 << 64)));
+                prop_assert!(frame.header.has_layout(LayoutId::new(1, 7 << 64)));
                 seen.push(frame.body);
             }
         }
@@ -280,7 +280,7 @@ proptest! {
 fn read_of_no_versions_or_of_too_many_is_refused() {
     let address = Address::new(Bytes::from_static(b"t"), Bytes::from_static(b"k"), Bytes::new()).unwrap();
     let mut body = Vec::new();
-    ReadRequest { address, wanted: Vec::new() }.encode(&mut body);
+    ReadRequest { address, dots: Vec::new() }.encode(&mut body);
     let with = |count: u16, dots: usize| {
         let mut body = body.clone();
         body.extend_from_slice(&count.to_be_bytes());
@@ -350,13 +350,17 @@ fn frame_that_is_given_up_is_passed_over_and_the_next_one_comes_out_whole() {
     for cut in [HEADER_BYTES, HEADER_BYTES + 1, 20_000, 50_000 + HEADER_BYTES - 1] {
         let mut decoder = FrameDecoder::new(100_000);
         decoder.extend(&stream[..HEADER_BYTES - 1]);
-        assert_eq!((decoder.next_frame(), decoder.give_up()), (Ok(None), Ok(None)), "whose it is, is not known yet");
+        assert_eq!(
+            (decoder.next_frame(), decoder.discard_partial()),
+            (Ok(None), Ok(None)),
+            "whose it is, is not known yet"
+        );
         decoder.extend(&stream[HEADER_BYTES - 1..cut]);
-        assert_eq!((decoder.next_frame(), decoder.begun()), (Ok(None), Some(50_000 + HEADER_BYTES)));
-        assert_eq!(decoder.give_up(), Ok(Some(refused.header)));
-        assert_eq!((decoder.buffer_bytes(), decoder.begun(), decoder.is_mid_frame()), (0, None, true));
+        assert_eq!((decoder.next_frame(), decoder.partial_frame_bytes()), (Ok(None), Some(50_000 + HEADER_BYTES)));
+        assert_eq!(decoder.discard_partial(), Ok(Some(refused.header)));
+        assert_eq!((decoder.buffer_bytes(), decoder.partial_frame_bytes(), decoder.is_mid_frame()), (0, None, true));
         let (first, second) = (stream.slice(cut..cut + 10), stream.slice(cut + 10..));
-        decoder.extend_by(&[first, second]);
+        decoder.extend_chunks(&[first, second]);
         assert_eq!(decoder.next_frame(), Ok(Some(kept.clone())), "cut at {cut}");
         assert!(!decoder.is_mid_frame());
     }
@@ -365,14 +369,17 @@ fn frame_that_is_given_up_is_passed_over_and_the_next_one_comes_out_whole() {
 #[test]
 fn repeat_is_a_merge_behind_the_name_of_its_write() {
     let dot = Dot::new(ActorId::new(7), 5);
-    let (repeated, item) = (Repeated { write_id: WriteId::new(9), dot, mark: Mark::new(3, 1) }, Siblings::default());
+    let (repeated, item) = (
+        RetriedWrite { write_id: WriteId::new(9), dot, fingerprint: RequestFingerprint::new(3, 1) },
+        Siblings::default(),
+    );
     let address = Address::new("t".into(), "k".into(), Bytes::new()).unwrap();
     let header = Header::new(Kind::Merge, 1, 0, LayoutId::default());
-    let frame = Frame::from_own(repeated.frame_of(header, &address, &item));
+    let frame = Frame::from_trusted(repeated.encode_frame(header, &address, &item));
     assert_eq!(frame.kind(), Some(Kind::Repeat));
-    assert!(Repeated::decode(frame.body.slice(..39)).is_err());
+    assert!(RetriedWrite::decode(frame.body.slice(..39)).is_err());
     let merge = MergeRequest { address, record: item.to_record() };
-    assert_eq!(Repeated::decode(frame.body).unwrap(), (repeated, merge));
+    assert_eq!(RetriedWrite::decode(frame.body).unwrap(), (repeated, merge));
 }
 
 #[test]
@@ -380,14 +387,16 @@ fn clients_may_not_send_what_replicas_send_each_other() {
     for kind in Kind::ALL {
         assert_eq!(Kind::from_u8(kind.as_u8()), Some(*kind));
         let people_only = matches!(kind, Kind::Inspect);
-        assert!(!(people_only && kind.may_ask(Sender::Node)));
+        assert!(!(people_only && kind.is_allowed_from(SenderRole::Node)));
         let replica_only =
             matches!(kind, Kind::Read | Kind::Consult | Kind::Merge | Kind::Repeat | Kind::Confirm | Kind::Reap);
-        assert!(!(replica_only && kind.may_ask(Sender::Client)));
-        assert!(!(replica_only && kind.may_ask(Sender::Admin)));
-        assert!(!(matches!(kind, Kind::Create | Kind::State | Kind::Rekey) && kind.may_ask(Sender::Client)));
-        assert!(!(matches!(kind, Kind::Create | Kind::State | Kind::Rekey) && kind.may_ask(Sender::Node)));
-        assert!(!(kind.is_reply() && kind.may_ask(Sender::Node)));
+        assert!(!(replica_only && kind.is_allowed_from(SenderRole::Client)));
+        assert!(!(replica_only && kind.is_allowed_from(SenderRole::Admin)));
+        assert!(
+            !(matches!(kind, Kind::Create | Kind::State | Kind::Rekey) && kind.is_allowed_from(SenderRole::Client))
+        );
+        assert!(!(matches!(kind, Kind::Create | Kind::State | Kind::Rekey) && kind.is_allowed_from(SenderRole::Node)));
+        assert!(!(kind.is_reply() && kind.is_allowed_from(SenderRole::Node)));
     }
 }
 
@@ -410,17 +419,17 @@ fn failure_comes_back_as_it_went() {
 
 #[test]
 fn long_reasons_are_cut_between_letters_and_longer_ones_refused() {
-    let told = |reason: &str| {
-        let found = Inspected::Unreadable(reason.to_owned());
-        let reply = InspectReply { found, unverified: false, hinted: false };
+    let reply_body = |reason: &str| {
+        let found = InspectResult::Unreadable(reason.to_owned());
+        let reply = InspectReply { result: found, unverified: false, hinted: false };
         let mut body = Vec::new();
         reply.encode(&mut body);
         assert_eq!(body.len(), reply.body_bytes());
-        InspectReply::decode(body.into()).unwrap().found
+        InspectReply::decode(body.into()).unwrap().result
     };
     let long = "\u{e9}".repeat(300);
-    assert_eq!(told(&long), Inspected::Unreadable("\u{e9}".repeat(256)));
-    assert_eq!(told(&format!("x{long}")), Inspected::Unreadable(format!("x{}", "\u{e9}".repeat(255))));
+    assert_eq!(reply_body(&long), InspectResult::Unreadable("\u{e9}".repeat(256)));
+    assert_eq!(reply_body(&format!("x{long}")), InspectResult::Unreadable(format!("x{}", "\u{e9}".repeat(255))));
     let refused = InspectReply::decode(Bytes::from([&[2, 0][..], &[b'x'; 513]].concat()));
     assert_eq!(refused, Err(WireError::Field { what: "length of a reason", found: 513 }));
     assert_eq!(InspectReply::decode(Bytes::from_static(&[1, 0, 9])), Err(WireError::Trailing(1)));
@@ -430,20 +439,20 @@ fn long_reasons_are_cut_between_letters_and_longer_ones_refused() {
 fn counts_come_back_as_they_went() {
     let mut times = crate::types::Histogram::<crate::types::Seconds>::default();
     times.record(7);
-    let verb = VerbCounts { begun: 9, succeeded: 7, failed: 2, times: buckets_of(&times) };
-    let shard = ShardCounts {
+    let verb = OperationCounts { started: 9, succeeded: 7, failed: 2, times: buckets_of(&times) };
+    let shard = ShardStatsReply {
         shard: 1,
         at_ns: 5,
         gets: verb.clone(),
-        puts: VerbCounts::default(),
+        puts: OperationCounts::default(),
         in_flight: 3,
-        queued: vec![Bucket { up_to: u64::MAX, count: 4 }],
+        queued: vec![HistogramBucket { up_to: u64::MAX, count: 4 }],
     };
-    let counts = NodeCounts { shards: vec![shard; 64] };
+    let counts = NodeStatsReply { shards: vec![shard; 64] };
     let body = encode_control(&counts);
     assert!(body.len() < 64 * 1_024, "{} bytes of 64 shards", body.len());
-    assert_eq!(decode_control::<NodeCounts>(&body, "counts"), Ok(counts));
-    assert!(decode_control::<NodeCounts>(&body[..body.len() - 1], "counts").is_err());
+    assert_eq!(decode_control::<NodeStatsReply>(&body, "counts"), Ok(counts));
+    assert!(decode_control::<NodeStatsReply>(&body[..body.len() - 1], "counts").is_err());
 }
 
 /// Nodes of different versions talk to each other while a cluster is upgraded: these bytes stay.
@@ -458,8 +467,8 @@ fn a_layout_follows_its_message_only_for_who_reads_it() {
         address: ([127, 0, 0, 1], 7000 + n).into(),
     };
     let roster = Roster::new((1..4).map(member).collect()).unwrap();
-    let parameters = Parameters { partitions: 4, replicas: 3, hash_seed: 1 };
-    let layout = Layout::first(&roster, parameters).unwrap();
+    let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed: 1 };
+    let layout = Layout::initial(&roster, parameters).unwrap();
     let (cluster, named) = (ClusterId::new(1), layout.id());
     let view = ViewReply { cluster, roster, parameters, layout: named, read_quorum: 2, write_quorum: 2 };
     for features in [0, Hello::LAYOUTS] {
@@ -479,7 +488,7 @@ fn a_layout_follows_its_message_only_for_who_reads_it() {
         assert_eq!(decode_control::<ViewReply>(&body, "view").is_ok(), features == 0);
         let (decoded, record) = decode_with_layout::<ViewReply>(&body, "view").unwrap();
         assert_eq!((&decoded, record.is_empty()), (&view, features == 0));
-        assert_eq!(Layout::named(named, record, &decoded.roster, parameters).unwrap(), layout);
+        assert_eq!(Layout::resolve(named, record, &decoded.roster, parameters).unwrap(), layout);
     }
 }
 

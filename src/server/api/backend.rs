@@ -10,136 +10,136 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_http::{Door, HttpTally, Visitor};
-use quorate_pki::CurrentCredentials;
+use quorate_http::{Backend, ClientIdentity, HttpCounters};
+use quorate_pki::ReloadableCredentials;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
-use quorate_shard::Room;
-use quorate_transport::{QuicNumbers, Tally};
+use quorate_shard::DiskLevel;
+use quorate_transport::{QuicStats, TransportStats};
 
-use super::object_gc::sweep;
+use super::object_gc::run_object_gc;
 use crate::cluster::membership::Gossip;
-use crate::metrics::{NodeNumbers, render};
-use crate::state::{NodeShared, name_of_part};
+use crate::metrics::{NodeStats, render};
+use crate::state::{NodeShared, role_name};
 
 /// What HTTP requests are carried to. Clones are the same node.
 #[derive(Debug, Clone)]
-pub(crate) struct NodeDoor {
+pub(crate) struct NodeBackend {
     shared: Arc<NodeShared>,
-    tally: Arc<Tally>,
-    credentials: CurrentCredentials,
-    status: Arc<Shown<NodeStatus>>,
-    page: Arc<Shown<Bytes>>,
+    stats: Arc<TransportStats>,
+    credentials: ReloadableCredentials,
+    status: Arc<TtlCache<NodeStatus>>,
+    metrics_page: Arc<TtlCache<Bytes>>,
     /// How long the newest page took.
     last_scrape: Arc<Mutex<Option<Duration>>>,
 }
 
 /// How long something is shown before it is made anew: as long as what shards pin up
-/// ([`PIN_EVERY`](crate::shard::status::PIN_EVERY)).
-const SHOWN_FOR: Duration = Duration::from_millis(250);
+/// ([`PUBLISH_INTERVAL`](crate::shard::status::PUBLISH_INTERVAL)).
+const CACHE_TTL: Duration = Duration::from_millis(250);
 
 /// What a node says of itself in its answers, and so must not contradict here.
-type Standing = (Option<Arc<View>>, Verification);
+type CacheValidator = (Option<Arc<View>>, Verification);
 
 /// Something that is made for one, and shown to all who ask soon after.
 #[derive(Debug)]
-struct Shown<T>(Mutex<Option<(Instant, Standing, T)>>);
+struct TtlCache<T>(Mutex<Option<(Instant, CacheValidator, T)>>);
 
-impl<T> Default for Shown<T> {
+impl<T> Default for TtlCache<T> {
     fn default() -> Self {
         Self(Mutex::new(None))
     }
 }
 
-impl<T: Clone> Shown<T> {
-    fn at(&self, now: Instant, standing: Standing, make: impl FnOnce() -> T) -> T {
+impl<T: Clone> TtlCache<T> {
+    fn get_or_refresh(&self, now: Instant, validator: CacheValidator, make: impl FnOnce() -> T) -> T {
         // Only the door's own thread comes here, so nobody waits while it is made.
-        let mut shown = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((made, then, thing)) = &*shown
-            && now < *made + SHOWN_FOR
-            && then.1 == standing.1
-            && then.0.as_ref().map(Arc::as_ptr) == standing.0.as_ref().map(Arc::as_ptr)
+        let mut entry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((cached_at, cached_validator, value)) = &*entry
+            && now < *cached_at + CACHE_TTL
+            && cached_validator.1 == validator.1
+            && cached_validator.0.as_ref().map(Arc::as_ptr) == validator.0.as_ref().map(Arc::as_ptr)
         {
-            return thing.clone();
+            return value.clone();
         }
-        let thing = make();
-        *shown = Some((now, standing, thing.clone()));
-        thing
+        let value = make();
+        *entry = Some((now, validator, value.clone()));
+        value
     }
 }
 
-impl NodeDoor {
-    pub(crate) fn new(shared: Arc<NodeShared>, tally: Arc<Tally>, credentials: CurrentCredentials) -> Self {
+impl NodeBackend {
+    pub(crate) fn new(shared: Arc<NodeShared>, stats: Arc<TransportStats>, credentials: ReloadableCredentials) -> Self {
         let (status, page, last_scrape) = (Arc::default(), Arc::default(), Arc::default());
-        Self { shared, tally, credentials, status, page, last_scrape }
+        Self { shared, stats, credentials, status, metrics_page: page, last_scrape }
     }
 
     /// Looks at the process again and again, for the numbers.
     pub(crate) async fn sample_process(&self) {
-        self.shared.process.keep().await;
+        self.shared.process.run().await;
     }
 
     /// Cleans up behind objects, as long as the node runs.
-    pub(crate) async fn sweep(&self) {
-        sweep(self.shared.clone()).await;
+    pub(crate) async fn run_object_gc(&self) {
+        run_object_gc(self.shared.clone()).await;
     }
 
-    fn standing(&self) -> Standing {
+    fn cache_validator(&self) -> CacheValidator {
         (self.shared.view(), self.shared.verification())
     }
 
-    /// The numbers as text, of at most [`SHOWN_FOR`] ago.
-    fn page(&self, now: Instant) -> Bytes {
-        self.page.at(now, self.standing(), || {
-            let began = Instant::now();
-            let page = render(&self.numbers());
-            *self.last_scrape.lock().unwrap_or_else(PoisonError::into_inner) = Some(began.elapsed());
+    /// The numbers as text, of at most [`CACHE_TTL`] ago.
+    fn metrics_page(&self, now: Instant) -> Bytes {
+        self.metrics_page.get_or_refresh(now, self.cache_validator(), || {
+            let started = Instant::now();
+            let page = render(&self.node_stats());
+            *self.last_scrape.lock().unwrap_or_else(PoisonError::into_inner) = Some(started.elapsed());
             page.into()
         })
     }
 
     /// Copies of what the node's threads have left in memory. Not async: there is nothing here to wait for.
-    fn numbers(&self) -> NodeNumbers {
+    fn node_stats(&self) -> NodeStats {
         let now = self.shared.clock.instant();
-        let pinned = self.shared.inboxes.iter().filter_map(|inbox| inbox.pinboard().newest());
+        let reports = self.shared.inboxes.iter().filter_map(|inbox| inbox.status_cache().latest());
         let (view, gossip) = (self.shared.view(), self.shared.gossip());
-        let credentials = self.credentials.now();
-        let names = view.iter().flat_map(|view| view.numbered().iter().map(|node| view.roster.name_of(*node)));
-        NodeNumbers {
+        let credentials = self.credentials.current();
+        let names = view.iter().flat_map(|view| view.nodes().iter().map(|node| view.roster.name_of(*node)));
+        NodeStats {
             status: self.status(),
             commit: self.shared.commit,
-            shards: pinned.map(|report| report.numbers(now)).collect(),
-            names: names.collect(),
+            shards: reports.map(|report| report.stats(now)).collect(),
+            node_names: names.collect(),
             layouts_live: u64::from(view.is_some()),
             moves: self.moves(view.as_deref()),
             gossip: gossip.map(Gossip::counters).unwrap_or_default(),
-            standings: gossip.map(Gossip::standings).unwrap_or_default(),
-            refused: self.shared.refused(),
+            member_counts: gossip.map(Gossip::member_counts).unwrap_or_default(),
+            rejected: self.shared.rejected(),
             request_bytes: self.shared.admission.bytes() as u64,
-            storage: self.shared.disk_numbers.numbers(),
-            life_renewals: u64::from(self.shared.life_renewals.load(Ordering::Relaxed)),
-            quic: QuicNumbers { round_trips: self.round_trips(view.as_deref()), ..self.tally.counts() },
-            http: self.shared.http.numbers(),
-            objects: self.shared.objects.numbers(),
-            process: self.shared.process.numbers(),
+            storage: self.shared.storage_stats.snapshot(),
+            disk_epoch_updates: u64::from(self.shared.disk_epoch_updates.load(Ordering::Relaxed)),
+            quic: QuicStats { round_trips: self.round_trips(view.as_deref()), ..self.stats.snapshot() },
+            http: self.shared.http.stats(),
+            objects: self.shared.objects.stats(),
+            process: self.shared.process.stats(),
             certificates: vec![
                 ("node", credentials.not_after().as_unix()),
                 ("ca", credentials.authority_not_after().as_unix()),
             ],
-            certificate_renewals: self.shared.renewal.renewed(),
-            certificate_reload_failing: self.shared.renewal.is_failing(),
+            certificate_renewals: self.shared.cert_reload.reloads(),
+            certificate_reload_failing: self.shared.cert_reload.is_failing(),
             last_scrape: *self.last_scrape.lock().unwrap_or_else(PoisonError::into_inner),
         }
     }
 
     /// Partitions on the move.
     fn moves(&self, view: Option<&View>) -> Vec<(&'static str, Vec<String>)> {
-        let reports = self.shared.inboxes.iter().filter_map(|inbox| inbox.pinboard().newest());
+        let reports = self.shared.inboxes.iter().filter_map(|inbox| inbox.status_cache().latest());
         let name = |node: &NodeId| view.map(|view| view.roster.name_of(*node)).unwrap_or_default();
         let moves = reports.flat_map(|report| report.moves.clone());
-        moves.map(|of| (name_of_part(of.part), of.waits_for.iter().map(name).collect())).collect()
+        moves.map(|movement| (role_name(movement.role), movement.waits_for.iter().map(name).collect())).collect()
     }
 
     /// Of the control links that are up.
@@ -151,13 +151,18 @@ impl NodeDoor {
     }
 }
 
-impl Door for NodeDoor {
-    async fn ask(&self, who: &Visitor, question: (Kind, Bytes), budget: Duration) -> Result<Frame, Failure> {
-        self.shared.ask(who, question, budget).await
+impl Backend for NodeBackend {
+    async fn request(
+        &self,
+        client: &ClientIdentity,
+        request: (Kind, Bytes),
+        timeout: Duration,
+    ) -> Result<Frame, Failure> {
+        self.shared.call(client, request, timeout).await
     }
 
     fn status(&self) -> NodeStatus {
-        self.status.at(Instant::now(), self.standing(), || self.shared.status())
+        self.status.get_or_refresh(Instant::now(), self.cache_validator(), || self.shared.status())
     }
 
     fn view(&self) -> Option<Arc<View>> {
@@ -172,22 +177,22 @@ impl Door for NodeDoor {
             return Err("this node may have lost acknowledged writes; its answers do not count toward R".to_owned());
         }
         // In the reserve it serves reads, deletes and replication all the same.
-        if self.shared.space.seen().0 == Room::Emergency {
-            return Err(self.shared.space.trouble().unwrap_or_default());
+        if self.shared.disk_space.last().0 == DiskLevel::Emergency {
+            return Err(self.shared.disk_space.warning().unwrap_or_default());
         }
         let connected = self.status().peers.iter().filter(|peer| peer.connected).count();
-        let (reached, quorum) = (connected + 1, usize::from(view.read_quorum.max(view.write_quorum)));
-        if reached < quorum {
-            return Err(format!("this node reaches {reached} members with itself; a quorum is {quorum}"));
+        let (reachable, quorum) = (connected + 1, usize::from(view.read_quorum.max(view.write_quorum)));
+        if reachable < quorum {
+            return Err(format!("this node reaches {reachable} members with itself; a quorum is {quorum}"));
         }
         Ok(())
     }
 
     fn metrics(&self) -> Bytes {
-        self.page(Instant::now())
+        self.metrics_page(Instant::now())
     }
 
-    fn tally(&self) -> &HttpTally {
+    fn counters(&self) -> &HttpCounters {
         &self.shared.http
     }
 

@@ -6,45 +6,45 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_model::objects::{BucketName, Objects, home_of};
+use quorate_model::objects::{BucketName, ObjectStore, first_manifest_address};
 use quorate_protocol::ring::{KeyHash, partition_of};
 
-use super::item_store::NodeItems;
+use super::item_store::NodeItemStore;
 use crate::state::NodeShared;
 
 /// How often a bucket is swept.
-const EVERY: Duration = Duration::from_secs(20);
+const GC_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Sweeps as long as the node runs.
-pub(crate) async fn sweep(shared: Arc<NodeShared>) {
-    let objects = Objects::new(NodeItems::of_node(shared.clone()));
+pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
+    let objects = ObjectStore::new(NodeItemStore::for_node(shared.clone()));
     loop {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(GC_INTERVAL).await;
         if shared.view().is_none() {
             continue;
         }
-        let buckets = match objects.buckets_to_sweep().await {
+        let buckets = match objects.gc_buckets().await {
             Ok(buckets) => buckets,
             Err(error) => {
-                shared.objects.sweep_failed();
+                shared.objects.record_gc_failure();
                 tracing::debug!(%error, "the buckets cannot be read; they are swept another time");
                 continue;
             }
         };
         for bucket in buckets.iter().filter(|bucket| is_my_turn(&shared, bucket)) {
-            match objects.sweep(bucket).await {
-                Ok(swept) if swept.chunks + swept.abandoned > 0 => {
-                    shared.objects.swept(&swept);
-                    tracing::info!(%bucket, chunks = swept.chunks, abandoned = swept.abandoned, "a bucket was swept");
+            match objects.collect_garbage(bucket).await {
+                Ok(stats) if stats.chunks + stats.abandoned > 0 => {
+                    shared.objects.record_gc(&stats);
+                    tracing::info!(%bucket, chunks = stats.chunks, abandoned = stats.abandoned, "a bucket was swept");
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    shared.objects.sweep_failed();
+                    shared.objects.record_gc_failure();
                     tracing::debug!(%bucket, %error, "not all of a bucket could be swept");
                 }
             }
         }
-        if let Err(error) = objects.sweep_deleted().await {
+        if let Err(error) = objects.collect_deleted_buckets().await {
             tracing::debug!(%error, "what deleted buckets have left is looked at another time");
         }
     }
@@ -52,9 +52,9 @@ pub(crate) async fn sweep(shared: Arc<NodeShared>) {
 
 fn is_my_turn(shared: &NodeShared, bucket: &BucketName) -> bool {
     let Some(view) = shared.view() else { return false };
-    let hash = KeyHash::of(&home_of(bucket), view.layout.parameters().hash_seed);
+    let hash = KeyHash::of(&first_manifest_address(bucket), view.layout.parameters().hash_seed);
     let owners: Vec<_> = view.layout.owners(partition_of(hash, view.layout.partition_bits())).collect();
-    let turns = shared.clock.now().wall.as_millis() / u64::try_from(EVERY.as_millis()).unwrap_or(u64::MAX);
+    let turns = shared.clock.now().wall_time.as_millis() / u64::try_from(GC_INTERVAL.as_millis()).unwrap_or(u64::MAX);
     let turn = usize::try_from(turns).unwrap_or_default().checked_rem(owners.len());
     turn.and_then(|turn| owners.get(turn)) == Some(&shared.node)
 }

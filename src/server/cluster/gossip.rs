@@ -6,14 +6,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::membership::{GossipOutput, Matter, Standing};
+use quorate_protocol::membership::{GossipOutput, MemberState, SyncTopic};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{Frame, Header, Kind};
-use quorate_transport::Class;
+use quorate_transport::StreamClass;
 use tokio::time::Instant as TokioInstant;
 
 use super::membership::Gossip;
-use crate::shard::inbox::Input;
+use crate::shard::inbox::ShardInput;
 use crate::state::NodeShared;
 
 /// Lets the machine act when it wants to, for as long as the node runs.
@@ -21,14 +21,14 @@ pub(crate) async fn run(gossip: Gossip, shared: Arc<NodeShared>) {
     loop {
         let (outputs, due) = gossip.tick();
         for output in outputs {
-            carry_out(&shared, output);
+            handle_output(&shared, output);
         }
         // Elapsed or nudged: the next round finds out what there is.
-        drop(tokio::time::timeout_at(TokioInstant::now() + due, gossip.nudged()).await);
+        drop(tokio::time::timeout_at(TokioInstant::now() + due, gossip.notified()).await);
     }
 }
 
-fn carry_out(shared: &NodeShared, output: GossipOutput) {
+fn handle_output(shared: &NodeShared, output: GossipOutput) {
     match output {
         GossipOutput::Send { to, bytes } => {
             let link = shared.links().get(&to).cloned();
@@ -37,42 +37,44 @@ fn carry_out(shared: &NodeShared, output: GossipOutput) {
                 tracing::trace!(%to, %error, "gossip not sent");
             }
         }
-        GossipOutput::Changed { node, standing } => changed(shared, node, standing),
-        GossipOutput::Fetch { from, matter: Matter::Table } => ask(shared, from, (Kind::Members, 2), Bytes::new()),
+        GossipOutput::Changed { node, state } => handle_state_change(shared, node, state),
+        GossipOutput::Fetch { from, topic: SyncTopic::Table } => {
+            send_request(shared, from, (Kind::Members, 2), Bytes::new())
+        }
         // Both are in the charter, and both sides have all of it then. A member that does not answer is told of in the
         // status and by a metric.
-        GossipOutput::Fetch { from, matter: Matter::MemberIds | Matter::Layout } => tell_charter(shared, from),
+        GossipOutput::Fetch { from, topic: SyncTopic::Roster | SyncTopic::Layout } => send_metadata(shared, from),
     }
 }
 
 /// Tells a member this node's charter, and asks for its own.
-pub(crate) fn tell_charter(shared: &NodeShared, member: NodeId) {
-    let record = shared.charter().map(|charter| charter.to_record().into()).unwrap_or_default();
-    ask(shared, member, (Kind::Charter, 4), record);
+pub(crate) fn send_metadata(shared: &NodeShared, member: NodeId) {
+    let record = shared.metadata().map(|metadata| metadata.to_record().into()).unwrap_or_default();
+    send_request(shared, member, (Kind::Charter, 4), record);
 }
 
 /// Asks a member for a record of its own. It is asked again when it does not answer.
-fn ask(shared: &NodeShared, from: NodeId, (kind, correlation): (Kind, u64), body: Bytes) {
+fn send_request(shared: &NodeShared, from: NodeId, (kind, correlation): (Kind, u64), body: Bytes) {
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
     let frame = Frame::new(Header::new(kind, correlation, 5_000, layout), body).to_bytes();
     let link = shared.links().get(&from).cloned();
-    if let Some(Err(error)) = link.map(|link| link.send(Class::Normal, frame)) {
+    if let Some(Err(error)) = link.map(|link| link.send(StreamClass::Normal, frame)) {
         tracing::debug!(%from, ?kind, %error, "a member is not asked for its record");
     }
 }
 
 /// A member's standing changed: the shards are told whether to ask it.
-fn changed(shared: &NodeShared, node: NodeId, standing: Standing) {
-    match standing {
-        Standing::Unreachable => {
+fn handle_state_change(shared: &NodeShared, node: NodeId, state: MemberState) {
+    match state {
+        MemberState::Unreachable => {
             tracing::warn!(member = %node, "member unreachable: it does not answer, nor to others");
         }
-        Standing::Alive => tracing::info!(member = %node, "member alive"),
-        Standing::Suspect => tracing::info!(member = %node, "member suspected: it does not answer"),
+        MemberState::Alive => tracing::info!(member = %node, "member alive"),
+        MemberState::Suspect => tracing::info!(member = %node, "member suspected: it does not answer"),
     }
     let Some(peer) = shared.view().and_then(|view| view.peer_of(node)) else { return };
-    let reachable = standing != Standing::Unreachable;
+    let reachable = state != MemberState::Unreachable;
     for inbox in &shared.inboxes {
-        inbox.push(Input::Reachable { peer, reachable });
+        inbox.push(ShardInput::Reachable { peer, reachable });
     }
 }

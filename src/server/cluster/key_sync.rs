@@ -9,29 +9,30 @@ use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{
     AccessKey, AccessKeys, AccessKeysRequest, AccessSecret, Frame, Header, Kind, encode_control,
 };
-use quorate_transport::Class;
+use quorate_transport::StreamClass;
 
 use crate::entropy::random;
 use crate::state::NodeShared;
 
 /// How often the members are asked what keys they have.
-const ASK_EVERY: Duration = Duration::from_secs(10);
+const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Answers are known by their kind, so one number does for all questions.
 const CORRELATION: u64 = u64::MAX - 2;
 
 /// Letters of an access key's id, as Amazon's have them: five bits each.
-const LETTERS: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+const ID_ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 /// Letters of it behind the first, which says whose it is.
-const ID_LETTERS: usize = 19;
+const ID_RANDOM_CHARS: usize = 19;
 
 /// A new access key and the id that requests name.
 ///
 /// # Panics
 /// When the operating system has no entropy to give.
 #[must_use]
-pub fn draw_key(name: &str, bucket: Option<String>, read_only: bool) -> (String, AccessKey) {
-    let drawn: [u8; ID_LETTERS] = random();
-    let letters = drawn.iter().filter_map(|byte| LETTERS.get(usize::from(byte % 32)).copied().map(char::from));
+pub fn generate_key(name: &str, bucket: Option<String>, read_only: bool) -> (String, AccessKey) {
+    let random_bytes: [u8; ID_RANDOM_CHARS] = random();
+    let letters =
+        random_bytes.iter().filter_map(|byte| ID_ALPHABET.get(usize::from(byte % 32)).copied().map(char::from));
     let id = std::iter::once('Q').chain(letters).collect();
     let secret = AccessSecret::new(URL_SAFE_NO_PAD.encode(random::<30>()));
     let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -40,17 +41,17 @@ pub fn draw_key(name: &str, bucket: Option<String>, read_only: bool) -> (String,
 }
 
 /// Asks all members again and again for keys that this node does not know.
-pub(crate) async fn tell(shared: Arc<NodeShared>) {
-    let mut rounds = tokio::time::interval(ASK_EVERY);
+pub(crate) async fn run(shared: Arc<NodeShared>) {
+    let mut ticker = tokio::time::interval(SYNC_INTERVAL);
     loop {
-        rounds.tick().await;
+        ticker.tick().await;
         let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
-        let question = AccessKeysRequest { seen: shared.access_keys().digest(), news: AccessKeys::default() };
-        let frame = Frame::new(Header::new(Kind::AccessKeys, CORRELATION, 5_000, layout), encode_control(&question));
+        let request = AccessKeysRequest { digest: shared.access_keys().digest(), updates: AccessKeys::default() };
+        let frame = Frame::new(Header::new(Kind::AccessKeys, CORRELATION, 5_000, layout), encode_control(&request));
         let frame = frame.to_bytes();
         for (member, link) in shared.links().iter() {
-            let keeps = link.peer().is_some_and(|peer| peer.hello().keeps_access_keys());
-            if keeps && let Err(error) = link.send(Class::Normal, frame.clone()) {
+            let is_supported = link.peer().is_some_and(|peer| peer.hello().keeps_access_keys());
+            if is_supported && let Err(error) = link.send(StreamClass::Normal, frame.clone()) {
                 tracing::debug!(%member, %error, "not asked for access keys");
             }
         }

@@ -5,143 +5,144 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::tls::quic_client_config;
-use quorate_pki::verifier::Expected;
-use quorate_pki::{CurrentCredentials, Renewals, Role};
-use quorate_protocol::ring::{Charter, LayoutId};
+use quorate_pki::verifier::ExpectedNode;
+use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
+use quorate_protocol::ring::{ClusterMetadata, LayoutId};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
-    AccessKeys, AccessKeysRequest, Failure, FailureCode, Frame, Header, Hello, Kind, NodeState, Rekey, TableChange,
-    Vouch, Vouched, decode_control, decode_with_layout, encode_control, encode_with_layout,
+    AccessKeys, AccessKeysRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, Kind,
+    NodeState, RekeyRequest, TableChange, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use quorate_transport::{
-    Gate, Handler, LaneSender, Link, LinkOwner, LinkTerms, Offload, Outfit, Peer, Purpose, Session, SessionError,
-    Terms, client_config,
+    ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer, ReadGate, RequestHandler,
+    SegmentationOffload, Session, SessionError, SessionOptions, client_config,
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::peer_clocks::MemberWalls;
-use crate::limits::accept::{Host, HouseRules};
-use crate::limits::control_rate::Pace;
-use crate::node::bootstrap::Founding;
-use crate::shard::driver::answer;
-use crate::shard::inbox::Input;
+use super::peer_clocks::PeerClocks;
+use crate::limits::accept::{AcceptPolicy, SessionHandler};
+use crate::limits::control_rate::RateLimiter;
+use crate::node::bootstrap::Bootstrap;
+use crate::shard::driver::send_reply;
+use crate::shard::inbox::ShardInput;
 use crate::state::NodeShared;
 
 /// Something that the node itself has to do, off the sessions' tasks.
 #[derive(Debug)]
-pub(crate) enum Order {
+pub(crate) enum ControlCommand {
     /// Become a member. Answered with what the node is then.
-    Create(Box<Founding>, oneshot::Sender<Result<NodeState, Failure>>),
+    Create(Box<Bootstrap>, oneshot::Sender<Result<NodeState, Failure>>),
     /// Go by other keys of context tokens.
-    Rekey(Box<Rekey>, oneshot::Sender<Result<NodeState, Failure>>),
+    Rekey(Box<RekeyRequest>, oneshot::Sender<Result<NodeState, Failure>>),
     /// Say what created this node.
     State(oneshot::Sender<NodeState>),
     /// Say whether more is remembered of a peer's disk than the disk knows.
-    Vouch(NodeId, Vouch, oneshot::Sender<Vouched>),
+    EpochCheck(NodeId, EpochCheck, oneshot::Sender<EpochCheckReply>),
     /// A peer told what it remembers of this node's disk.
-    Vouched(NodeId, Vouched),
+    EpochCheckReply(NodeId, EpochCheckReply),
     /// Want other nodes to own the partitions, or others to be members, in place of the layout that is named. Answered
     /// with the charter as it is then.
-    Change(LayoutId, Box<Charter>, oneshot::Sender<Result<Bytes, Failure>>),
+    ChangeLayout(LayoutId, Box<ClusterMetadata>, oneshot::Sender<Result<Bytes, Failure>>),
     /// An administrator, by name, gives a table other settings. Answered with those of all tables.
     ChangeTable(String, TableChange, oneshot::Sender<Result<Bytes, Failure>>),
     /// A member told its charter. Answered with this node's, which has all of it then and is on the disk.
-    Charter(Box<Charter>, Option<oneshot::Sender<Bytes>>),
+    Metadata(Box<ClusterMetadata>, Option<oneshot::Sender<Bytes>>),
     /// Keep more access keys of the S3 door. Answered with all that there are then.
     AccessKeys(AccessKeys, Option<oneshot::Sender<Result<AccessKeys, Failure>>>),
     /// Look at the control links: one came up or broke.
-    Links,
+    LinksChanged,
 }
 
 /// Orders that wait for the control thread at once: one of each member, and an administrator's few.
-pub(crate) const ORDERS_MAX: usize = 1_024;
+pub(crate) const COMMAND_QUEUE_MAX: usize = 1_024;
 /// Most orders are a record in the node's own column family, fsynced.
-const ORDERS_DONE_IN: Duration = Duration::from_secs(1);
+const COMMAND_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// What control sessions and links stand on.
 #[derive(Debug, Clone)]
-pub(crate) struct ControlKit {
+pub(crate) struct ControlContext {
     pub(crate) shared: Arc<NodeShared>,
     pub(crate) endpoint: quinn::Endpoint,
-    pub(crate) credentials: CurrentCredentials,
-    pub(crate) rules: HouseRules,
+    pub(crate) credentials: ReloadableCredentials,
+    pub(crate) accept_policy: AcceptPolicy,
     /// How often it may be asked how it is.
-    pub(crate) questions: Pace,
-    pub(crate) orders: mpsc::Sender<Order>,
+    pub(crate) rate_limiter: RateLimiter,
+    pub(crate) commands: mpsc::Sender<ControlCommand>,
 }
 
-impl Host for ControlKit {
+impl SessionHandler for ControlContext {
     fn hello(&self) -> Hello {
         self.shared.hello()
     }
 
     async fn serve(self, session: Session) -> SessionError {
-        self.rules.policy.register(session.peer());
-        self.shared.greeted_by(session.peer());
-        let (tally, renewals) = (self.rules.tally.clone(), self.credentials.renewals());
-        let gate = Gate::new();
-        let desk = self.questions.clone().before(Desk(self), gate.clone(), &session.peer().identity().role);
-        session.judged_by(renewals).serve(Some(gate), tally, desk).await
+        self.accept_policy.authorizer.register_session(session.peer());
+        self.shared.on_peer_connected(session.peer());
+        let (stats, renewals) = (self.accept_policy.stats.clone(), self.credentials.subscribe());
+        let gate = ReadGate::new();
+        let handler =
+            self.rate_limiter.clone().wrap(ControlHandler(self), gate.clone(), &session.peer().identity().role);
+        session.reverify_on(renewals).serve(Some(gate), stats, handler).await
     }
 }
 
 /// Answers what is asked on a control connection.
-struct Desk(ControlKit);
+struct ControlHandler(ControlContext);
 
-impl Handler for Desk {
+impl RequestHandler for ControlHandler {
     fn on_datagram(&self, peer: &Peer, datagram: Bytes) {
         if let (Some(gossip), Some(node)) = (self.0.shared.gossip(), peer.node())
-            && datagram != super::authorize::POKE
+            && datagram != super::authorize::LIVENESS_PROBE
         {
-            gossip.datagram(node, &datagram);
+            gossip.handle_datagram(node, &datagram);
         }
     }
 
-    fn on_frame(&self, peer: &Peer, lane: &LaneSender, frame: Frame) {
-        let answer = self.answer(peer, &frame, lane);
-        if let Some((kind, body)) = answer.unwrap_or_else(|failure| Some((Kind::Error, encode_control(&failure)))) {
-            self.send(lane, frame.header.correlation, kind, body);
+    fn on_frame(&self, peer: &Peer, sender: &FrameSender, frame: Frame) {
+        let reply = self.handle(peer, &frame, sender);
+        if let Some((kind, body)) = reply.unwrap_or_else(|failure| Some((Kind::Error, encode_control(&failure)))) {
+            self.send(sender, frame.header.correlation, kind, body);
         }
     }
 }
 
-impl Desk {
-    fn send(&self, lane: &LaneSender, correlation: u64, kind: Kind, body: Bytes) {
+impl ControlHandler {
+    fn send(&self, sender: &FrameSender, correlation: u64, kind: Kind, body: Bytes) {
         let layout = self.0.shared.view().map(|view| view.layout.id()).unwrap_or_default();
         let frame = Frame::new(Header::new(kind, correlation, 0, layout), body);
-        answer(lane, frame.to_bytes());
+        send_reply(sender, frame.to_bytes());
     }
 
     /// The answer, or none when it comes later.
-    fn answer(&self, peer: &Peer, frame: &Frame, lane: &LaneSender) -> Result<Option<(Kind, Bytes)>, Failure> {
+    fn handle(&self, peer: &Peer, frame: &Frame, sender: &FrameSender) -> Result<Option<(Kind, Bytes)>, Failure> {
         let shared = &self.0.shared;
-        let (lane, correlation) = (lane.clone(), frame.header.correlation);
+        let (sender, correlation) = (sender.clone(), frame.header.correlation);
         match frame.kind() {
-            Some(Kind::Ping) => Ok(Some((Kind::Pong, MemberWalls::answer(shared.clock.now())))),
+            Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
             Some(Kind::Status) => Ok(Some((Kind::StatusReply, encode_control(&shared.status())))),
             Some(Kind::Counts) => Ok(Some((Kind::CountsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
             Some(Kind::Charter) if peer.node().is_some() && !frame.body.is_empty() => {
-                let charter = Charter::from_record(&frame.body).map_err(|error| bad_input(&error))?;
-                let order = |tell| Order::Charter(Box::new(charter), Some(tell));
-                self.order(lane, correlation, order, |charter| Ok((Kind::CharterReply, charter)));
+                let metadata = ClusterMetadata::from_record(&frame.body).map_err(|error| bad_input(&error))?;
+                let command = |reply_tx| ControlCommand::Metadata(Box::new(metadata), Some(reply_tx));
+                self.submit(sender, correlation, command, |metadata| Ok((Kind::CharterReply, metadata)));
                 Ok(None)
             }
             Some(Kind::Charter) => {
-                let charter = shared.charter().ok_or_else(uninitialised)?;
-                Ok(Some((Kind::CharterReply, charter.to_record().into())))
+                let metadata = shared.metadata().ok_or_else(uninitialized)?;
+                Ok(Some((Kind::CharterReply, metadata.to_record().into())))
             }
             Some(Kind::Change) => {
                 let (expected, record) =
                     decode_with_layout(&frame.body, "change").map_err(|error| bad_input(&error))?;
-                let charter = Charter::from_record(record).map_err(|error| bad_input(&error))?;
-                let order = |tell| Order::Change(expected, Box::new(charter), tell);
-                self.order(lane, correlation, order, |charter| Ok((Kind::CharterReply, charter?)));
+                let metadata = ClusterMetadata::from_record(record).map_err(|error| bad_input(&error))?;
+                let command = |reply_tx| ControlCommand::ChangeLayout(expected, Box::new(metadata), reply_tx);
+                self.submit(sender, correlation, command, |metadata| Ok((Kind::CharterReply, metadata?)));
                 Ok(None)
             }
             Some(Kind::Tables) => {
-                let view = shared.view().ok_or_else(uninitialised)?;
+                let view = shared.view().ok_or_else(uninitialized)?;
                 Ok(Some((Kind::TablesReply, view.tables().to_record())))
             }
             Some(Kind::ChangeTable) => {
@@ -150,58 +151,63 @@ impl Desk {
                 let Role::Admin(author) = peer.identity().role.clone() else {
                     return Err(Failure::new(FailureCode::NotAllowed, "tables are changed by administrators"));
                 };
-                let order = |tell| Order::ChangeTable(author, change, tell);
-                self.order(lane, correlation, order, |tables| Ok((Kind::TablesReply, tables?)));
+                let command = |reply_tx| ControlCommand::ChangeTable(author, change, reply_tx);
+                self.submit(sender, correlation, command, |tables| Ok((Kind::TablesReply, tables?)));
                 Ok(None)
             }
             Some(Kind::View) => {
-                let view = shared.view().ok_or_else(uninitialised)?;
+                let view = shared.view().ok_or_else(uninitialized)?;
                 Ok(Some((Kind::ViewReply, encode_with_layout(&view.to_reply(), &view.layout, peer.hello()))))
             }
             Some(Kind::State) => {
-                self.order(lane, correlation, Order::State, |state| Ok((Kind::StateReply, encode_control(&state))));
+                self.submit(sender, correlation, ControlCommand::State, |state| {
+                    Ok((Kind::StateReply, encode_control(&state)))
+                });
                 Ok(None)
             }
             Some(kind @ (Kind::Create | Kind::Join)) => {
-                let (creation, record) =
-                    decode_with_layout(&frame.body, "create").map_err(|error| bad_input(&error))?;
-                let founding = match kind {
-                    Kind::Join => {
-                        Founding::joining(&creation, Charter::from_record(record).map_err(|error| bad_input(&error))?)
-                    }
-                    _ => Founding::new(creation, record).map_err(|error| bad_input(&error))?,
+                let (spec, record) = decode_with_layout(&frame.body, "create").map_err(|error| bad_input(&error))?;
+                let bootstrap = match kind {
+                    Kind::Join => Bootstrap::joining(
+                        &spec,
+                        ClusterMetadata::from_record(record).map_err(|error| bad_input(&error))?,
+                    ),
+                    _ => Bootstrap::new(spec, record).map_err(|error| bad_input(&error))?,
                 };
-                let order = |tell| Order::Create(Box::new(founding), tell);
-                self.order(lane, correlation, order, |state| Ok((Kind::Created, encode_control(&state?))));
+                let command = |reply_tx| ControlCommand::Create(Box::new(bootstrap), reply_tx);
+                self.submit(sender, correlation, command, |state| Ok((Kind::Created, encode_control(&state?))));
                 Ok(None)
             }
             Some(Kind::Rekey) => {
-                let rekey: Rekey = decode_control(&frame.body, "rekey").map_err(|error| bad_input(&error))?;
-                let order = |tell| Order::Rekey(Box::new(rekey), tell);
-                self.order(lane, correlation, order, |state| Ok((Kind::StateReply, encode_control(&state?))));
+                let rekey: RekeyRequest = decode_control(&frame.body, "rekey").map_err(|error| bad_input(&error))?;
+                let command = |reply_tx| ControlCommand::Rekey(Box::new(rekey), reply_tx);
+                self.submit(sender, correlation, command, |state| Ok((Kind::StateReply, encode_control(&state?))));
                 Ok(None)
             }
             Some(Kind::AccessKeys) => {
-                let asked: AccessKeysRequest =
+                let request: AccessKeysRequest =
                     decode_control(&frame.body, "access keys").map_err(|error| bad_input(&error))?;
                 let keys = shared.access_keys();
-                if keys.as_ref().clone().join(asked.news.clone()) == *keys {
-                    let more = if keys.digest() == asked.seen { AccessKeys::default() } else { keys.as_ref().clone() };
-                    return Ok(Some((Kind::AccessKeysReply, encode_control(&more))));
+                if keys.as_ref().clone().join(request.updates.clone()) == *keys {
+                    let missing =
+                        if keys.digest() == request.digest { AccessKeys::default() } else { keys.as_ref().clone() };
+                    return Ok(Some((Kind::AccessKeysReply, encode_control(&missing))));
                 }
-                let order = |tell| Order::AccessKeys(asked.news, Some(tell));
-                self.order(lane, correlation, order, |keys| Ok((Kind::AccessKeysReply, encode_control(&keys?))));
+                let command = |reply_tx| ControlCommand::AccessKeys(request.updates, Some(reply_tx));
+                self.submit(sender, correlation, command, |keys| Ok((Kind::AccessKeysReply, encode_control(&keys?))));
                 Ok(None)
             }
             Some(Kind::Members) => {
-                let gossip = shared.gossip().ok_or_else(uninitialised)?;
-                Ok(Some((Kind::MembersReply, gossip.record())))
+                let gossip = shared.gossip().ok_or_else(uninitialized)?;
+                Ok(Some((Kind::MembersReply, gossip.table_record())))
             }
             Some(Kind::Vouch) => {
                 let node = peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes have disks"))?;
-                let asked: Vouch = decode_control(&frame.body, "vouch").map_err(|error| bad_input(&error))?;
-                let order = |tell| Order::Vouch(node, asked, tell);
-                self.order(lane, correlation, order, |vouched| Ok((Kind::Vouched, encode_control(&vouched))));
+                let request: EpochCheck = decode_control(&frame.body, "vouch").map_err(|error| bad_input(&error))?;
+                let command = |reply_tx| ControlCommand::EpochCheck(node, request, reply_tx);
+                self.submit(sender, correlation, command, |check_reply| {
+                    Ok((Kind::Vouched, encode_control(&check_reply)))
+                });
                 Ok(None)
             }
             _ => Err(Failure::new(
@@ -212,33 +218,33 @@ impl Desk {
     }
 
     /// Has the node do something and answers when it is done.
-    fn order<T: Send + 'static>(
+    fn submit<T: Send + 'static>(
         &self,
-        lane: LaneSender,
+        sender: FrameSender,
         correlation: u64,
-        order: impl FnOnce(oneshot::Sender<T>) -> Order,
-        then: impl FnOnce(T) -> Result<(Kind, Bytes), Failure> + Send + 'static,
+        command: impl FnOnce(oneshot::Sender<T>) -> ControlCommand,
+        encode_reply: impl FnOnce(T) -> Result<(Kind, Bytes), Failure> + Send + 'static,
     ) {
-        let (tell, told) = oneshot::channel();
-        let sent = self.0.orders.try_send(order(tell));
-        let desk = Self(self.0.clone());
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let sent = self.0.commands.try_send(command(reply_tx));
+        let handler = Self(self.0.clone());
         tokio::spawn(async move {
             let stopping = || Failure::new(FailureCode::Stopping, "this node is stopping");
-            let answer = match sent {
+            let reply = match sent {
                 Err(mpsc::error::TrySendError::Full(_)) => {
-                    let text = format!("{ORDERS_MAX} orders wait for this node already; ask again, slower");
-                    Err(Failure::overloaded(text, ORDERS_DONE_IN))
+                    let text = format!("{COMMAND_QUEUE_MAX} orders wait for this node already; ask again, slower");
+                    Err(Failure::overloaded(text, COMMAND_RETRY_AFTER))
                 }
                 Err(mpsc::error::TrySendError::Closed(_)) => Err(stopping()),
-                Ok(()) => told.await.map_err(|_| stopping()).and_then(then),
+                Ok(()) => reply_rx.await.map_err(|_| stopping()).and_then(encode_reply),
             };
-            let (kind, body) = answer.unwrap_or_else(|failure| (Kind::Error, encode_control(&failure)));
-            desk.send(&lane, correlation, kind, body);
+            let (kind, body) = reply.unwrap_or_else(|failure| (Kind::Error, encode_control(&failure)));
+            handler.send(&sender, correlation, kind, body);
         });
     }
 }
 
-fn uninitialised() -> Failure {
+fn uninitialized() -> Failure {
     let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
     Failure::new(FailureCode::Uninitialised, text)
 }
@@ -248,10 +254,10 @@ fn bad_input(error: &impl ToString) -> Failure {
 }
 
 /// Keeps a control link to every other member, where it is now, and to nobody else.
-pub(crate) fn link_members(kit: &ControlKit, view: &View) {
-    kit.shared.end_links(|node| view.roster.member(node).is_some());
-    let links = kit.shared.links();
-    for member in view.roster.members().iter().filter(|member| member.id != kit.shared.node) {
+pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
+    cx.shared.retain_links(|node| view.roster.member(node).is_some());
+    let links = cx.shared.links();
+    for member in view.roster.members().iter().filter(|member| member.id != cx.shared.node) {
         if let Some(link) = links.get(&member.id) {
             if link.status().address != member.address {
                 link.set_address(member.address);
@@ -259,67 +265,67 @@ pub(crate) fn link_members(kit: &ControlKit, view: &View) {
             continue;
         }
         let Some(peer) = view.peer_of(member.id) else { continue };
-        let terms = LinkTerms {
+        let options = LinkOptions {
             address: member.address,
             node: member.id,
-            terms: Terms::new(Purpose::Control),
+            session: SessionOptions::new(ConnectionPurpose::Control),
             seed: crate::entropy::seed_u64(),
             gate: None,
-            tally: kit.rules.tally.clone(),
+            stats: cx.accept_policy.stats.clone(),
         };
-        let owner = ControlLink { kit: kit.clone(), node: member.id, peer };
-        let (link, keeper) = Link::new(terms, owner);
-        kit.shared.add_link(member.id, link);
-        tokio::spawn(keeper);
+        let owner = ControlLink { cx: cx.clone(), node: member.id, peer };
+        let (link, task) = Link::new(options, owner);
+        cx.shared.add_link(member.id, link);
+        tokio::spawn(task);
     }
 }
 
 /// The control link to one member.
 struct ControlLink {
-    kit: ControlKit,
+    cx: ControlContext,
     node: NodeId,
     peer: PeerIndex,
 }
 
 impl LinkOwner for ControlLink {
-    fn outfit(&self) -> Outfit {
-        let crypto = quic_client_config(&self.kit.credentials.now(), Expected::Node(self.node))
+    fn connect_options(&self) -> ConnectOptions {
+        let crypto = quic_client_config(&self.cx.credentials.current(), ExpectedNode::Node(self.node))
             .expect("the credentials made a client configuration when they were loaded");
-        let config = client_config(crypto, Purpose::Control, Offload::On);
-        Outfit { endpoint: self.kit.endpoint.clone(), config, hello: self.kit.shared.hello() }
+        let config = client_config(crypto, ConnectionPurpose::Control, SegmentationOffload::On);
+        ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.shared.hello() }
     }
 
     fn on_up(&self, hello: &Hello) {
-        if let Some(gossip) = self.kit.shared.gossip() {
-            gossip.link(self.node, true);
+        if let Some(gossip) = self.cx.shared.gossip() {
+            gossip.handle_link(self.node, true);
         }
-        for inbox in &self.kit.shared.inboxes {
+        for inbox in &self.cx.shared.inboxes {
             let (peer, ports, process) = (self.peer, hello.shard_ports.clone(), hello.process_id());
-            inbox.push(Input::Ports { peer, ports, process });
+            inbox.push(ShardInput::Ports { peer, ports, process });
         }
-        let link = self.kit.shared.links().get(&self.node).cloned();
+        let link = self.cx.shared.links().get(&self.node).cloned();
         if let Some(link) = &link {
-            super::clock_skew::ask(&self.kit.shared, self.node, link);
+            super::clock_skew::send_ping(&self.cx.shared, self.node, link);
         }
         self.links_changed();
     }
 
     fn on_datagram(&self, datagram: Bytes) {
-        if let Some(gossip) = self.kit.shared.gossip().filter(|_| datagram != super::authorize::POKE) {
-            gossip.datagram(self.node, &datagram);
+        if let Some(gossip) = self.cx.shared.gossip().filter(|_| datagram != super::authorize::LIVENESS_PROBE) {
+            gossip.handle_datagram(self.node, &datagram);
         }
     }
 
     fn on_frame(&self, frame: Frame) {
         if frame.kind() == Some(Kind::MembersReply)
-            && let Some(gossip) = self.kit.shared.gossip()
+            && let Some(gossip) = self.cx.shared.gossip()
         {
-            gossip.table(self.node, &frame.body);
+            gossip.handle_table(self.node, &frame.body);
         }
         if frame.kind() == Some(Kind::CharterReply) {
-            match Charter::from_record(&frame.body) {
+            match ClusterMetadata::from_record(&frame.body) {
                 // A full queue loses nothing for good: gossip finds the difference again.
-                Ok(charter) => drop(self.kit.orders.try_send(Order::Charter(Box::new(charter), None))),
+                Ok(metadata) => drop(self.cx.commands.try_send(ControlCommand::Metadata(Box::new(metadata), None))),
                 Err(error) => tracing::warn!(member = %self.node, %error, "its charter cannot be followed"),
             }
         }
@@ -328,36 +334,36 @@ impl LinkOwner for ControlLink {
             && !keys.is_empty()
         {
             // A full queue loses nothing for good: the member is asked again.
-            drop(self.kit.orders.try_send(Order::AccessKeys(keys, None)));
+            drop(self.cx.commands.try_send(ControlCommand::AccessKeys(keys, None)));
         }
         if frame.kind() == Some(Kind::Pong) {
-            super::clock_skew::answered(&self.kit.shared, self.node, &frame);
+            super::clock_skew::handle_pong(&self.cx.shared, self.node, &frame);
         }
         if frame.kind() == Some(Kind::Vouched)
-            && let Ok(vouched) = decode_control::<Vouched>(&frame.body, "vouched")
+            && let Ok(check_reply) = decode_control::<EpochCheckReply>(&frame.body, "vouched")
         {
             // The node ends first, or the order is carried out; there is nobody to tell.
             // A full queue loses nothing for good either: who does not answer is asked again.
-            drop(self.kit.orders.try_send(Order::Vouched(self.node, vouched)));
+            drop(self.cx.commands.try_send(ControlCommand::EpochCheckReply(self.node, check_reply)));
         }
     }
 
     fn on_down(&self, reason: &str) {
-        if let Some(gossip) = self.kit.shared.gossip() {
-            gossip.link(self.node, false);
+        if let Some(gossip) = self.cx.shared.gossip() {
+            gossip.handle_link(self.node, false);
         }
         self.links_changed();
         tracing::info!(member = %self.node, reason, "no control link to a member");
     }
 
-    fn renewals(&self) -> Option<Renewals> {
-        Some(self.kit.credentials.renewals())
+    fn reloads(&self) -> Option<CredentialsWatch> {
+        Some(self.cx.credentials.subscribe())
     }
 }
 
 impl ControlLink {
     /// Where the queue of orders is full they are looked at all the same, a little later.
     fn links_changed(&self) {
-        drop(self.kit.orders.try_send(Order::Links));
+        drop(self.cx.commands.try_send(ControlCommand::LinksChanged));
     }
 }

@@ -10,16 +10,18 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_pki::Identity;
 use quorate_protocol::wire::Hello;
-use quorate_transport::{Policy, Purpose, Purses, Session, SessionError, Tally, Terms, accept};
+use quorate_transport::{
+    AuthPolicy, ConnectionPurpose, Session, SessionBudgets, SessionError, SessionOptions, TransportStats, accept,
+};
 use tokio::time::Instant;
 
-use super::handshakes::{Greeting, Greetings, Reception};
-use super::rejection_log::Refusals;
-use super::sessions::{SessionPlace, SessionPlaces};
-use crate::cluster::authorize::RosterPolicy;
+use super::handshakes::{HandshakeDecision, HandshakePermit, PendingHandshakes};
+use super::rejection_log::RejectionLog;
+use super::sessions::{SessionLimit, SessionPermit};
+use crate::cluster::authorize::RosterAuthorizer;
 
 /// Who receives the sessions of a port.
-pub(crate) trait Host: Clone + Send + Sync + 'static {
+pub(crate) trait SessionHandler: Clone + Send + Sync + 'static {
     /// What this node says first.
     fn hello(&self) -> Hello;
 
@@ -29,48 +31,48 @@ pub(crate) trait Host: Clone + Send + Sync + 'static {
 
 /// What all entrances of a node go by. Clones are the same.
 #[derive(Debug, Clone)]
-pub(crate) struct HouseRules {
-    pub(crate) policy: RosterPolicy,
-    pub(crate) tally: Arc<Tally>,
+pub(crate) struct AcceptPolicy {
+    pub(crate) authorizer: RosterAuthorizer,
+    pub(crate) stats: Arc<TransportStats>,
     /// For what the lanes of clients hold.
-    pub(crate) purses: Purses,
+    pub(crate) budgets: SessionBudgets,
     /// What the log has to tell.
-    pub(crate) refusals: Refusals,
+    pub(crate) rejections: RejectionLog,
 }
 
 /// Where connections to a port come in.
 #[derive(Debug)]
-pub(crate) struct Entrance {
+pub(crate) struct Acceptor {
     endpoint: quinn::Endpoint,
-    purpose: Purpose,
-    rules: HouseRules,
-    places: SessionPlaces,
+    purpose: ConnectionPurpose,
+    accept_policy: AcceptPolicy,
+    sessions: SessionLimit,
 }
 
-impl Entrance {
+impl Acceptor {
     /// Of an endpoint that accepts.
-    pub(crate) fn new(endpoint: quinn::Endpoint, purpose: Purpose, rules: HouseRules) -> Self {
-        Self { endpoint, purpose, rules, places: SessionPlaces::default() }
+    pub(crate) fn new(endpoint: quinn::Endpoint, purpose: ConnectionPurpose, accept_policy: AcceptPolicy) -> Self {
+        Self { endpoint, purpose, accept_policy, sessions: SessionLimit::default() }
     }
 
     /// Takes connections until the endpoint closes; each is one task.
-    pub(crate) async fn receive(self, host: impl Host) {
-        let greetings = Greetings::default();
-        let entrance = Arc::new(self);
-        while let Some(incoming) = entrance.endpoint.accept().await {
-            let (from, checked) = (incoming.remote_address().ip(), incoming.remote_address_validated());
-            match greetings.receive(from, checked, Instant::now()) {
-                Reception::Greeted => {
-                    tokio::spawn(entrance.clone().attend(incoming, greetings.begin(), host.clone()));
+    pub(crate) async fn run(self, handler: impl SessionHandler) {
+        let handshakes = PendingHandshakes::default();
+        let acceptor = Arc::new(self);
+        while let Some(incoming) = acceptor.endpoint.accept().await {
+            let (from, validated) = (incoming.remote_address().ip(), incoming.remote_address_validated());
+            match handshakes.admit(from, validated, Instant::now()) {
+                HandshakeDecision::Accept => {
+                    tokio::spawn(acceptor.clone().serve_connection(incoming, handshakes.start(), handler.clone()));
                 }
-                Reception::Challenged => {
-                    entrance.rules.tally.count_challenged();
+                HandshakeDecision::Retry => {
+                    acceptor.accept_policy.stats.record_challenged();
                     if let Err(error) = incoming.retry() {
                         tracing::debug!(%error, "an address that was not checked cannot be");
                     }
                 }
-                Reception::PassedOver => {
-                    entrance.rules.tally.count_refused();
+                HandshakeDecision::Ignore => {
+                    acceptor.accept_policy.stats.record_rejected();
                     incoming.ignore();
                 }
             }
@@ -78,59 +80,68 @@ impl Entrance {
     }
 
     /// One connection, from its first packet to its end.
-    async fn attend(self: Arc<Self>, incoming: quinn::Incoming, mut greeting: Greeting, host: impl Host) {
+    async fn serve_connection(
+        self: Arc<Self>,
+        incoming: quinn::Incoming,
+        mut handshake: HandshakePermit,
+        handler: impl SessionHandler,
+    ) {
         let remote = incoming.remote_address().to_string();
-        let guest = Guest { entrance: &self, place: OnceLock::new() };
-        let (hello, terms) = (host.hello(), Terms::new(self.purpose));
-        let greeted = tokio::select! {
-            greeted = accept(incoming, &hello, &guest, terms, &self.rules.tally) => greeted,
-            () = greeting.makes_way() => {
-                self.rules.tally.count_refused();
-                Err(SessionError::MadeWay)
+        let policy = ConnectionPolicy { acceptor: &self, permit: OnceLock::new() };
+        let (hello, options) = (handler.hello(), SessionOptions::new(self.purpose));
+        let accepted = tokio::select! {
+            accepted = accept(incoming, &hello, &policy, options, &self.accept_policy.stats) => accepted,
+            () = handshake.evicted() => {
+                self.accept_policy.stats.record_rejected();
+                Err(SessionError::HandshakeEvicted)
             }
         };
-        drop(greeting);
-        match greeted {
+        drop(handshake);
+        match accepted {
             Ok(session) => {
                 let peer = session.peer().clone();
-                let error = host.serve(guest.endow(session)).await;
+                let error = handler.serve(policy.apply_limits(session)).await;
                 tracing::debug!(?peer, %error, "session ended");
                 if error.is_malformed() {
-                    self.rules.refusals.note(format!("{peer:?}"), &error);
+                    self.accept_policy.rejections.record(format!("{peer:?}"), &error);
                 }
             }
-            Err(error) => self.rules.refusals.note(remote, &error),
+            Err(error) => self.accept_policy.rejections.record(remote, &error),
         }
     }
 }
 
 /// The node's policy toward one connection: whoever is welcome takes a place, and has it until the guest is gone.
-struct Guest<'a> {
-    entrance: &'a Entrance,
-    place: OnceLock<SessionPlace>,
+struct ConnectionPolicy<'a> {
+    acceptor: &'a Acceptor,
+    permit: OnceLock<SessionPermit>,
 }
 
-impl Guest<'_> {
+impl ConnectionPolicy<'_> {
     /// A session with what its peer may have of this node's memory.
-    fn endow(&self, session: Session) -> Session {
+    fn apply_limits(&self, session: Session) -> Session {
         if session.peer().node().is_some() {
             // A member's lanes are bounded by its own queues; what clients leave lying must not cost it any.
             return session;
         }
-        let session = session.paid_from(&self.entrance.rules.purses);
-        if self.place.get().is_some_and(SessionPlace::is_wide) { session.widened() } else { session }
+        let session = session.with_budgets(&self.acceptor.accept_policy.budgets);
+        if self.permit.get().is_some_and(SessionPermit::has_large_window) {
+            session.with_large_windows()
+        } else {
+            session
+        }
     }
 }
 
-impl Policy for Guest<'_> {
-    fn believe(&self, identity: &Identity) -> Result<(), String> {
-        self.entrance.rules.policy.believe(identity)
+impl AuthPolicy for ConnectionPolicy<'_> {
+    fn authorize(&self, identity: &Identity) -> Result<(), String> {
+        self.acceptor.accept_policy.authorizer.authorize(identity)
     }
 
-    fn welcome(&self, identity: &Identity, hello: &Hello, from: SocketAddr) -> Result<(), String> {
-        self.entrance.rules.policy.welcome(identity, hello, from)?;
-        let place = self.entrance.places.take(&identity.role)?;
-        self.place.set(place).expect("a connection is greeted once");
+    fn authorize_hello(&self, identity: &Identity, hello: &Hello, from: SocketAddr) -> Result<(), String> {
+        self.acceptor.accept_policy.authorizer.authorize_hello(identity, hello, from)?;
+        let permit = self.acceptor.sessions.try_acquire(&identity.role)?;
+        self.permit.set(permit).expect("a connection is greeted once");
         Ok(())
     }
 }

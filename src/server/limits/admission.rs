@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_http::Visitor;
+use quorate_http::ClientIdentity;
 use quorate_pki::Role;
 use quorate_protocol::wire::Failure;
-use quorate_transport::client_quota::{Accounts, leaves_room};
+use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 use tokio::time::{Instant, sleep};
 
 /// Requests of a node at once, of clients: as many as one of its shards carries out.
@@ -29,89 +29,89 @@ pub(crate) const NODE_REQUESTS_MAX: usize = 16_384;
 /// Bytes of their frames: 128 of the usual largest values. A frame that is taken may be the one that goes beyond.
 pub(crate) const NODE_REQUEST_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Members may have so many times as much.
-const MEMBERS_TIMES: usize = 2;
+const MEMBER_LIMIT_FACTOR: usize = 2;
 /// Bytes of answers that all clients of a node leave unread together (`transport::purse`).
-pub(crate) const ANSWER_BYTES_MAX: usize = 128 * 1024 * 1024;
+pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Bytes of frames that they have begun to send and not finished: as many as of those that are whole.
-pub(crate) const BEGUN_BYTES_MAX: usize = NODE_REQUEST_BYTES_MAX;
+pub(crate) const PARTIAL_FRAME_BYTES_MAX: usize = NODE_REQUEST_BYTES_MAX;
 /// When to ask again: what is under way takes some milliseconds each.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Those who wait for their turn give up when none of them found room for so long.
-const TURN_WITHIN: Duration = Duration::from_secs(30);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Whoever is the next one looks for room so often: a chunk is under way for longer.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What a node has taken in. Clones are the same account.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Admission {
-    node: Arc<Account>,
-    names: Accounts<Account>,
+    node: Arc<InFlightUsage>,
+    by_role: ClientUsage<InFlightUsage>,
     /// Those who come over HTTP without a certificate.
-    visitors: Accounts<Account, Visitor>,
-    refused: Arc<AtomicU64>,
+    http_clients: ClientUsage<InFlightUsage, ClientIdentity>,
+    rejected: Arc<AtomicU64>,
 }
 
 /// Requests and their bytes.
 #[derive(Debug, Default)]
-struct Account {
+struct InFlightUsage {
     requests: AtomicUsize,
     bytes: AtomicUsize,
     /// Whoever waits holds it while it is the next one. When one found room last.
-    turn: tokio::sync::Mutex<Option<Instant>>,
+    queue: tokio::sync::Mutex<Option<Instant>>,
 }
 
 /// Whose requests they are.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Asker {
+enum Requester {
     /// A client's or an administrator's.
     Client(Role),
     /// Somebody's without a certificate, over HTTP.
-    Visitor(Visitor),
+    HttpClient(ClientIdentity),
     /// A member's. Its lanes are bounded by its own queues, and what it sends was admitted there.
     Member,
 }
 
 /// The part of one asker.
 #[derive(Debug)]
-pub(crate) struct AskerAdmission {
-    all: Admission,
-    own: Arc<Account>,
-    asker: Asker,
+pub(crate) struct RequesterAdmission {
+    admission: Admission,
+    own: Arc<InFlightUsage>,
+    requester: Requester,
 }
 
 /// A request that was admitted, until its answer is handed over.
 #[derive(Debug)]
 pub(crate) struct Ticket {
-    node: Arc<Account>,
-    own: Arc<Account>,
+    node: Arc<InFlightUsage>,
+    own: Arc<InFlightUsage>,
     bytes: usize,
 }
 
 impl Admission {
     /// For a session with this peer.
-    pub(crate) fn of(&self, who: &Role) -> AskerAdmission {
-        let asker = match who {
-            Role::Node(_) => Asker::Member,
-            Role::Client(_) | Role::Admin(_) => Asker::Client(who.clone()),
+    pub(crate) fn for_role(&self, role: &Role) -> RequesterAdmission {
+        let requester = match role {
+            Role::Node(_) => Requester::Member,
+            Role::Client(_) | Role::Admin(_) => Requester::Client(role.clone()),
         };
-        AskerAdmission { all: self.clone(), own: self.names.of(who), asker }
+        RequesterAdmission { admission: self.clone(), own: self.by_role.get_or_create(role), requester }
     }
 
     /// For a request over HTTP. A certificate is one name, however it comes, and a node's is no member's there: what it
     /// asks was admitted nowhere.
-    pub(crate) fn of_visitor(&self, who: &Visitor) -> AskerAdmission {
-        let (own, asker) = match who {
-            Visitor::Certified(role @ (Role::Client(_) | Role::Admin(_))) => return self.of(role),
-            Visitor::Certified(Role::Node(_)) | Visitor::Address(_) | Visitor::User(_) => {
-                (self.visitors.of(who), Asker::Visitor(who.clone()))
+    pub(crate) fn for_http_client(&self, client: &ClientIdentity) -> RequesterAdmission {
+        let (own, requester) = match client {
+            ClientIdentity::Certificate(role @ (Role::Client(_) | Role::Admin(_))) => return self.for_role(role),
+            ClientIdentity::Certificate(Role::Node(_)) | ClientIdentity::Address(_) | ClientIdentity::UnixUser(_) => {
+                (self.http_clients.get_or_create(client), Requester::HttpClient(client.clone()))
             }
         };
-        AskerAdmission { all: self.clone(), own, asker }
+        RequesterAdmission { admission: self.clone(), own, requester }
     }
 
     /// Requests that were refused.
-    pub(crate) fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    pub(crate) fn rejected(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
     }
 
     /// Bytes of requests that are admitted and not answered.
@@ -120,28 +120,30 @@ impl Admission {
     }
 }
 
-impl AskerAdmission {
+impl RequesterAdmission {
     /// A ticket for a request of so many bytes.
     ///
     /// # Errors
     /// What there is too much of, and when to ask again.
     pub(crate) fn admit(&self, bytes: usize) -> Result<Ticket, Failure> {
-        let (own, all) = (self.own.held(), self.all.node.held());
-        let is_admitted = match self.asker {
-            Asker::Client(_) | Asker::Visitor(_) => {
-                leaves_room(own.0, all.0, NODE_REQUESTS_MAX) && leaves_room(own.1, all.1, NODE_REQUEST_BYTES_MAX)
+        let (own, total) = (self.own.load(), self.admission.node.load());
+        let is_admitted = match self.requester {
+            Requester::Client(_) | Requester::HttpClient(_) => {
+                within_fair_share(own.0, total.0, NODE_REQUESTS_MAX)
+                    && within_fair_share(own.1, total.1, NODE_REQUEST_BYTES_MAX)
             }
-            Asker::Member => {
-                all.0 < MEMBERS_TIMES * NODE_REQUESTS_MAX && all.1 < MEMBERS_TIMES * NODE_REQUEST_BYTES_MAX
+            Requester::Member => {
+                total.0 < MEMBER_LIMIT_FACTOR * NODE_REQUESTS_MAX
+                    && total.1 < MEMBER_LIMIT_FACTOR * NODE_REQUEST_BYTES_MAX
             }
         };
         if !is_admitted {
-            self.all.refused.fetch_add(1, Ordering::Relaxed);
-            return Err(Failure::overloaded(self.explain(own, all), RETRY_AFTER));
+            self.admission.rejected.fetch_add(1, Ordering::Relaxed);
+            return Err(Failure::overloaded(self.rejection_message(own, total), RETRY_AFTER));
         }
         self.own.add(bytes);
-        self.all.node.add(bytes);
-        Ok(Ticket { node: self.all.node.clone(), own: self.own.clone(), bytes })
+        self.admission.node.add(bytes);
+        Ok(Ticket { node: self.admission.node.clone(), own: self.own.clone(), bytes })
     }
 
     /// The same for a large request, which waits until there is room for all of it. Those of one asker come in the
@@ -149,12 +151,12 @@ impl AskerAdmission {
     ///
     /// # Errors
     /// There was none for a long time.
-    pub(crate) async fn admit_in_turn(&self, bytes: usize) -> Result<Ticket, Failure> {
-        let asked = Instant::now();
-        let mut last = self.own.turn.lock().await;
-        let until = last.map_or(asked, |last| last.max(asked)) + TURN_WITHIN;
-        while !self.has_room_for(bytes) && Instant::now() < until {
-            sleep(LOOK_AGAIN).await;
+    pub(crate) async fn admit_queued(&self, bytes: usize) -> Result<Ticket, Failure> {
+        let enqueued = Instant::now();
+        let mut last = self.own.queue.lock().await;
+        let deadline = last.map_or(enqueued, |last| last.max(enqueued)) + QUEUE_TIMEOUT;
+        while !self.has_capacity_for(bytes) && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
         }
         let ticket = self.admit(bytes)?;
         *last = Some(Instant::now());
@@ -163,38 +165,39 @@ impl AskerAdmission {
 
     /// Whether a large write leaves room to the next request: here, and in its shard, which has it as value and as
     /// record.
-    fn has_room_for(&self, bytes: usize) -> bool {
-        let (own, all) = (self.own.held(), self.all.node.held());
-        leaves_room(own.0 + 1, all.0 + 1, NODE_REQUESTS_MAX)
-            && leaves_room(2 * (own.1 + bytes), all.1 + bytes, NODE_REQUEST_BYTES_MAX)
+    fn has_capacity_for(&self, bytes: usize) -> bool {
+        let (own, total) = (self.own.load(), self.admission.node.load());
+        within_fair_share(own.0 + 1, total.0 + 1, NODE_REQUESTS_MAX)
+            && within_fair_share(2 * (own.1 + bytes), total.1 + bytes, NODE_REQUEST_BYTES_MAX)
     }
 
     /// Why a request was refused while so many requests and bytes were under way.
-    fn explain(&self, own: (usize, usize), all: (usize, usize)) -> String {
-        let whose = match &self.asker {
-            Asker::Client(who) => who.to_string(),
-            Asker::Visitor(who) => who.to_string(),
-            Asker::Member => {
-                let (requests, bytes) = (MEMBERS_TIMES * NODE_REQUESTS_MAX, MEMBERS_TIMES * NODE_REQUEST_BYTES_MAX);
+    fn rejection_message(&self, own: (usize, usize), total: (usize, usize)) -> String {
+        let name = match &self.requester {
+            Requester::Client(client) => client.to_string(),
+            Requester::HttpClient(client) => client.to_string(),
+            Requester::Member => {
+                let (requests, bytes) =
+                    (MEMBER_LIMIT_FACTOR * NODE_REQUESTS_MAX, MEMBER_LIMIT_FACTOR * NODE_REQUEST_BYTES_MAX);
                 return format!(
                     "{} requests with {} bytes are under way on this node; the limits for members are {requests} and \
                      {bytes}; ask again, slower",
-                    all.0, all.1
+                    total.0, total.1
                 );
             }
         };
         format!(
-            "{} requests with {} bytes are under way on this node, {} with {} bytes of {whose}; the limits are \
+            "{} requests with {} bytes are under way on this node, {} with {} bytes of {name}; the limits are \
              {NODE_REQUESTS_MAX} and {NODE_REQUEST_BYTES_MAX}, and nobody may have more than is left; ask again, \
              slower",
-            all.0, all.1, own.0, own.1
+            total.0, total.1, own.0, own.1
         )
     }
 }
 
-impl Account {
+impl InFlightUsage {
     /// Requests, and their bytes.
-    fn held(&self) -> (usize, usize) {
+    fn load(&self) -> (usize, usize) {
         (self.requests.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
 
@@ -233,10 +236,10 @@ mod tests {
     }
 
     /// Takes tickets for requests of so many bytes until there is none, and says why there is none.
-    fn fill(asker: &AskerAdmission, bytes: usize) -> (Vec<Ticket>, Failure) {
+    fn fill(requester: &RequesterAdmission, bytes: usize) -> (Vec<Ticket>, Failure) {
         let mut tickets = Vec::new();
         loop {
-            match asker.admit(bytes) {
+            match requester.admit(bytes) {
                 Ok(ticket) => tickets.push(ticket),
                 Err(failure) => return (tickets, failure),
             }
@@ -249,32 +252,32 @@ mod tests {
         let mut tickets = Vec::new();
         for _ in 0..5 {
             // A session that has ended leaves its requests behind.
-            tickets.extend(fill(&admission.of(&client("app")), 100).0);
+            tickets.extend(fill(&admission.for_role(&client("app")), 100).0);
         }
         assert_eq!(tickets.len(), NODE_REQUESTS_MAX / 2);
-        let failure = admission.of(&client("app")).admit(100).unwrap_err();
+        let failure = admission.for_role(&client("app")).admit(100).unwrap_err();
         assert_eq!((failure.code, failure.retry_after_ms), (FailureCode::Overloaded, 100));
         assert!(failure.message.contains("8192 with 819200 bytes of client app"), "{failure}");
-        assert!(admission.of(&client("other")).admit(100).is_ok());
-        assert!(admission.of_visitor(&Visitor::User(1)).admit(100).is_ok());
+        assert!(admission.for_role(&client("other")).admit(100).is_ok());
+        assert!(admission.for_http_client(&ClientIdentity::UnixUser(1)).admit(100).is_ok());
         assert!(
-            admission.of_visitor(&Visitor::Certified(client("app"))).admit(100).is_err(),
+            admission.for_http_client(&ClientIdentity::Certificate(client("app"))).admit(100).is_err(),
             "the same name over HTTP"
         );
         drop(tickets);
-        let (tickets, _) = fill(&admission.of(&client("app")), MIB);
+        let (tickets, _) = fill(&admission.for_role(&client("app")), MIB);
         assert_eq!(tickets.len(), NODE_REQUEST_BYTES_MAX / MIB / 2);
-        assert!(admission.of_visitor(&Visitor::User(1)).admit(MIB).is_ok());
+        assert!(admission.for_http_client(&ClientIdentity::UnixUser(1)).admit(MIB).is_ok());
         drop(tickets);
-        assert_eq!((admission.bytes(), admission.refused()), (0, 8));
+        assert_eq!((admission.bytes(), admission.rejected()), (0, 8));
     }
 
     #[test]
     fn clients_are_refused_before_members() {
         let admission = Admission::default();
-        let member = admission.of(&Role::Node(NodeId::new(1)));
+        let member = admission.for_role(&Role::Node(NodeId::new(1)));
         let mut tickets: Vec<Ticket> = (0..NODE_REQUEST_BYTES_MAX / MIB).map(|_| member.admit(MIB).unwrap()).collect();
-        let failure = admission.of(&client("app")).admit(1).unwrap_err();
+        let failure = admission.for_role(&client("app")).admit(1).unwrap_err();
         assert!(failure.message.contains("0 with 0 bytes of client app"), "{failure}");
         let (more, failure) = fill(&member, MIB);
         assert_eq!(more.len(), tickets.len());
@@ -286,17 +289,17 @@ mod tests {
     #[tokio::test]
     async fn large_requests_of_one_asker_come_in_turn_and_leave_room_to_small_ones() {
         let admission = Admission::default();
-        let (asker, admitted) = (admission.of_visitor(&Visitor::User(1)), Mutex::new(Vec::new()));
+        let (requester, admitted) = (admission.for_http_client(&ClientIdentity::UnixUser(1)), Mutex::new(Vec::new()));
         let count = 3 * NODE_REQUEST_BYTES_MAX / MIB;
         join_all((0..count).map(async |number| {
-            let ticket = asker.admit_in_turn(MIB).await.unwrap();
+            let ticket = requester.admit_queued(MIB).await.unwrap();
             admitted.lock().unwrap().push(number);
-            assert!(asker.admit(100).is_ok(), "a small one");
-            sleep(LOOK_AGAIN).await;
+            assert!(requester.admit(100).is_ok(), "a small one");
+            sleep(POLL_INTERVAL).await;
             drop(ticket);
         }))
         .await;
         assert_eq!(admitted.into_inner().unwrap(), (0..count).collect::<Vec<_>>());
-        assert_eq!((admission.bytes(), admission.refused()), (0, 0));
+        assert_eq!((admission.bytes(), admission.rejected()), (0, 0));
     }
 }

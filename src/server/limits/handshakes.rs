@@ -22,112 +22,113 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::token_bucket::{Allowance, Leaves};
+use super::token_bucket::{Rate, TokenBucket};
 
 /// Connections that are greeted at once: those of a cluster of a thousand nodes, all started together.
-const GREETINGS_MAX: usize = 1_024;
+const HANDSHAKES_MAX: usize = 1_024;
 /// So many may be of addresses that nobody has checked.
-const UNCHECKED_MAX: usize = GREETINGS_MAX / 4;
+const UNVALIDATED_MAX: usize = HANDSHAKES_MAX / 4;
 
 /// Handshakes of addresses that nobody has checked: a quarter of a core at most.
-const UNCHECKED: Allowance = Allowance { a_second: 250, at_once: 512 };
+const UNVALIDATED_RATE: Rate = Rate { per_second: 250, burst: 512 };
 /// Handshakes of one address that was checked: a thousand programs of a machine that start at once, and as little
 /// afterwards.
-const CHECKED: Allowance = Allowance { a_second: 250, at_once: 1_024 };
+const VALIDATED_RATE: Rate = Rate { per_second: 250, burst: 1_024 };
 /// Addresses whose leaves are not all back. Whoever has more of them than that has better ways to do harm.
 const ADDRESSES_MAX: usize = 4_096;
 
 /// The greetings of a port. Clones are the same port's.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Greetings(Arc<Mutex<Open>>);
+pub(crate) struct PendingHandshakes(Arc<Mutex<HandshakeTable>>);
 
 /// What becomes of somebody's first packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reception {
+pub(crate) enum HandshakeDecision {
     /// The handshake begins.
-    Greeted,
+    Accept,
     /// It is to come back with a token.
-    Challenged,
+    Retry,
     /// It is passed over. Who is there sends it again.
-    PassedOver,
+    Ignore,
 }
 
 #[derive(Debug, Default)]
-struct Open {
-    next: u64,
+struct HandshakeTable {
+    next_id: u64,
     /// In the order in which they came. Who is dropped here makes way.
-    greetings: BTreeMap<u64, oneshot::Sender<()>>,
-    unchecked: Leaves,
-    checked: BTreeMap<IpAddr, Leaves>,
+    pending: BTreeMap<u64, oneshot::Sender<()>>,
+    unvalidated: TokenBucket,
+    validated: BTreeMap<IpAddr, TokenBucket>,
 }
 
 /// One of them, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Greeting {
-    all: Greetings,
-    number: u64,
-    makes_way: oneshot::Receiver<()>,
+pub(crate) struct HandshakePermit {
+    handshakes: PendingHandshakes,
+    id: u64,
+    evicted: oneshot::Receiver<()>,
 }
 
-impl Greetings {
+impl PendingHandshakes {
     /// What becomes of a first packet from an address that was checked, or was not.
-    pub(crate) fn receive(&self, from: IpAddr, checked: bool, now: Instant) -> Reception {
-        let mut open = self.open();
-        if !checked {
-            let is_calm = open.greetings.len() < UNCHECKED_MAX && open.unchecked.take(now, UNCHECKED);
-            return if is_calm { Reception::Greeted } else { Reception::Challenged };
+    pub(crate) fn admit(&self, from: IpAddr, validated: bool, now: Instant) -> HandshakeDecision {
+        let mut table = self.lock();
+        if !validated {
+            let has_capacity =
+                table.pending.len() < UNVALIDATED_MAX && table.unvalidated.try_acquire(now, UNVALIDATED_RATE);
+            return if has_capacity { HandshakeDecision::Accept } else { HandshakeDecision::Retry };
         }
-        if open.checked.len() >= ADDRESSES_MAX {
-            open.checked.retain(|_, leaves| !leaves.are_whole(now));
-            if open.checked.len() >= ADDRESSES_MAX {
-                open.checked.pop_first();
+        if table.validated.len() >= ADDRESSES_MAX {
+            table.validated.retain(|_, bucket| !bucket.is_full(now));
+            if table.validated.len() >= ADDRESSES_MAX {
+                table.validated.pop_first();
             }
         }
-        match open.checked.entry(site_of(from)).or_default().take(now, CHECKED) {
-            true => Reception::Greeted,
-            false => Reception::PassedOver,
+        match table.validated.entry(rate_limit_key(from)).or_default().try_acquire(now, VALIDATED_RATE) {
+            true => HandshakeDecision::Accept,
+            false => HandshakeDecision::Ignore,
         }
     }
 
     /// Another one begins, in place of the oldest if there are too many.
-    pub(crate) fn begin(&self) -> Greeting {
-        let (stay, makes_way) = oneshot::channel();
-        let mut open = self.open();
-        let number = open.next;
-        open.next += 1;
-        open.greetings.insert(number, stay);
-        if open.greetings.len() > GREETINGS_MAX {
-            open.greetings.pop_first();
+    pub(crate) fn start(&self) -> HandshakePermit {
+        let (evict_tx, evicted) = oneshot::channel();
+        let mut table = self.lock();
+        let id = table.next_id;
+        table.next_id += 1;
+        table.pending.insert(id, evict_tx);
+        if table.pending.len() > HANDSHAKES_MAX {
+            table.pending.pop_first();
         }
-        drop(open);
-        Greeting { all: self.clone(), number, makes_way }
+        drop(table);
+        HandshakePermit { handshakes: self.clone(), id, evicted }
     }
 
-    fn open(&self) -> MutexGuard<'_, Open> {
+    fn lock(&self) -> MutexGuard<'_, HandshakeTable> {
         // Every change is one insertion or removal, so the map is whole even if a holder panicked.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// What one site has of addresses: with IPv6, 64 bits of each are its own.
-fn site_of(address: IpAddr) -> IpAddr {
+fn rate_limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),
         address @ IpAddr::V4(_) => address,
     }
 }
 
-impl Greeting {
+impl HandshakePermit {
     /// Returns when it has to make way for another one.
-    pub(crate) async fn makes_way(&mut self) {
+    pub(crate) async fn evicted(&mut self) {
         // Nothing is ever sent: the sender is dropped.
-        (&mut self.makes_way).await.unwrap_or_default();
+        (&mut self.evicted).await.unwrap_or_default();
     }
 }
 
-impl Drop for Greeting {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        self.all.open().greetings.remove(&self.number);
+        self.handshakes.lock().pending.remove(&self.id);
     }
 }
 
@@ -135,40 +136,40 @@ impl Drop for Greeting {
 mod tests {
     use super::*;
 
-    const STRANGER: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 0, 1));
+    const REMOTE: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 0, 1));
 
     #[tokio::test]
     async fn who_comes_last_is_greeted_and_the_oldest_makes_way() {
-        let (greetings, now) = (Greetings::default(), Instant::now());
-        let mut open: Vec<Greeting> = (0..UNCHECKED_MAX - 1).map(|_| greetings.begin()).collect();
-        assert_eq!(greetings.receive(STRANGER, false, now), Reception::Greeted);
-        open.push(greetings.begin());
-        assert_eq!(greetings.receive(STRANGER, false, now), Reception::Challenged);
-        assert_eq!(greetings.receive(STRANGER, true, now), Reception::Greeted);
-        open.extend((UNCHECKED_MAX..GREETINGS_MAX).map(|_| greetings.begin()));
-        let is_open =
-            |greeting: &mut Greeting| greeting.makes_way.try_recv() == Err(oneshot::error::TryRecvError::Empty);
-        assert!(open.iter_mut().all(is_open), "there is a place for each");
-        let mut last = greetings.begin();
-        open[0].makes_way().await;
-        assert!(is_open(&mut last) && open[1..].iter_mut().all(is_open), "nobody else has to go");
-        drop(open);
-        assert_eq!(greetings.receive(STRANGER, false, now), Reception::Greeted);
+        let (handshakes, now) = (PendingHandshakes::default(), Instant::now());
+        let mut permits: Vec<HandshakePermit> = (0..UNVALIDATED_MAX - 1).map(|_| handshakes.start()).collect();
+        assert_eq!(handshakes.admit(REMOTE, false, now), HandshakeDecision::Accept);
+        permits.push(handshakes.start());
+        assert_eq!(handshakes.admit(REMOTE, false, now), HandshakeDecision::Retry);
+        assert_eq!(handshakes.admit(REMOTE, true, now), HandshakeDecision::Accept);
+        permits.extend((UNVALIDATED_MAX..HANDSHAKES_MAX).map(|_| handshakes.start()));
+        let is_pending =
+            |permit: &mut HandshakePermit| permit.evicted.try_recv() == Err(oneshot::error::TryRecvError::Empty);
+        assert!(permits.iter_mut().all(is_pending), "there is a place for each");
+        let mut last = handshakes.start();
+        permits[0].evicted().await;
+        assert!(is_pending(&mut last) && permits[1..].iter_mut().all(is_pending), "nobody else has to go");
+        drop(permits);
+        assert_eq!(handshakes.admit(REMOTE, false, now), HandshakeDecision::Accept);
     }
 
     /// One answer to one challenge let 6,000 handshakes a second in, and members called the node unreachable.
     #[test]
     fn address_that_was_checked_begins_no_handshakes_without_end() {
-        let (greetings, now) = (Greetings::default(), Instant::now());
-        let greeted = |from: &str, checked: bool| {
+        let (handshakes, now) = (PendingHandshakes::default(), Instant::now());
+        let accepted = |from: &str, validated: bool| {
             let from = from.parse().unwrap();
-            (0..10_000).filter(|_| greetings.receive(from, checked, now) == Reception::Greeted).count()
+            (0..10_000).filter(|_| handshakes.admit(from, validated, now) == HandshakeDecision::Accept).count()
         };
-        assert_eq!(greeted("192.0.2.1", true), 1_024);
-        assert_eq!(greeted("192.0.2.2", true), 1_024, "another one notices nothing");
-        assert_eq!(greeted("2001:db8:0:1::1", true), 1_024);
-        assert_eq!(greeted("2001:db8:0:1::2", true), 0, "of the same site");
-        assert_eq!(greeted("192.0.2.3", false), 512);
-        assert_eq!(greeted("192.0.2.4", false), 0, "anybody may say to be anybody");
+        assert_eq!(accepted("192.0.2.1", true), 1_024);
+        assert_eq!(accepted("192.0.2.2", true), 1_024, "another one notices nothing");
+        assert_eq!(accepted("2001:db8:0:1::1", true), 1_024);
+        assert_eq!(accepted("2001:db8:0:1::2", true), 0, "of the same site");
+        assert_eq!(accepted("192.0.2.3", false), 512);
+        assert_eq!(accepted("192.0.2.4", false), 0, "anybody may say to be anybody");
     }
 }

@@ -7,36 +7,36 @@ use tokio::time::Instant;
 
 /// How often something may be done.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Allowance {
+pub(crate) struct Rate {
     /// Leaves that come back in a second.
-    pub(crate) a_second: u32,
+    pub(crate) per_second: u32,
     /// All that there are.
-    pub(crate) at_once: u32,
+    pub(crate) burst: u32,
 }
 
 /// Leaves to do something; all of them are there at first.
 #[derive(Debug, Default)]
-pub(crate) struct Leaves {
+pub(crate) struct TokenBucket {
     /// When all of them are back.
-    whole: Mutex<Option<Instant>>,
+    full_at: Mutex<Option<Instant>>,
 }
 
-impl Leaves {
+impl TokenBucket {
     /// Takes one, if there is one.
-    pub(crate) fn take(&self, now: Instant, of: Allowance) -> bool {
-        let each = Duration::from_secs(1) / of.a_second;
-        let mut whole = self.whole.lock().unwrap_or_else(PoisonError::into_inner);
-        let after = whole.map_or(now, |whole| whole.max(now)) + each;
-        let is_there = after - now <= each * of.at_once;
-        if is_there {
-            *whole = Some(after);
+    pub(crate) fn try_acquire(&self, now: Instant, rate: Rate) -> bool {
+        let interval = Duration::from_secs(1) / rate.per_second;
+        let mut full_at = self.full_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let after = full_at.map_or(now, |full_at| full_at.max(now)) + interval;
+        let has_token = after - now <= interval * rate.burst;
+        if has_token {
+            *full_at = Some(after);
         }
-        is_there
+        has_token
     }
 
     /// Whether all of them are back, so that nothing has to be remembered.
-    pub(crate) fn are_whole(&self, now: Instant) -> bool {
-        self.whole.lock().unwrap_or_else(PoisonError::into_inner).is_none_or(|whole| whole <= now)
+    pub(crate) fn is_full(&self, now: Instant) -> bool {
+        self.full_at.lock().unwrap_or_else(PoisonError::into_inner).is_none_or(|full_at| full_at <= now)
     }
 }
 
@@ -46,12 +46,14 @@ mod tests {
 
     #[test]
     fn leaves_are_used_up_at_once_and_come_back_one_by_one() {
-        let (leaves, of, now) = (Leaves::default(), Allowance { a_second: 10, at_once: 3 }, Instant::now());
-        assert!((0..3).all(|_| leaves.take(now, of)) && !leaves.take(now, of) && !leaves.are_whole(now));
+        let (bucket, rate, now) = (TokenBucket::default(), Rate { per_second: 10, burst: 3 }, Instant::now());
+        assert!(
+            (0..3).all(|_| bucket.try_acquire(now, rate)) && !bucket.try_acquire(now, rate) && !bucket.is_full(now)
+        );
         let later = now + Duration::from_millis(100);
-        assert!(leaves.take(later, of) && !leaves.take(later, of));
+        assert!(bucket.try_acquire(later, rate) && !bucket.try_acquire(later, rate));
         let much_later = now + Duration::from_secs(60);
-        assert!(leaves.are_whole(much_later));
-        assert!((0..3).all(|_| leaves.take(much_later, of)) && !leaves.take(much_later, of));
+        assert!(bucket.is_full(much_later));
+        assert!((0..3).all(|_| bucket.try_acquire(much_later, rate)) && !bucket.try_acquire(much_later, rate));
     }
 }

@@ -4,23 +4,23 @@
 //!
 //! | constructor | for |
 //! |---|---|
-//! | `total` | something that only grows; its name ends with `_total` |
+//! | `counter` | something that only grows; its name ends with `_total` |
 //! | `gauge` | something that goes up and down, and is always known |
-//! | `known` | the same, absent while it is not known |
+//! | `optional_gauge` | the same, absent while it is not known |
 //! | `family` | everything else: with labels, or a histogram |
 //!
 //! Names are in base units: `_seconds`, `_bytes`; a ratio is left to whoever divides. A label's values are bounded.
 
-use quorate_shard::{Counters, PlainCount};
-use quorate_storage::ItemCacheNumbers;
+use quorate_shard::{CounterMetric, Counters};
+use quorate_storage::ItemCacheStats;
 
-use super::families::{answers, blocked, by_verb, expired, failures, round_trips, sum_of, tables};
-use super::samples::{Kind, Samples};
-use super::snapshot::NodeNumbers;
+use super::families::{blocked, by_verb, expired, failures, merge_histograms, responses, round_trips, tables};
+use super::samples::{MetricKind, Samples};
+use super::snapshot::NodeStats;
 
 /// What a metric counts in, as its name says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unit {
+pub enum MetricUnit {
     /// Time, in seconds.
     Seconds,
     /// Memory, disk or traffic, in bytes.
@@ -31,17 +31,17 @@ pub enum Unit {
 
 /// Where the value is.
 #[derive(Debug, Clone, Copy)]
-pub enum Read {
+pub enum MetricSource {
     /// A count of the shards' machines.
-    Counted(fn(&Counters) -> u64),
+    ShardCounter(fn(&Counters) -> u64),
     /// A count of anybody else.
-    Total(fn(&NodeNumbers) -> u64),
+    Counter(fn(&NodeStats) -> u64),
     /// A number that is always known.
-    Value(fn(&NodeNumbers) -> f64),
+    Gauge(fn(&NodeStats) -> f64),
     /// A number, once it is known.
-    Known(fn(&NodeNumbers) -> Option<f64>),
+    OptionalGauge(fn(&NodeStats) -> Option<f64>),
     /// Any number of samples.
-    Family(fn(&NodeNumbers, &mut Samples)),
+    Family(fn(&NodeStats, &mut Samples)),
 }
 
 /// A row of the catalogue.
@@ -50,78 +50,78 @@ pub struct Metric {
     /// Unique, with its unit.
     pub name: &'static str,
     /// What can be done with it.
-    pub kind: Kind,
+    pub kind: MetricKind,
     /// Names of its labels.
     pub labels: &'static [&'static str],
     /// A sentence for a person.
     pub help: &'static str,
     /// Where its value is.
-    pub read: Read,
+    pub source: MetricSource,
 }
 
 impl Metric {
     /// What it counts in.
     #[must_use]
-    pub fn unit(&self) -> Unit {
+    pub fn unit(&self) -> MetricUnit {
         let name = self.name.trim_end_matches("_total");
         if name.ends_with("_seconds") {
-            Unit::Seconds
+            MetricUnit::Seconds
         } else if name.ends_with("_bytes") {
-            Unit::Bytes
+            MetricUnit::Bytes
         } else {
-            Unit::Count
+            MetricUnit::Count
         }
     }
 }
 
-const fn total(name: &'static str, help: &'static str, read: fn(&NodeNumbers) -> u64) -> Metric {
-    Metric { name, kind: Kind::Counter, labels: &[], help, read: Read::Total(read) }
+const fn counter(name: &'static str, help: &'static str, read: fn(&NodeStats) -> u64) -> Metric {
+    Metric { name, kind: MetricKind::Counter, labels: &[], help, source: MetricSource::Counter(read) }
 }
 
-const fn gauge(name: &'static str, help: &'static str, read: fn(&NodeNumbers) -> f64) -> Metric {
-    Metric { name, kind: Kind::Gauge, labels: &[], help, read: Read::Value(read) }
+const fn gauge(name: &'static str, help: &'static str, read: fn(&NodeStats) -> f64) -> Metric {
+    Metric { name, kind: MetricKind::Gauge, labels: &[], help, source: MetricSource::Gauge(read) }
 }
 
-const fn known(name: &'static str, help: &'static str, read: fn(&NodeNumbers) -> Option<f64>) -> Metric {
-    Metric { name, kind: Kind::Gauge, labels: &[], help, read: Read::Known(read) }
+const fn optional_gauge(name: &'static str, help: &'static str, read: fn(&NodeStats) -> Option<f64>) -> Metric {
+    Metric { name, kind: MetricKind::Gauge, labels: &[], help, source: MetricSource::OptionalGauge(read) }
 }
 
 const fn family(
     name: &'static str,
-    kind: Kind,
+    kind: MetricKind,
     labels: &'static [&'static str],
     help: &'static str,
-    read: fn(&NodeNumbers, &mut Samples),
+    read: fn(&NodeStats, &mut Samples),
 ) -> Metric {
-    Metric { name, kind, labels, help, read: Read::Family(read) }
+    Metric { name, kind, labels, help, source: MetricSource::Family(read) }
 }
 
-use Kind::{Counter, Gauge, Histogram as Distribution};
+use MetricKind::{Counter, Gauge, Histogram as Distribution};
 
 /// Every metric of a node, in the order of the page.
-pub fn catalogue() -> impl Iterator<Item = Metric> {
-    let counted = |&(name, help, read): &PlainCount| Metric {
+pub fn catalog() -> impl Iterator<Item = Metric> {
+    let shard_counter = |&(name, help, read): &CounterMetric| Metric {
         name,
         kind: Counter,
         labels: &[],
         help: help.trim(),
-        read: Read::Counted(read),
+        source: MetricSource::ShardCounter(read),
     };
-    TABLE.iter().copied().chain(Counters::PLAIN.iter().map(counted))
+    METRICS.iter().copied().chain(Counters::METRICS.iter().map(shard_counter))
 }
 
-const TABLE: &[Metric] = &[
+const METRICS: &[Metric] = &[
     // Requests of clients, and the quorums behind them.
     family("quorate_requests_total", Counter, &["operation"], "Client requests coordinated by this node.", |n, out| {
-        out.put(&["get"], n.count(|c| c.gets) as f64);
-        out.put(&["put"], n.count(|c| c.puts) as f64);
+        out.push(&["get"], n.sum_counter(|c| c.gets) as f64);
+        out.push(&["put"], n.sum_counter(|c| c.puts) as f64);
     }),
     family(
         "quorate_answers_total",
         Counter,
         &["operation", "outcome"],
         "Answers to requests that were coordinated or given up here: ok, or the code of the failure.",
-        answers,
+        responses,
     ),
     family(
         "quorate_table_requests_total",
@@ -135,14 +135,14 @@ const TABLE: &[Metric] = &[
         Distribution,
         &["operation"],
         "From a request to its answer at the coordinator, of requests that succeeded.",
-        |n, out| by_verb(n, out, |verb| &verb.request),
+        |n, out| by_verb(n, out, |verb| &verb.latency),
     ),
     family(
         "quorate_quorum_seconds",
         Distribution,
         &["operation"],
         "From asking the replicas to the R-th or W-th answer that made the quorum.",
-        |n, out| by_verb(n, out, |verb| &verb.quorum),
+        |n, out| by_verb(n, out, |verb| &verb.quorum_latency),
     ),
     family(
         "quorate_replica_round_trip_seconds",
@@ -156,11 +156,13 @@ const TABLE: &[Metric] = &[
         Distribution,
         &[],
         "Live versions that a read found: 0 is not found, 2 and more are siblings.",
-        |n, out| out.put_histogram(&[], &sum_of(n.measures().map(|m| &m.versions))),
+        |n, out| out.push_histogram(&[], &merge_histograms(n.request_stats().map(|m| &m.versions))),
     ),
     gauge("quorate_in_flight", "Requests under way.", |n| n.sum(|s| s.in_flight) as f64),
     gauge("quorate_request_bytes", "Bytes of requests taken in and not answered.", |n| n.request_bytes as f64),
-    total("quorate_requests_refused_total", "Requests refused because too much is under way or unread.", |n| n.refused),
+    counter("quorate_requests_refused_total", "Requests refused because too much is under way or unread.", |n| {
+        n.rejected
+    }),
     family(
         "quorate_requests_expired_total",
         Counter,
@@ -174,8 +176,8 @@ const TABLE: &[Metric] = &[
         &["operation"],
         "What other coordinators asked of this replica.",
         |n, out| {
-            out.put(&["read"], n.count(|c| c.replica_reads) as f64);
-            out.put(&["merge"], n.count(|c| c.replica_merges) as f64);
+            out.push(&["read"], n.sum_counter(|c| c.replica_reads) as f64);
+            out.push(&["merge"], n.sum_counter(|c| c.replica_merges) as f64);
         },
     ),
     family("quorate_failures_total", Counter, &["code"], "Failures told to clients and peers.", failures),
@@ -185,9 +187,9 @@ const TABLE: &[Metric] = &[
         &["outcome"],
         "Ranges coordinated: owners had the same, differed in some items, or too few answered.",
         |n, out| {
-            out.put(&["alike"], n.count(|c| c.ranges_alike) as f64);
-            out.put(&["differing"], n.count(|c| c.ranges_differing) as f64);
-            out.put(&["failed"], n.count(|c| c.ranges_failed) as f64);
+            out.push(&["alike"], n.sum_counter(|c| c.ranges_matching) as f64);
+            out.push(&["differing"], n.sum_counter(|c| c.ranges_differing) as f64);
+            out.push(&["failed"], n.sum_counter(|c| c.ranges_failed) as f64);
         },
     ),
     // What keeps copies equal.
@@ -196,7 +198,7 @@ const TABLE: &[Metric] = &[
         "Part of its usual pace that background work has where it has least: 1/16 to 1.",
         |n| n.shards.iter().map(|shard| shard.background_share).fold(1.0, f64::min),
     ),
-    known(
+    optional_gauge(
         "quorate_in_sync_age_seconds",
         "Time since everything here agreed with the other owners' copies; absent until it once did.",
         |n| n.in_sync_age().map(|age| age.as_secs_f64()),
@@ -204,7 +206,7 @@ const TABLE: &[Metric] = &[
     family("quorate_partition_in_sync_age_seconds", Gauge, &["partition"], "The same by partition.", |n, out| {
         for (partition, age) in n.shards.iter().flat_map(|shard| &shard.in_sync_ages) {
             if let Some(age) = age {
-                out.put(&[&partition.to_string()], age.as_secs_f64());
+                out.push(&[&partition.to_string()], age.as_secs_f64());
             }
         }
     }),
@@ -236,8 +238,8 @@ const TABLE: &[Metric] = &[
         &["why"],
         "Hints that could not go home: damaged, and kept aside; or homeless, and given to the owners.",
         |n, out| {
-            out.put(&["damaged"], n.count(|c| c.hints_damaged) as f64);
-            out.put(&["homeless"], n.count(|c| c.hints_adopted) as f64);
+            out.push(&["damaged"], n.sum_counter(|c| c.hints_corrupt) as f64);
+            out.push(&["homeless"], n.sum_counter(|c| c.hints_redirected) as f64);
         },
     ),
     // Members and the layout.
@@ -247,14 +249,14 @@ const TABLE: &[Metric] = &[
         &["state"],
         "Members by what this node believes of them, itself included.",
         |n, out| {
-            out.put(&["alive"], n.standings.alive as f64);
-            out.put(&["suspect"], n.standings.suspect as f64);
-            out.put(&["unreachable"], n.standings.unreachable as f64);
+            out.push(&["alive"], n.member_counts.alive as f64);
+            out.push(&["suspect"], n.member_counts.suspect as f64);
+            out.push(&["unreachable"], n.member_counts.unreachable as f64);
         },
     ),
     family("quorate_peer_connected", Gauge, &["peer"], "1 while all links to a member are up.", |n, out| {
         for peer in &n.status.peers {
-            out.put(&[&peer.name], f64::from(u8::from(peer.connected)));
+            out.push(&[&peer.name], f64::from(u8::from(peer.connected)));
         }
     }),
     family(
@@ -262,12 +264,12 @@ const TABLE: &[Metric] = &[
         Distribution,
         &[],
         "From probing a member to its answer, direct, by a helper, or to another request.",
-        |n, out| out.put_histogram(&[], &n.gossip.probe_times),
+        |n, out| out.push_histogram(&[], &n.gossip.probe_times),
     ),
-    total("quorate_probes_total", "Members probed.", |n| n.gossip.probes),
-    total("quorate_probes_failed_total", "Probes that nobody answered.", |n| n.gossip.probes_failed),
-    total("quorate_suspicions_total", "Members suspected by this node.", |n| n.gossip.suspicions),
-    total("quorate_refutations_total", "Accusations of this node that it refuted.", |n| n.gossip.refutations),
+    counter("quorate_probes_total", "Members probed.", |n| n.gossip.probes),
+    counter("quorate_probes_failed_total", "Probes that nobody answered.", |n| n.gossip.probes_failed),
+    counter("quorate_suspicions_total", "Members suspected by this node.", |n| n.gossip.suspicions),
+    counter("quorate_refutations_total", "Accusations of this node that it refuted.", |n| n.gossip.refutations),
     gauge(
         "quorate_clock_error_seconds",
         "How far this node's clock is ahead of most members', or behind them when negative.",
@@ -278,9 +280,9 @@ const TABLE: &[Metric] = &[
         "How much longer this node waits for probes because it finds itself slow: 1 is well.",
         |n| f64::from(n.gossip.health_now + 1),
     ),
-    total("quorate_gossip_sent_total", "Gossip datagrams sent.", |n| n.gossip.sent),
-    total("quorate_gossip_sent_bytes_total", "Bytes of gossip datagrams sent.", |n| n.gossip.sent_bytes),
-    total("quorate_gossip_garbage_total", "Gossip that made no sense.", |n| n.gossip.garbage),
+    counter("quorate_gossip_sent_total", "Gossip datagrams sent.", |n| n.gossip.sent),
+    counter("quorate_gossip_sent_bytes_total", "Bytes of gossip datagrams sent.", |n| n.gossip.sent_bytes),
+    counter("quorate_gossip_garbage_total", "Gossip that made no sense.", |n| n.gossip.malformed),
     gauge("quorate_members_differing", "Members with another roster or layout than this node.", |n| {
         n.gossip.differing_now as f64
     }),
@@ -289,16 +291,16 @@ const TABLE: &[Metric] = &[
     }),
     gauge("quorate_unverified", "1 when answers do not count toward R.", |n| f64::from(u8::from(n.status.unverified))),
     gauge("quorate_boot_generation", "Starts of this data directory.", |n| n.status.generation.as_u64() as f64),
-    total("quorate_life_renewals_total", "Marks by which members would know an older copy of this disk.", |n| {
-        n.life_renewals
+    counter("quorate_life_renewals_total", "Marks by which members would know an older copy of this disk.", |n| {
+        n.disk_epoch_updates
     }),
     gauge("quorate_partitions", "Partitions that this node holds.", |n| f64::from(n.status.partitions)),
     family("quorate_layout_info", Gauge, &["layout"], "The layout that this node goes by, as a label.", |n, out| {
         if let Some(layout) = n.status.layout {
-            out.put(&[&layout.to_string()], 1.0);
+            out.push(&[&layout.to_string()], 1.0);
         }
     }),
-    known("quorate_layout_number", "The number of the layout that this node goes by.", |n| {
+    optional_gauge("quorate_layout_number", "The number of the layout that this node goes by.", |n| {
         n.status.layout.map(|layout| f64::from(layout.number()))
     }),
     gauge("quorate_layouts_live", "1 once this node goes by a layout.", |n| n.layouts_live as f64),
@@ -308,8 +310,8 @@ const TABLE: &[Metric] = &[
         &["part"],
         "Partitions on the move here, by what this node is to them.",
         |n, out| {
-            for part in ["owner", "joining", "guest", "leaving"] {
-                out.put(&[part], n.moves.iter().filter(|(of, _)| *of == part).count() as f64);
+            for role in ["owner", "joining", "guest", "leaving"] {
+                out.push(&[role], n.moves.iter().filter(|(of, _)| *of == role).count() as f64);
             }
         },
     ),
@@ -320,8 +322,8 @@ const TABLE: &[Metric] = &[
         "Partitions whose move waits for a member, as far as this node sees.",
         |n, out| {
             for peer in &n.status.peers {
-                let waits = n.moves.iter().filter(|(_, waits_for)| waits_for.contains(&peer.name));
-                out.put(&[&peer.name], waits.count() as f64);
+                let waiting = n.moves.iter().filter(|(_, waits_for)| waits_for.contains(&peer.name));
+                out.push(&[&peer.name], waiting.count() as f64);
             }
         },
     ),
@@ -332,11 +334,11 @@ const TABLE: &[Metric] = &[
         &[],
         "Turns of all shards, from the first input to the last output.",
         |n, out| {
-            out.put_histogram(&[], &sum_of(n.shards.iter().map(|s| &s.turns.times)));
+            out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.times)));
         },
     ),
     family("quorate_turn_inputs", Distribution, &[], "Inputs of a turn.", |n, out| {
-        out.put_histogram(&[], &sum_of(n.shards.iter().map(|s| &s.turns.inputs)));
+        out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.inputs)));
     }),
     family(
         "quorate_queue_inputs",
@@ -344,18 +346,18 @@ const TABLE: &[Metric] = &[
         &[],
         "Inputs that waited when a shard came to take them.",
         |n, out| {
-            out.put_histogram(&[], &sum_of(n.shards.iter().map(|s| &s.turns.queued)));
+            out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.queued)));
         },
     ),
     family("quorate_commit_seconds", Distribution, &[], "Commits to RocksDB, one a turn that writes.", |n, out| {
-        out.put_histogram(&[], &sum_of(n.shards.iter().map(|s| &s.turns.commit_times)));
+        out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.commit_times)));
     }),
     family("quorate_commit_writes", Distribution, &[], "Records written by a commit.", |n, out| {
-        out.put_histogram(&[], &sum_of(n.shards.iter().map(|s| &s.turns.commit_writes)));
+        out.push_histogram(&[], &merge_histograms(n.shards.iter().map(|s| &s.turns.commit_writes)));
     }),
     // The disk.
     family("quorate_fsync_seconds", Distribution, &[], "Fsyncs of the write-ahead log.", |n, out| {
-        out.put_histogram(&[], &n.storage.fsync_times);
+        out.push_histogram(&[], &n.storage.fsync_times);
     }),
     family(
         "quorate_lookups_total",
@@ -363,8 +365,8 @@ const TABLE: &[Metric] = &[
         &["from"],
         "Lookups of own copies, answered from memory or sent to the disk.",
         |n, out| {
-            out.put(&["memory"], n.count(|c| c.reads_ready) as f64);
-            out.put(&["disk"], n.count(|c| c.reads_pending) as f64);
+            out.push(&["memory"], n.sum_counter(|c| c.reads_ready) as f64);
+            out.push(&["disk"], n.sum_counter(|c| c.reads_pending) as f64);
         },
     ),
     family(
@@ -374,7 +376,7 @@ const TABLE: &[Metric] = &[
         "Bytes of a partition here: table files and memtables.",
         |n, out| {
             for (partition, bytes) in &n.storage.partitions {
-                out.put(&[&partition.to_string()], *bytes as f64);
+                out.push(&[&partition.to_string()], *bytes as f64);
             }
         },
     ),
@@ -385,10 +387,10 @@ const TABLE: &[Metric] = &[
         n.storage.cache_capacity_bytes as f64
     }),
     gauge("quorate_item_cache_bytes", "Bytes of the items that the shards keep in memory.", |n| {
-        n.shards.iter().map(|shard| shard.items.bytes).sum::<u64>() as f64
+        n.shards.iter().map(|shard| shard.item_cache.bytes).sum::<u64>() as f64
     }),
     gauge("quorate_item_cache_capacity_bytes", "Bytes that those items may take.", |n| {
-        n.shards.iter().map(|shard| shard.items.capacity_bytes).sum::<u64>() as f64
+        n.shards.iter().map(|shard| shard.item_cache.capacity_bytes).sum::<u64>() as f64
     }),
     family(
         "quorate_item_lookups_total",
@@ -396,9 +398,9 @@ const TABLE: &[Metric] = &[
         &["from"],
         "Lookups of items by the shards: found in the item cache, or looked for in RocksDB.",
         |n, out| {
-            let sum = |of: fn(&ItemCacheNumbers) -> u64| n.shards.iter().map(|shard| of(&shard.items)).sum::<u64>();
-            out.put(&["memory"], sum(|items| items.hits) as f64);
-            out.put(&["rocksdb"], sum(|items| items.misses) as f64);
+            let sum = |of: fn(&ItemCacheStats) -> u64| n.shards.iter().map(|shard| of(&shard.item_cache)).sum::<u64>();
+            out.push(&["memory"], sum(|items| items.hits) as f64);
+            out.push(&["rocksdb"], sum(|items| items.misses) as f64);
         },
     ),
     gauge("quorate_compactions_running", "Compactions that run.", |n| n.storage.compactions as f64),
@@ -412,37 +414,37 @@ const TABLE: &[Metric] = &[
         &["kind"],
         "Times that RocksDB slowed down or stopped writes.",
         |n, out| {
-            out.put(&["delay"], n.storage.write_delays as f64);
-            out.put(&["stop"], n.storage.write_stops as f64);
+            out.push(&["delay"], n.storage.write_delays as f64);
+            out.push(&["stop"], n.storage.write_stops as f64);
         },
     ),
     gauge("quorate_writes_stopped", "1 while RocksDB takes no writes.", |n| {
         f64::from(u8::from(n.storage.writes_stopped))
     }),
-    total("quorate_background_errors_total", "Flushes and compactions that failed.", |n| n.storage.background_errors),
+    counter("quorate_background_errors_total", "Flushes and compactions that failed.", |n| n.storage.background_errors),
     gauge("quorate_log_files", "Live files of the write-ahead log.", |n| n.storage.log_files as f64),
     gauge("quorate_log_bytes", "Bytes of the write-ahead log.", |n| n.storage.log_bytes as f64),
     gauge("quorate_damaged_families", "Column families with a damaged block; a restart rebuilds them.", |n| {
-        n.storage.damaged as f64
+        n.storage.corrupt as f64
     }),
-    known("quorate_disk_free_bytes", "Bytes that may still be written to the data directory.", |n| {
+    optional_gauge("quorate_disk_free_bytes", "Bytes that may still be written to the data directory.", |n| {
         n.storage.disk.map(|disk| disk.free_bytes as f64)
     }),
-    known("quorate_disk_size_bytes", "Bytes of the file system of the data directory.", |n| {
+    optional_gauge("quorate_disk_size_bytes", "Bytes of the file system of the data directory.", |n| {
         n.storage.disk.map(|disk| disk.size_bytes as f64)
     }),
     gauge("quorate_disk_reserve_bytes", "Free bytes below which new values are refused.", |n| {
         n.status.disk_reserve as f64
     }),
     gauge("quorate_disk_full", "1 while new values are refused for want of room.", |n| {
-        f64::from(u8::from(!matches!(&*n.status.room, "" | "plenty")))
+        f64::from(u8::from(!matches!(&*n.status.disk_level, "" | "plenty")))
     }),
     // Connections.
     gauge("quorate_quic_connections", "Open QUIC sessions, of nodes and clients.", |n| n.quic.connections as f64),
-    total("quorate_quic_sent_bytes_total", "Bytes of UDP sent.", |n| n.quic.sent_bytes),
-    total("quorate_quic_received_bytes_total", "Bytes of UDP received.", |n| n.quic.received_bytes),
-    total("quorate_quic_sent_packets_total", "QUIC packets sent.", |n| n.quic.sent_packets),
-    total("quorate_quic_lost_packets_total", "QUIC packets taken for lost.", |n| n.quic.lost_packets),
+    counter("quorate_quic_sent_bytes_total", "Bytes of UDP sent.", |n| n.quic.sent_bytes),
+    counter("quorate_quic_received_bytes_total", "Bytes of UDP received.", |n| n.quic.received_bytes),
+    counter("quorate_quic_sent_packets_total", "QUIC packets sent.", |n| n.quic.sent_packets),
+    counter("quorate_quic_lost_packets_total", "QUIC packets taken for lost.", |n| n.quic.lost_packets),
     family(
         "quorate_quic_rtt_seconds",
         Gauge,
@@ -450,20 +452,22 @@ const TABLE: &[Metric] = &[
         "Smoothed round trip time of the control link to a member.",
         |n, out| {
             for (peer, rtt) in &n.quic.round_trips {
-                out.put(&[peer], rtt.as_secs_f64());
+                out.push(&[peer], rtt.as_secs_f64());
             }
         },
     ),
-    total("quorate_sessions_total", "Handshakes that became a session.", |n| n.quic.sessions),
-    total("quorate_sessions_refused_total", "Connections that did not become a session.", |n| n.quic.sessions_refused),
-    total(
+    counter("quorate_sessions_total", "Handshakes that became a session.", |n| n.quic.sessions),
+    counter("quorate_sessions_refused_total", "Connections that did not become a session.", |n| {
+        n.quic.sessions_rejected
+    }),
+    counter(
         "quorate_handshakes_challenged_total",
         "First packets whose sender had to show that its address is its own, because many were being greeted.",
         |n| n.quic.handshakes_challenged,
     ),
-    total("quorate_frames_malformed_total", "Sessions ended by a malformed frame.", |n| n.quic.frames_malformed),
-    total("quorate_frames_not_allowed_total", "Frames that their sender may not ask.", |n| n.quic.frames_not_allowed),
-    total("quorate_frames_unsupported_total", "Frames of an unknown kind.", |n| n.quic.frames_unsupported),
+    counter("quorate_frames_malformed_total", "Sessions ended by a malformed frame.", |n| n.quic.frames_malformed),
+    counter("quorate_frames_not_allowed_total", "Frames that their sender may not ask.", |n| n.quic.frames_not_allowed),
+    counter("quorate_frames_unsupported_total", "Frames of an unknown kind.", |n| n.quic.frames_unsupported),
     // The HTTP door.
     family(
         "quorate_http_requests_total",
@@ -471,9 +475,9 @@ const TABLE: &[Metric] = &[
         &["route", "status"],
         "HTTP requests by route and class of status.",
         |n, out| {
-            for (route, numbers) in &n.http.0 {
-                for (class, count) in ["1xx", "2xx", "3xx", "4xx", "5xx"].iter().zip(numbers.answers) {
-                    out.put(&[route, class], count as f64);
+            for (route, stats) in &n.http.0 {
+                for (class, count) in ["1xx", "2xx", "3xx", "4xx", "5xx"].iter().zip(stats.responses) {
+                    out.push(&[route, class], count as f64);
                 }
             }
         },
@@ -484,29 +488,29 @@ const TABLE: &[Metric] = &[
         &["route"],
         "From the headers of an HTTP request to those of its answer.",
         |n, out| {
-            for (route, numbers) in &n.http.0 {
-                out.put_histogram(&[route], &numbers.times);
+            for (route, stats) in &n.http.0 {
+                out.push_histogram(&[route], &stats.times);
             }
         },
     ),
     // Objects.
-    total("quorate_object_received_bytes_total", "Bytes that came in at the S3 door.", |n| n.objects.received_bytes),
-    total("quorate_object_sent_bytes_total", "Bytes that left by the S3 door.", |n| n.objects.sent_bytes),
+    counter("quorate_object_received_bytes_total", "Bytes that came in at the S3 door.", |n| n.objects.received_bytes),
+    counter("quorate_object_sent_bytes_total", "Bytes that left by the S3 door.", |n| n.objects.sent_bytes),
     gauge("quorate_object_transfer_bytes", "Memory that is set aside for transfers at the S3 door.", |n| {
         n.objects.transfer_bytes as f64
     }),
-    total("quorate_object_chunks_swept_total", "Chunks deleted because no object names them any more.", |n| {
-        n.objects.swept_chunks
+    counter("quorate_object_chunks_swept_total", "Chunks deleted because no object names them any more.", |n| {
+        n.objects.gc_chunks
     }),
-    total("quorate_object_uploads_abandoned_total", "Uploads given up because nothing was heard of them.", |n| {
+    counter("quorate_object_uploads_abandoned_total", "Uploads given up because nothing was heard of them.", |n| {
         n.objects.abandoned_uploads
     }),
-    total("quorate_object_sweeps_failed_total", "Buckets that could not be swept, or not whole.", |n| {
-        n.objects.sweeps_failed
+    counter("quorate_object_sweeps_failed_total", "Buckets that could not be swept, or not whole.", |n| {
+        n.objects.gc_failures
     }),
     // The process. Names and meanings as all of Prometheus' own clients have them.
     family("process_cpu_seconds_total", Counter, &[], "User and system CPU time of the process.", |n, out| {
-        out.put(&[], n.process.cpu_seconds);
+        out.push(&[], n.process.cpu_seconds);
     }),
     gauge("process_resident_memory_bytes", "Memory of the process that is in use.", |n| {
         n.process.resident_bytes as f64
@@ -514,7 +518,7 @@ const TABLE: &[Metric] = &[
     gauge("process_open_fds", "Open file descriptors of the process.", |n| n.process.open_files as f64),
     gauge("process_max_fds", "How many of them there may be.", |n| n.process.open_files_max as f64),
     gauge("process_threads", "Threads of the process.", |n| n.process.threads as f64),
-    gauge("process_start_time_seconds", "When the process was started, since 1970.", |n| n.process.started),
+    gauge("process_start_time_seconds", "When the process was started, since 1970.", |n| n.process.start_time),
     family(
         "quorate_build_info",
         Gauge,
@@ -522,10 +526,10 @@ const TABLE: &[Metric] = &[
         "What runs here, as labels.",
         |n, out| {
             let (status, commit) = (&n.status, n.commit);
-            out.put(&[&status.version, commit, &status.durability, &status.shards.to_string()], 1.0);
+            out.push(&[&status.version, commit, &status.durability, &status.shards.to_string()], 1.0);
         },
     ),
-    total("quorate_certificate_renewals_total", "Renewed certificate files that were taken.", |n| {
+    counter("quorate_certificate_renewals_total", "Renewed certificate files that were taken.", |n| {
         n.certificate_renewals
     }),
     gauge("quorate_certificate_reload_failing", "1 while the certificate files cannot be used.", |n| {
@@ -537,12 +541,12 @@ const TABLE: &[Metric] = &[
         &["certificate"],
         "The last second of the node's certificate and of its authority's, since 1970.",
         |n, out| {
-            for (which, at) in &n.certificates {
-                out.put(&[which], *at as f64);
+            for (certificate, at) in &n.certificates {
+                out.push(&[certificate], *at as f64);
             }
         },
     ),
-    known("quorate_scrape_seconds", "How long the page before this one took.", |n| {
+    optional_gauge("quorate_scrape_seconds", "How long the page before this one took.", |n| {
         n.last_scrape.map(|time| time.as_secs_f64())
     }),
 ];

@@ -6,17 +6,17 @@
 use prometheus::proto::{MetricFamily, MetricType};
 use prometheus::{Encoder, TextEncoder};
 
-use super::catalog::{Metric, Read, catalogue};
-use super::samples::{Kind, Samples};
-use super::snapshot::NodeNumbers;
+use super::catalog::{Metric, MetricSource, catalog};
+use super::samples::{MetricKind, Samples};
+use super::snapshot::NodeStats;
 
 /// The text of a scrape.
 ///
 /// # Panics
 /// When a row of the catalogue contradicts itself, which the test of this module would have found.
 #[must_use]
-pub fn render(numbers: &NodeNumbers) -> String {
-    let families: Vec<MetricFamily> = catalogue().filter_map(|metric| family(&metric, numbers)).collect();
+pub fn render(stats: &NodeStats) -> String {
+    let families: Vec<MetricFamily> = catalog().filter_map(|metric| family(&metric, stats)).collect();
     let mut text = Vec::new();
     let encoded = TextEncoder::new().encode(&families, &mut text);
     encoded.expect("text is written to memory, and every family has a sample");
@@ -24,18 +24,18 @@ pub fn render(numbers: &NodeNumbers) -> String {
 }
 
 /// A row with its samples; none while there is nothing to say: a zero would be a claim.
-fn family(metric: &Metric, numbers: &NodeNumbers) -> Option<MetricFamily> {
-    let mut samples = Samples::of(metric.kind, metric.labels);
-    match metric.read {
-        Read::Counted(read) => samples.put(&[], numbers.count(read) as f64),
-        Read::Total(read) => samples.put(&[], read(numbers) as f64),
-        Read::Value(read) => samples.put(&[], read(numbers)),
-        Read::Known(read) => {
-            if let Some(value) = read(numbers) {
-                samples.put(&[], value);
+fn family(metric: &Metric, stats: &NodeStats) -> Option<MetricFamily> {
+    let mut samples = Samples::new(metric.kind, metric.labels);
+    match metric.source {
+        MetricSource::ShardCounter(read) => samples.push(&[], stats.sum_counter(read) as f64),
+        MetricSource::Counter(read) => samples.push(&[], read(stats) as f64),
+        MetricSource::Gauge(read) => samples.push(&[], read(stats)),
+        MetricSource::OptionalGauge(read) => {
+            if let Some(value) = read(stats) {
+                samples.push(&[], value);
             }
         }
-        Read::Family(read) => read(numbers, &mut samples),
+        MetricSource::Family(read) => read(stats, &mut samples),
     }
     if samples.is_empty() {
         return None;
@@ -44,10 +44,10 @@ fn family(metric: &Metric, numbers: &NodeNumbers) -> Option<MetricFamily> {
     family.set_name(metric.name.to_owned());
     family.set_help(metric.help.to_owned());
     family.set_field_type(match metric.kind {
-        Kind::Counter => MetricType::COUNTER,
-        Kind::Gauge => MetricType::GAUGE,
-        Kind::Histogram => MetricType::HISTOGRAM,
+        MetricKind::Counter => MetricType::COUNTER,
+        MetricKind::Gauge => MetricType::GAUGE,
+        MetricKind::Histogram => MetricType::HISTOGRAM,
     });
-    family.set_metric(samples.into_row());
+    family.set_metric(samples.into_vec());
     Some(family)
 }

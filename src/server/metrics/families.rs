@@ -4,95 +4,100 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::types::{Histogram, Scale, Seconds};
 use quorate_protocol::wire::FailureCode;
-use quorate_shard::{EXPIRING, Measures, PEERS_MAX, TableMeasures, Verb, VerbMeasures};
+use quorate_shard::{PEERS_MAX, REQUEST_KIND_LABELS, RequestStats, TableRequestStats, Verb, VerbStats};
 
 use super::samples::Samples;
-use super::snapshot::NodeNumbers;
+use super::snapshot::NodeStats;
 
 /// What clients ask for.
 const VERBS: [Verb; 2] = [Verb::Get, Verb::Put];
 /// What tables and peers beyond their bounds are counted under: no table can have this name.
-const OTHERS: &str = "(other)";
+const OTHER_LABEL: &str = "(other)";
 
 /// What all shards have counted.
-pub(super) fn sum_of<'a, S: Scale + 'a>(parts: impl Iterator<Item = &'a Histogram<S>>) -> Histogram<S> {
+pub(super) fn merge_histograms<'a, S: Scale + 'a>(histograms: impl Iterator<Item = &'a Histogram<S>>) -> Histogram<S> {
     let mut sum = Histogram::default();
-    parts.for_each(|part| sum.absorb(part));
+    histograms.for_each(|histogram| sum.merge(histogram));
     sum
 }
 
 /// A distribution of both verbs.
-pub(super) fn by_verb(numbers: &NodeNumbers, out: &mut Samples, of: fn(&VerbMeasures) -> &Histogram<Seconds>) {
+pub(super) fn by_verb(stats: &NodeStats, out: &mut Samples, select: fn(&VerbStats) -> &Histogram<Seconds>) {
     for verb in VERBS {
-        out.put_histogram(&[verb.as_str()], &sum_of(numbers.measures().map(|measures| of(measures.of(verb)))));
+        out.push_histogram(
+            &[verb.as_str()],
+            &merge_histograms(stats.request_stats().map(|request_stats| select(request_stats.verb(verb)))),
+        );
     }
 }
 
 /// Every outcome of both, also those that did not happen: the first failure is then a rise, not a beginning.
-pub(super) fn answers(numbers: &NodeNumbers, out: &mut Samples) {
+pub(super) fn responses(stats: &NodeStats, out: &mut Samples) {
     for verb in VERBS {
-        let succeeded: u64 = numbers.measures().map(|measures| measures.of(verb).succeeded).sum();
-        out.put(&[verb.as_str(), "ok"], succeeded as f64);
+        let succeeded: u64 = stats.request_stats().map(|request_stats| request_stats.verb(verb).succeeded).sum();
+        out.push(&[verb.as_str(), "ok"], succeeded as f64);
         for code in FailureCode::ALL.map(FailureCode::as_str) {
-            let failed: u64 = numbers.measures().filter_map(|measures| measures.of(verb).failed.get(code)).sum();
-            out.put(&[verb.as_str(), code], failed as f64);
+            let failed: u64 =
+                stats.request_stats().filter_map(|request_stats| request_stats.verb(verb).failed.get(code)).sum();
+            out.push(&[verb.as_str(), code], failed as f64);
         }
     }
 }
 
 /// Every code, as above.
-pub(super) fn failures(numbers: &NodeNumbers, out: &mut Samples) {
+pub(super) fn failures(stats: &NodeStats, out: &mut Samples) {
     for code in FailureCode::ALL.map(FailureCode::as_str) {
-        let failed: u64 = numbers.shards.iter().filter_map(|shard| shard.counters.failures.get(code)).sum();
-        out.put(&[code], failed as f64);
+        let failed: u64 = stats.shards.iter().filter_map(|shard| shard.counters.failures.get(code)).sum();
+        out.push(&[code], failed as f64);
     }
 }
 
 /// What came too late, also what did not.
-pub(super) fn expired(numbers: &NodeNumbers, out: &mut Samples) {
-    for kind in EXPIRING {
-        let expired: u64 = numbers.shards.iter().filter_map(|shard| shard.counters.expired.get(kind)).sum();
-        out.put(&[kind], expired as f64);
+pub(super) fn expired(stats: &NodeStats, out: &mut Samples) {
+    for kind in REQUEST_KIND_LABELS {
+        let expired: u64 = stats.shards.iter().filter_map(|shard| shard.counters.expired.get(kind)).sum();
+        out.push(&[kind], expired as f64);
     }
 }
 
 /// What reaping waited for.
-pub(super) fn blocked(numbers: &NodeNumbers, out: &mut Samples) {
+pub(super) fn blocked(stats: &NodeStats, out: &mut Samples) {
     let mut sums = BTreeMap::<&str, u64>::new();
-    for (why, count) in numbers.shards.iter().flat_map(|shard| &shard.counters.reaping_blocked) {
-        *sums.entry(why).or_default() += count;
+    for (reason, count) in stats.shards.iter().flat_map(|shard| &shard.counters.reaping_blocked) {
+        *sums.entry(reason).or_default() += count;
     }
-    for (why, count) in sums {
-        out.put(&[why], count as f64);
+    for (reason, count) in sums {
+        out.push(&[reason], count as f64);
     }
 }
 
 /// By table, and what is left.
-pub(super) fn tables(numbers: &NodeNumbers, out: &mut Samples) {
-    let mut tables = BTreeMap::<&str, TableMeasures>::new();
-    let named = |measures| {
-        let Measures { tables, other_tables, .. }: &Measures = measures;
-        let others = std::iter::once((OTHERS, other_tables));
+pub(super) fn tables(stats: &NodeStats, out: &mut Samples) {
+    let mut tables = BTreeMap::<&str, TableRequestStats>::new();
+    let by_table = |request_stats| {
+        let RequestStats { tables, other_tables, .. }: &RequestStats = request_stats;
+        let others = std::iter::once((OTHER_LABEL, other_tables));
         tables.iter().map(|(table, counts)| (table.as_str(), counts)).chain(others)
     };
-    for (table, counts) in numbers.measures().flat_map(named) {
+    for (table, counts) in stats.request_stats().flat_map(by_table) {
         let sum = tables.entry(table).or_default();
         sum.gets += counts.gets;
         sum.puts += counts.puts;
     }
     for (table, counts) in tables {
-        out.put(&[table, "get"], counts.gets as f64);
-        out.put(&[table, "put"], counts.puts as f64);
+        out.push(&[table, "get"], counts.gets as f64);
+        out.push(&[table, "put"], counts.puts as f64);
     }
 }
 
 /// Peers whose answers nobody has measured are left out, this node among them.
-pub(super) fn round_trips(numbers: &NodeNumbers, out: &mut Samples) {
-    for (place, name) in numbers.names.iter().enumerate() {
-        let sum = sum_of(numbers.measures().filter_map(|measures| measures.round_trips.get(place)));
-        let shared = place + 1 == PEERS_MAX && numbers.names.len() > PEERS_MAX;
+pub(super) fn round_trips(stats: &NodeStats, out: &mut Samples) {
+    for (index, name) in stats.node_names.iter().enumerate() {
+        let sum =
+            merge_histograms(stats.request_stats().filter_map(|request_stats| request_stats.round_trips.get(index)));
+        let is_overflow = index + 1 == PEERS_MAX && stats.node_names.len() > PEERS_MAX;
         if sum.count() > 0 {
-            out.put_histogram(&[if shared { OTHERS } else { name }], &sum);
+            out.push_histogram(&[if is_overflow { OTHER_LABEL } else { name }], &sum);
         }
     }
 }

@@ -8,7 +8,7 @@
 //!   HTTP thread     requests over HTTP, the process -----------------+
 //! ```
 //!
-//! `catalogue` is the ONE table of all metrics: name, type, labels, help, and where the value is. A new number is one
+//! `catalog` is the ONE table of all metrics: name, type, labels, help, and where the value is. A new number is one
 //! row there, and a panel on a dashboard under `grafana/`: a test finds a row that no dashboard shows.
 //!
 //! Invariants: the request path has no atomic, no lock, no allocation and no label lookup for the sake of a dashboard.
@@ -25,10 +25,10 @@ pub(crate) mod process;
 mod samples;
 mod snapshot;
 
-pub use catalog::{Metric, Read, Unit, catalogue};
+pub use catalog::{Metric, MetricSource, MetricUnit, catalog};
 pub use exposition::render;
-pub use samples::{Kind, Samples};
-pub use snapshot::{NodeNumbers, ObjectNumbers, ProcessNumbers, ShardNumbers, Standings, TurnNumbers};
+pub use samples::{MetricKind, Samples};
+pub use snapshot::{MemberCounts, NodeStats, ObjectStats, ProcessStats, ShardStats, TurnStats};
 
 #[cfg(test)]
 mod tests;

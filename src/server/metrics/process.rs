@@ -9,36 +9,36 @@ use std::time::Duration;
 use procfs::process::{LimitValue, Process};
 use procfs::{ProcResult, WithCurrentSystemInfo as _, boot_time_secs, ticks_per_second};
 
-use crate::metrics::ProcessNumbers;
+use crate::metrics::ProcessStats;
 
 /// How often it is sampled.
-const EVERY: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The newest sample.
 #[derive(Debug, Default)]
-pub(crate) struct ProcessSample(Mutex<ProcessNumbers>);
+pub(crate) struct ProcessSampler(Mutex<ProcessStats>);
 
-impl ProcessSample {
-    pub(crate) fn numbers(&self) -> ProcessNumbers {
+impl ProcessSampler {
+    pub(crate) fn stats(&self) -> ProcessStats {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Samples for as long as the node runs.
-    pub(crate) async fn keep(&self) {
-        let mut pulse = tokio::time::interval(EVERY);
+    pub(crate) async fn run(&self) {
+        let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
         loop {
-            pulse.tick().await;
-            let numbers = sampled().unwrap_or_default();
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = numbers;
+            ticker.tick().await;
+            let stats = sample().unwrap_or_default();
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = stats;
         }
     }
 }
 
-fn sampled() -> ProcResult<ProcessNumbers> {
+fn sample() -> ProcResult<ProcessStats> {
     let process = Process::myself()?;
     let stat = process.stat()?;
     let seconds = |ticks: u64| ticks as f64 / ticks_per_second() as f64;
-    Ok(ProcessNumbers {
+    Ok(ProcessStats {
         cpu_seconds: seconds(stat.utime + stat.stime),
         resident_bytes: stat.rss_bytes().get(),
         threads: u64::try_from(stat.num_threads).unwrap_or_default(),
@@ -47,7 +47,7 @@ fn sampled() -> ProcResult<ProcessNumbers> {
             LimitValue::Value(files) => files,
             LimitValue::Unlimited => 0,
         },
-        started: boot_time_secs()? as f64 + seconds(stat.starttime),
+        start_time: boot_time_secs()? as f64 + seconds(stat.starttime),
     })
 }
 
@@ -57,9 +57,9 @@ mod tests {
 
     #[test]
     fn this_process_has_memory_and_files() {
-        let found = sampled().unwrap();
-        assert!(found.resident_bytes > 0 && found.open_files > 0 && found.open_files_max > 0, "{found:?}");
+        let stats = sample().unwrap();
+        assert!(stats.resident_bytes > 0 && stats.open_files > 0 && stats.open_files_max > 0, "{stats:?}");
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
-        assert!(found.started > 0.0 && found.started < now + 1.0, "{found:?}");
+        assert!(stats.start_time > 0.0 && stats.start_time < now + 1.0, "{stats:?}");
     }
 }

@@ -5,7 +5,7 @@ use quorate_protocol::types::{Histogram, Scale};
 
 /// What can be done with a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum MetricKind {
     /// It only grows: rates of it make sense.
     Counter,
     /// It goes up and down.
@@ -14,7 +14,7 @@ pub enum Kind {
     Histogram,
 }
 
-impl Kind {
+impl MetricKind {
     /// As Prometheus has it.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -29,44 +29,44 @@ impl Kind {
 /// The samples of one row.
 #[derive(Debug)]
 pub struct Samples {
-    kind: Kind,
+    kind: MetricKind,
     labels: &'static [&'static str],
-    row: Vec<Sample>,
+    samples: Vec<Sample>,
 }
 
 impl Samples {
-    pub(super) fn of(kind: Kind, labels: &'static [&'static str]) -> Self {
-        Self { kind, labels, row: Vec::new() }
+    pub(super) fn new(kind: MetricKind, labels: &'static [&'static str]) -> Self {
+        Self { kind, labels, samples: Vec::new() }
     }
 
     /// A value, with the values of the row's labels in their order.
     ///
     /// # Panics
     /// When there are more or fewer of them than the row has labels.
-    pub fn put(&mut self, labels: &[&str], value: f64) {
-        let mut sample = self.labelled(labels);
+    pub fn push(&mut self, labels: &[&str], value: f64) {
+        let mut sample = self.labeled(labels);
         match self.kind {
-            Kind::Counter => {
+            MetricKind::Counter => {
                 let mut counter = Counter::default();
                 counter.set_value(value);
                 sample.set_counter(counter);
             }
-            Kind::Gauge => {
+            MetricKind::Gauge => {
                 let mut gauge = Gauge::default();
                 gauge.set_value(value);
                 sample.set_gauge(gauge);
             }
-            Kind::Histogram => unreachable!("a histogram is put as one"),
+            MetricKind::Histogram => unreachable!("a histogram is put as one"),
         }
-        self.row.push(sample);
+        self.samples.push(sample);
     }
 
     /// A distribution, with the values of the row's labels in their order.
     ///
     /// # Panics
     /// When there are more or fewer of them than the row has labels.
-    pub fn put_histogram<S: Scale>(&mut self, labels: &[&str], histogram: &Histogram<S>) {
-        assert!(self.kind == Kind::Histogram, "a row that is not a histogram's has values");
+    pub fn push_histogram<S: Scale>(&mut self, labels: &[&str], histogram: &Histogram<S>) {
+        assert!(self.kind == MetricKind::Histogram, "a row that is not a histogram's has values");
         let bucket = |(bound, count)| {
             let mut bucket = Bucket::default();
             bucket.set_upper_bound(bound);
@@ -77,12 +77,12 @@ impl Samples {
         distribution.set_bucket(histogram.cumulative().map(bucket).collect());
         distribution.set_sample_count(histogram.count());
         distribution.set_sample_sum(histogram.sum());
-        let mut sample = self.labelled(labels);
+        let mut sample = self.labeled(labels);
         sample.set_histogram(distribution);
-        self.row.push(sample);
+        self.samples.push(sample);
     }
 
-    fn labelled(&self, values: &[&str]) -> Sample {
+    fn labeled(&self, values: &[&str]) -> Sample {
         assert_eq!(values.len(), self.labels.len(), "a sample has a value for each label of its row");
         let pair = |(name, value): (&&str, &&str)| {
             let mut pair = LabelPair::default();
@@ -93,10 +93,10 @@ impl Samples {
         Sample::from_label(self.labels.iter().zip(values).map(pair).collect())
     }
     pub(super) fn is_empty(&self) -> bool {
-        self.row.is_empty()
+        self.samples.is_empty()
     }
 
-    pub(super) fn into_row(self) -> Vec<Sample> {
-        self.row
+    pub(super) fn into_vec(self) -> Vec<Sample> {
+        self.samples
     }
 }

@@ -6,25 +6,25 @@
 
 use std::time::Duration;
 
-use quorate_http::HttpNumbers;
+use quorate_http::HttpStats;
 use quorate_protocol::membership;
-use quorate_protocol::types::{Histogram, PartitionId, Seconds, Things};
+use quorate_protocol::types::{BatchSizes, Histogram, PartitionId, Seconds};
 use quorate_protocol::wire::NodeStatus;
-use quorate_shard::{Counters, Measures};
-use quorate_storage::{ItemCacheNumbers, StorageNumbers};
-use quorate_transport::QuicNumbers;
+use quorate_shard::{Counters, RequestStats};
+use quorate_storage::{ItemCacheStats, StorageStats};
+use quorate_transport::QuicStats;
 
 /// Everything that a node knows about itself.
 #[derive(Debug, Clone)]
-pub struct NodeNumbers {
+pub struct NodeStats {
     /// How the node sees itself.
     pub status: NodeStatus,
     /// The commit that the binary was built from.
     pub commit: &'static str,
     /// Each shard that has said something yet.
-    pub shards: Vec<ShardNumbers>,
+    pub shards: Vec<ShardStats>,
     /// The labels of the layout's nodes, by their place in it.
-    pub names: Vec<String>,
+    pub node_names: Vec<String>,
     /// 1 once this node goes by a layout: what is taken over is in `moves`.
     pub layouts_live: u64,
     /// Partitions on the move: what this node is to each, and the labels of the members that it waits for.
@@ -32,23 +32,23 @@ pub struct NodeNumbers {
     /// What the members say of each other.
     pub gossip: membership::GossipCounters,
     /// How many of them are believed to be what, this node included.
-    pub standings: Standings,
+    pub member_counts: MemberCounts,
     /// Requests that were refused before they were looked at, because there are too many.
-    pub refused: u64,
+    pub rejected: u64,
     /// Bytes of requests that were taken in and not answered.
     pub request_bytes: u64,
     /// RocksDB, its log and its disk.
-    pub storage: StorageNumbers,
+    pub storage: StorageStats,
     /// How often the disk's life was renewed.
-    pub life_renewals: u64,
+    pub disk_epoch_updates: u64,
     /// Connections between nodes, and of clients.
-    pub quic: QuicNumbers,
+    pub quic: QuicStats,
     /// Requests to the HTTP door.
-    pub http: HttpNumbers,
+    pub http: HttpStats,
     /// Objects and their sweeper.
-    pub objects: ObjectNumbers,
+    pub objects: ObjectStats,
     /// CPU, memory and files of the process.
-    pub process: ProcessNumbers,
+    pub process: ProcessStats,
     /// The last second of each certificate that this node stands on, since 1970.
     pub certificates: Vec<(&'static str, u64)>,
     /// How often renewed certificate files were taken.
@@ -59,20 +59,20 @@ pub struct NodeNumbers {
     pub last_scrape: Option<Duration>,
 }
 
-impl NodeNumbers {
+impl NodeStats {
     /// A count of all shards.
-    pub(super) fn count(&self, of: fn(&Counters) -> u64) -> u64 {
-        self.shards.iter().map(|shard| of(&shard.counters)).sum()
+    pub(super) fn sum_counter(&self, select: fn(&Counters) -> u64) -> u64 {
+        self.shards.iter().map(|shard| select(&shard.counters)).sum()
     }
 
     /// A number of all shards.
-    pub(super) fn sum(&self, of: fn(&ShardNumbers) -> u64) -> u64 {
-        self.shards.iter().map(of).sum()
+    pub(super) fn sum(&self, select: fn(&ShardStats) -> u64) -> u64 {
+        self.shards.iter().map(select).sum()
     }
 
     /// What the machines of all shards have measured.
-    pub(super) fn measures(&self) -> impl Iterator<Item = &Measures> {
-        self.shards.iter().map(|shard| &shard.measures)
+    pub(super) fn request_stats(&self) -> impl Iterator<Item = &RequestStats> {
+        self.shards.iter().map(|shard| &shard.request_stats)
     }
 
     /// When everything here agreed with the other owners' copies; none while that is not known of all.
@@ -84,11 +84,11 @@ impl NodeNumbers {
 
 /// What one shard has counted and measured.
 #[derive(Debug, Clone, Default)]
-pub struct ShardNumbers {
+pub struct ShardStats {
     pub counters: Counters,
-    pub measures: Measures,
-    pub turns: TurnNumbers,
-    pub items: ItemCacheNumbers,
+    pub request_stats: RequestStats,
+    pub turns: TurnStats,
+    pub item_cache: ItemCacheStats,
     pub in_flight: u64,
     /// The part of its usual pace that background work has.
     pub background_share: f64,
@@ -104,17 +104,17 @@ pub struct ShardNumbers {
 
 /// A shard's turns.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct TurnNumbers {
+pub struct TurnStats {
     pub times: Histogram<Seconds>,
-    pub inputs: Histogram<Things>,
-    pub queued: Histogram<Things>,
+    pub inputs: Histogram<BatchSizes>,
+    pub queued: Histogram<BatchSizes>,
     pub commit_times: Histogram<Seconds>,
-    pub commit_writes: Histogram<Things>,
+    pub commit_writes: Histogram<BatchSizes>,
 }
 
 /// Members by what is believed of them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Standings {
+pub struct MemberCounts {
     /// Members that answer.
     pub alive: u64,
     /// They do not, and may still refute it.
@@ -125,18 +125,18 @@ pub struct Standings {
 
 /// Objects that came and went at the S3 door, and what the sweeper did.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ObjectNumbers {
+pub struct ObjectStats {
     pub received_bytes: u64,
     pub sent_bytes: u64,
     pub transfer_bytes: u64,
-    pub swept_chunks: u64,
+    pub gc_chunks: u64,
     pub abandoned_uploads: u64,
-    pub sweeps_failed: u64,
+    pub gc_failures: u64,
 }
 
 /// The process, as its operating system tells.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct ProcessNumbers {
+pub struct ProcessStats {
     /// Seconds of CPU time, user and system.
     pub cpu_seconds: f64,
     pub resident_bytes: u64,
@@ -144,5 +144,5 @@ pub struct ProcessNumbers {
     pub open_files: u64,
     pub open_files_max: u64,
     /// When the process was started, seconds since 1970.
-    pub started: f64,
+    pub start_time: f64,
 }

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_http::{HttpNumbers, RouteNumbers};
+use quorate_http::{HttpStats, RouteStats};
 use quorate_protocol::membership;
 use quorate_protocol::types::{BootGeneration, Histogram, NodeId, PartitionId, TableName};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
-use quorate_shard::{Counters, Measures, TableMeasures};
-use quorate_storage::StorageNumbers;
-use quorate_transport::QuicNumbers;
+use quorate_shard::{Counters, RequestStats, TableRequestStats};
+use quorate_storage::StorageStats;
+use quorate_transport::QuicStats;
 
 use super::*;
 
@@ -43,7 +43,7 @@ fn status() -> NodeStatus {
         address: ([127, 0, 0, 1], 1).into(),
         connected: true,
         error: None,
-        standing: "alive".to_owned(),
+        liveness: "alive".to_owned(),
     };
     NodeStatus {
         node: NodeId::new(1),
@@ -57,7 +57,7 @@ fn status() -> NodeStatus {
         shards: 2,
         durability: "sync".to_owned(),
         unverified: false,
-        room: "reserve".to_owned(),
+        disk_level: "reserve".to_owned(),
         disk_free: 1_000,
         disk_reserve: 2_000,
         stored_bytes: 3 << 20,
@@ -72,49 +72,49 @@ fn status() -> NodeStatus {
     }
 }
 
-fn shard(table: &str) -> ShardNumbers {
+fn shard(table: &str) -> ShardStats {
     let mut counters = Counters { gets: 3, puts: 4, ..Counters::default() };
     counters.failures.insert("quorum_not_met", 2);
     counters.expired.insert("merge", 3);
-    let mut measures = Measures::default();
-    measures.gets.succeeded = 3;
-    measures.gets.request.record_time(Duration::from_millis(2));
-    measures.puts.failed.insert("quorum_not_met", 2);
+    let mut request_stats = RequestStats::default();
+    request_stats.gets.succeeded = 3;
+    request_stats.gets.latency.record_time(Duration::from_millis(2));
+    request_stats.puts.failed.insert("quorum_not_met", 2);
     let name = TableName::new(table.to_owned().into()).unwrap();
-    measures.tables.insert(name, TableMeasures { gets: 1, puts: 2 });
+    request_stats.tables.insert(name, TableRequestStats { gets: 1, puts: 2 });
     let mut round_trips = Histogram::default();
     round_trips.record_time(Duration::from_micros(300));
-    measures.round_trips = vec![Histogram::default(), round_trips];
-    ShardNumbers {
+    request_stats.round_trips = vec![Histogram::default(), round_trips];
+    ShardStats {
         counters,
-        measures,
+        request_stats,
         background_share: 0.25,
         in_sync_ages: vec![(PartitionId::new(7), Some(Duration::from_secs(12)))],
-        ..ShardNumbers::default()
+        ..ShardStats::default()
     }
 }
 
-fn numbers() -> NodeNumbers {
-    NodeNumbers {
+fn node_stats() -> NodeStats {
+    NodeStats {
         commit: "test",
         status: status(),
         shards: vec![shard("carts"), shard("carts")],
-        names: vec!["n1".to_owned(), "n2".to_owned()],
+        node_names: vec!["n1".to_owned(), "n2".to_owned()],
         layouts_live: 1,
         moves: vec![("guest", vec!["n2".to_owned()]), ("owner", Vec::new())],
         gossip: membership::GossipCounters { suspicions: 2, ..Default::default() },
-        standings: Standings { alive: 2, suspect: 0, unreachable: 1 },
-        refused: 9,
+        member_counts: MemberCounts { alive: 2, suspect: 0, unreachable: 1 },
+        rejected: 9,
         request_bytes: 10,
-        storage: StorageNumbers { partitions: vec![(PartitionId::new(7), 900)], ..StorageNumbers::default() },
-        life_renewals: 2,
-        quic: QuicNumbers::default(),
-        http: HttpNumbers(BTreeMap::from([(
+        storage: StorageStats { partitions: vec![(PartitionId::new(7), 900)], ..StorageStats::default() },
+        disk_epoch_updates: 2,
+        quic: QuicStats::default(),
+        http: HttpStats(BTreeMap::from([(
             "/metrics",
-            RouteNumbers { answers: [0, 5, 0, 0, 0], ..Default::default() },
+            RouteStats { responses: [0, 5, 0, 0, 0], ..Default::default() },
         )])),
-        objects: ObjectNumbers { swept_chunks: 7, ..ObjectNumbers::default() },
-        process: ProcessNumbers::default(),
+        objects: ObjectStats { gc_chunks: 7, ..ObjectStats::default() },
+        process: ProcessStats::default(),
         certificates: vec![("node", 1_800_000_000), ("ca", 2_000_000_000)],
         certificate_renewals: 1,
         certificate_reload_failing: false,
@@ -125,13 +125,13 @@ fn numbers() -> NodeNumbers {
 #[test]
 fn every_name_is_one_in_base_units_and_says_its_type() {
     let mut names = BTreeSet::new();
-    for metric in catalogue() {
+    for metric in catalog() {
         let name = metric.name;
         assert!(names.insert(name), "{name} is there twice");
         assert!(name.starts_with("quorate_") || name.starts_with("process_"), "{name} has no prefix");
         assert!(name.chars().all(|c| c.is_ascii_lowercase() || c == '_'), "{name} has strange characters");
         assert_eq!(
-            metric.kind == Kind::Counter,
+            metric.kind == MetricKind::Counter,
             name.ends_with("_total"),
             "{name}: counters end with _total, no others"
         );
@@ -142,13 +142,16 @@ fn every_name_is_one_in_base_units_and_says_its_type() {
             assert!(!name.ends_with(suffix), "{name} ends like a part of a histogram");
         }
         assert!(metric.help.ends_with('.') && metric.help.len() > 10, "{name} needs a sentence: {:?}", metric.help);
-        assert!(matches!(metric.read, Read::Family(_)) || metric.labels.is_empty(), "{name} has labels and one value");
+        assert!(
+            matches!(metric.source, MetricSource::Family(_)) || metric.labels.is_empty(),
+            "{name} has labels and one value"
+        );
     }
 }
 
 #[test]
 fn every_label_has_a_known_bound() {
-    for metric in catalogue() {
+    for metric in catalog() {
         for label in metric.labels {
             let known = LABELS.iter().any(|(name, _)| name == label);
             assert!(known, "{}: the label {label} is not in LABELS; how many values can it have?", metric.name);
@@ -158,16 +161,16 @@ fn every_label_has_a_known_bound() {
 
 #[test]
 fn units_are_what_names_say() {
-    let unit = |name: &str| catalogue().find(|metric| metric.name == name).unwrap().unit();
-    assert_eq!(unit("quorate_fsync_seconds"), Unit::Seconds);
-    assert_eq!(unit("process_cpu_seconds_total"), Unit::Seconds);
-    assert_eq!(unit("quorate_exchange_bytes_total"), Unit::Bytes);
-    assert_eq!(unit("quorate_requests_total"), Unit::Count);
+    let unit = |name: &str| catalog().find(|metric| metric.name == name).unwrap().unit();
+    assert_eq!(unit("quorate_fsync_seconds"), MetricUnit::Seconds);
+    assert_eq!(unit("process_cpu_seconds_total"), MetricUnit::Seconds);
+    assert_eq!(unit("quorate_exchange_bytes_total"), MetricUnit::Bytes);
+    assert_eq!(unit("quorate_requests_total"), MetricUnit::Count);
 }
 
 #[test]
 fn shards_are_summed() {
-    let text = render(&numbers());
+    let text = render(&node_stats());
     for line in [
         "quorate_requests_total{operation=\"get\"} 6",
         "quorate_requests_total{operation=\"put\"} 8",
@@ -206,7 +209,7 @@ fn shards_are_summed() {
 
 #[test]
 fn what_is_not_known_is_absent_rather_than_zero() {
-    let mut unknown = numbers();
+    let mut unknown = node_stats();
     unknown.shards[0].in_sync_ages[0].1 = None;
     let text = render(&unknown);
     assert!(!text.contains("\nquorate_in_sync_age_seconds "), "{text}");
@@ -216,7 +219,7 @@ fn what_is_not_known_is_absent_rather_than_zero() {
 
 #[test]
 fn every_number_says_what_it_is() {
-    let text = render(&numbers());
+    let text = render(&node_stats());
     for line in text.lines().filter(|line| line.starts_with("# TYPE ")) {
         let name = line.split(' ').nth(2).unwrap();
         assert!(text.contains(&format!("# HELP {name} ")), "{name} has no help");

@@ -8,36 +8,38 @@ use crate::error::NodeError;
 use crate::state::NodeShared;
 
 /// Their record.
-const ACCESS_KEYS: &str = "access-keys";
+const ACCESS_KEYS_RECORD: &str = "access-keys";
 
 /// The keys that the disk has.
-pub(super) fn kept(store: &Store) -> Result<AccessKeys, NodeError> {
-    match store.meta().record(ACCESS_KEYS)? {
+pub(super) fn load(store: &Store) -> Result<AccessKeys, NodeError> {
+    match store.meta().record(ACCESS_KEYS_RECORD)? {
         None => Ok(AccessKeys::default()),
-        Some(record) => decode_control(&record, "access keys").map_err(|error| NodeError::Creation(error.to_string())),
+        Some(record) => {
+            decode_control(&record, "access keys").map_err(|error| NodeError::InvalidMetadata(error.to_string()))
+        }
     }
 }
 
 /// Somebody knows keys that this node may not know.
-pub(super) fn hear(
+pub(super) fn handle_keys(
     shared: &NodeShared,
     store: Option<&Store>,
-    news: AccessKeys,
-    tell: Option<oneshot::Sender<Result<AccessKeys, Failure>>>,
+    new_keys: AccessKeys,
+    reply_tx: Option<oneshot::Sender<Result<AccessKeys, Failure>>>,
 ) {
-    let kept = keep(shared, store, news);
-    if let Some(tell) = tell {
+    let result = merge_and_persist(shared, store, new_keys);
+    if let Some(reply_tx) = reply_tx {
         // Whoever asked may be gone by now.
-        drop(tell.send(kept));
-    } else if let Err(error) = kept {
+        drop(reply_tx.send(result));
+    } else if let Err(error) = result {
         tracing::warn!(%error, "access keys of another member are not kept");
     }
 }
 
 /// Takes more access keys: on the disk first, for one that was revoked must stay so.
-fn keep(shared: &NodeShared, store: Option<&Store>, news: AccessKeys) -> Result<AccessKeys, Failure> {
+fn merge_and_persist(shared: &NodeShared, store: Option<&Store>, new_keys: AccessKeys) -> Result<AccessKeys, Failure> {
     let keys = shared.access_keys();
-    let joined = keys.as_ref().clone().join(news);
+    let joined = keys.as_ref().clone().join(new_keys);
     if joined == *keys {
         return Ok(joined);
     }
@@ -46,8 +48,8 @@ fn keep(shared: &NodeShared, store: Option<&Store>, news: AccessKeys) -> Result<
         return Err(Failure::new(FailureCode::TooLarge, text));
     }
     let store = store.ok_or_else(|| Failure::new(FailureCode::Stopping, "the node is stopping"))?;
-    let kept = store.meta().put_record(ACCESS_KEYS, &encode_control(&joined));
-    kept.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
+    let result = store.meta().put_record(ACCESS_KEYS_RECORD, &encode_control(&joined));
+    result.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
     shared.set_access_keys(joined.clone());
     Ok(joined)
 }

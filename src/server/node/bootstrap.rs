@@ -9,87 +9,87 @@
 //! The creation is kept as the cluster is now: with the members and the layout of the charter. So whoever is given it
 //! later does not get those of the first day.
 
-use quorate_protocol::ring::{Charter, Crew, Holding, Layout, LayoutError};
+use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutError, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{Creation, encode_control};
+use quorate_protocol::wire::{ClusterSpec, encode_control};
 use quorate_storage::{MetaError, Store};
 
 use crate::error::NodeError;
 
 /// A cluster's creation, and its charter.
 #[derive(Debug, Clone)]
-pub(crate) struct Founding {
-    pub(crate) creation: Creation,
-    pub(crate) charter: Charter,
-    is_first: bool,
+pub(crate) struct Bootstrap {
+    pub(crate) spec: ClusterSpec,
+    pub(crate) metadata: ClusterMetadata,
+    is_new_cluster: bool,
 }
 
-impl Founding {
+impl Bootstrap {
     /// On the cluster's first day. `record` is the layout's; empty when whoever told the creation shows none.
-    pub(crate) fn new(creation: Creation, record: &[u8]) -> Result<Self, LayoutError> {
-        let layout = Layout::named(creation.layout, record, &creation.roster, creation.parameters)?;
-        let charter = Charter::first(&creation.roster, layout)?;
-        Ok(Self { creation, charter, is_first: true })
+    pub(crate) fn new(spec: ClusterSpec, record: &[u8]) -> Result<Self, LayoutError> {
+        let layout = Layout::resolve(spec.layout, record, &spec.roster, spec.parameters)?;
+        let metadata = ClusterMetadata::initial(&spec.roster, layout)?;
+        Ok(Self { spec, metadata, is_new_cluster: true })
     }
 
     /// Into a cluster that there is.
-    pub(crate) fn joining(creation: &Creation, charter: Charter) -> Self {
-        Self { creation: creation_by(creation, &charter), charter, is_first: false }
+    pub(crate) fn joining(spec: &ClusterSpec, metadata: ClusterMetadata) -> Self {
+        Self { spec: current_spec(spec, &metadata), metadata, is_new_cluster: false }
     }
 
     /// Whether this is how a node that belongs to that cluster would join it once more.
-    pub(crate) fn is_joining(&self, present: &Creation) -> bool {
-        !self.is_first && self.creation.cluster == present.cluster && self.creation.parameters == present.parameters
+    pub(crate) fn is_rejoin(&self, current: &ClusterSpec) -> bool {
+        !self.is_new_cluster && self.spec.cluster == current.cluster && self.spec.parameters == current.parameters
     }
 
     /// What the store of a member holds. That of an earlier version knows the first layout only: it is planned once
     /// more, and in force.
-    pub(crate) fn kept(store: &Store, me: NodeId, creation: Creation) -> Result<Self, NodeError> {
-        let bad = |error: &dyn std::fmt::Display| NodeError::Creation(error.to_string());
-        if let Some(record) = store.meta().record(CHARTER)? {
-            let charter = Charter::from_record(&record).map_err(|error| bad(&error))?;
-            return Ok(Self::joining(&creation, charter));
+    pub(crate) fn load(store: &Store, me: NodeId, spec: ClusterSpec) -> Result<Self, NodeError> {
+        let invalid = |error: &dyn std::fmt::Display| NodeError::InvalidMetadata(error.to_string());
+        if let Some(record) = store.meta().record(METADATA_RECORD)? {
+            let metadata = ClusterMetadata::from_record(&record).map_err(|error| invalid(&error))?;
+            return Ok(Self::joining(&spec, metadata));
         }
-        let founding = Self::new(creation, &[]).map_err(|error| bad(&error))?;
-        founding.keep(store, me)?;
-        Ok(founding)
+        let bootstrap = Self::new(spec, &[]).map_err(|error| invalid(&error))?;
+        bootstrap.persist(store, me)?;
+        Ok(bootstrap)
     }
 
     /// Makes the store a member's. Who owns what goes first: a charter without that is one of a node that has to ask.
-    pub(crate) fn keep(&self, store: &Store, me: NodeId) -> Result<(), MetaError> {
-        let layout = self.charter.layout();
-        store.put_holdings(layout.partitions().map(|partition| {
-            let holding = match self.is_first {
-                true => Holding::new(Crew::of(layout, partition)),
-                false => Holding::unknown(layout, partition, me),
+    pub(crate) fn persist(&self, store: &Store, me: NodeId) -> Result<(), MetaError> {
+        let layout = self.metadata.layout();
+        store.put_replica_configs(layout.partitions().map(|partition| {
+            let config = match self.is_new_cluster {
+                true => ReplicaConfig::new(ReplicaSet::of(layout, partition)),
+                false => ReplicaConfig::unknown(layout, partition, me),
             };
-            (partition, holding.to_record())
+            (partition, config.to_record())
         }))?;
-        store.keeper().put_records(records(&self.creation, &self.charter))
+        store.meta_writer().put_records(records(&self.spec, &self.metadata))
     }
 }
 
 /// What is kept when the charter changes, all of it or none.
-pub(crate) fn records(creation: &Creation, charter: &Charter) -> Vec<(&'static str, bytes::Bytes)> {
-    vec![(CHARTER, charter.to_record().into()), (CREATION, encode_control(creation))]
+pub(crate) fn records(spec: &ClusterSpec, metadata: &ClusterMetadata) -> Vec<(&'static str, bytes::Bytes)> {
+    vec![(METADATA_RECORD, metadata.to_record().into()), (SPEC_RECORD, encode_control(spec))]
 }
 
 /// The creation of a cluster as it is by now.
-pub(crate) fn creation_by(creation: &Creation, charter: &Charter) -> Creation {
-    Creation { roster: charter.roster(), layout: charter.layout().id(), ..creation.clone() }
+pub(crate) fn current_spec(spec: &ClusterSpec, metadata: &ClusterMetadata) -> ClusterSpec {
+    ClusterSpec { roster: metadata.roster(), layout: metadata.layout().id(), ..spec.clone() }
 }
 
 /// The charter's record in a store.
-const CHARTER: &str = "charter";
-/// The creation's, as `Meta::creation` reads it.
-const CREATION: &str = "creation";
+const METADATA_RECORD: &str = "charter";
+/// The creation's, as `MetaStore::cluster_spec` reads it.
+const SPEC_RECORD: &str = "creation";
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use quorate_protocol::replica::Storage;
-    use quorate_protocol::ring::{LayoutId, Member, Parameters, Register, Roster, Seat};
+    use quorate_protocol::ring::{LayoutId, LayoutNode, Member, MemberRegistry, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, Durability};
     use quorate_storage::{ShardCallbacks, StoreOptions};
 
@@ -122,67 +122,70 @@ mod tests {
         Roster::new(ids.map(member).collect()).unwrap()
     }
 
-    fn creation() -> Creation {
+    fn spec() -> ClusterSpec {
         let roster = roster(1..4);
-        let parameters = Parameters { partitions: 8, replicas: 3, hash_seed: 1 };
-        Creation::first(ClusterId::new(1), roster, parameters, [7; 16]).unwrap()
+        let parameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 1 };
+        ClusterSpec::initial(ClusterId::new(1), roster, parameters, [7; 16]).unwrap()
     }
 
     /// Who owns the partitions, as a shard would find it.
-    fn holdings(store: &Store) -> Vec<Holding> {
+    fn replica_configs(store: &Store) -> Vec<ReplicaConfig> {
         let (completed, durable, failed) = (|_| (), |_| (), |_: &str| ());
         let callbacks = ShardCallbacks {
             completed: std::sync::Arc::new(completed),
             durable: std::sync::Arc::new(durable),
             failed: std::sync::Arc::new(failed),
         };
-        let (seat, mut found) = (store.shard_seat(callbacks), Vec::new());
-        seat.storage().load_holdings(&mut |_, record| found.push(Holding::from_record(record).unwrap())).unwrap();
+        let (handle, mut found) = (store.shard_handle(callbacks), Vec::new());
+        handle
+            .storage()
+            .load_replica_configs(&mut |_, record| found.push(ReplicaConfig::from_record(record).unwrap()))
+            .unwrap();
         found
     }
 
     #[test]
     fn store_of_an_earlier_version_opens_and_its_layout_is_in_force() {
-        let (home, creation) = (tempfile::tempdir().unwrap(), creation());
-        let store = store(home.path());
-        store.meta().put_creation(&encode_control(&creation)).unwrap();
-        let founding = Founding::kept(&store, ME, creation.clone()).unwrap();
-        assert_eq!(founding.charter.layout().id(), creation.layout);
-        let found = holdings(&store);
-        assert!(found.len() == 8 && found.iter().all(|holding| holding.settled().layout() == creation.layout));
-        let again = Founding::kept(&store, ME, creation).unwrap();
-        assert_eq!(again.charter, founding.charter);
-        assert_eq!(holdings(&store), found);
+        let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
+        let store = store(dir.path());
+        store.meta().put_cluster_spec(&encode_control(&spec)).unwrap();
+        let bootstrap = Bootstrap::load(&store, ME, spec.clone()).unwrap();
+        assert_eq!(bootstrap.metadata.layout().id(), spec.layout);
+        let found = replica_configs(&store);
+        assert!(found.len() == 8 && found.iter().all(|config| config.current().layout() == spec.layout));
+        let again = Bootstrap::load(&store, ME, spec).unwrap();
+        assert_eq!(again.metadata, bootstrap.metadata);
+        assert_eq!(replica_configs(&store), found);
     }
 
     #[test]
     fn node_that_joins_a_cluster_owns_nothing_before_it_is_told() {
-        let (home, creation) = (tempfile::tempdir().unwrap(), creation());
-        let store = store(home.path());
-        let first = Founding::new(creation.clone(), &[]).unwrap();
+        let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
+        let store = store(dir.path());
+        let first = Bootstrap::new(spec.clone(), &[]).unwrap();
         // An attempt that was given up left something.
-        first.keep(&store, ME).unwrap();
-        let seats = (1..5).map(|id| Seat { node: NodeId::new(id), zone: String::new(), weight: 1 }).collect();
-        let layout = first.charter.layout().next(seats, Vec::new(), "alice").unwrap();
-        let register = Register::default().with(layout.id(), &roster(1..5));
-        let charter = first.charter.next(register, layout).unwrap();
-        let joining = Founding::joining(&creation, charter);
-        assert_eq!((joining.creation.roster.members().len(), joining.creation.layout.number()), (4, 2));
-        joining.keep(&store, ME).unwrap();
-        assert!(holdings(&store).iter().all(|holding| !holding.is_known() && !holding.owners().contains(&ME)));
-        let record = store.meta().creation().unwrap().unwrap();
-        let kept = quorate_protocol::wire::decode_control(&record, "creation").unwrap();
-        assert_eq!(Founding::kept(&store, ME, kept).unwrap().charter, joining.charter);
+        first.persist(&store, ME).unwrap();
+        let nodes = (1..5).map(|id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 }).collect();
+        let layout = first.metadata.layout().next(nodes, Vec::new(), "alice").unwrap();
+        let registry = MemberRegistry::default().with_roster(layout.id(), &roster(1..5));
+        let metadata = first.metadata.next(registry, layout).unwrap();
+        let joining = Bootstrap::joining(&spec, metadata);
+        assert_eq!((joining.spec.roster.members().len(), joining.spec.layout.number()), (4, 2));
+        joining.persist(&store, ME).unwrap();
+        assert!(replica_configs(&store).iter().all(|config| !config.is_known() && !config.owners().contains(&ME)));
+        let record = store.meta().cluster_spec().unwrap().unwrap();
+        let stored = quorate_protocol::wire::decode_control(&record, "creation").unwrap();
+        assert_eq!(Bootstrap::load(&store, ME, stored).unwrap().metadata, joining.metadata);
     }
 
     #[test]
     fn store_whose_creation_or_charter_cannot_be_followed_is_refused() {
-        let (home, creation) = (tempfile::tempdir().unwrap(), creation());
-        let store = store(home.path());
-        let other = Creation { layout: LayoutId::new(1, 7), ..creation.clone() };
-        let refused = Founding::kept(&store, ME, other).unwrap_err().to_string();
-        assert!(refused.contains(&LayoutId::new(1, 7).to_string()), "{refused}");
-        store.meta().put_record(CHARTER, b"\x01rot").unwrap();
-        assert!(Founding::kept(&store, ME, creation).unwrap_err().to_string().contains("malformed"));
+        let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
+        let store = store(dir.path());
+        let other = ClusterSpec { layout: LayoutId::new(1, 7), ..spec.clone() };
+        let error = Bootstrap::load(&store, ME, other).unwrap_err().to_string();
+        assert!(error.contains(&LayoutId::new(1, 7).to_string()), "{error}");
+        store.meta().put_record(METADATA_RECORD, b"\x01rot").unwrap();
+        assert!(Bootstrap::load(&store, ME, spec).unwrap_err().to_string().contains("malformed"));
     }
 }

@@ -19,19 +19,19 @@ use std::time::{Duration, Instant};
 
 use quorate_config::{ConfigError, Profile, ServerConfig};
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
-use quorate_pki::{Authority, AuthorityError, CredentialFiles, Moment, Role};
-use quorate_protocol::ring::{LayoutError, Member, Parameters, Roster, RosterError};
+use quorate_pki::{Authority, AuthorityError, CertTime, CredentialFiles, Role};
+use quorate_protocol::ring::{LayoutError, Member, RingParameters, Roster, RosterError};
 use quorate_protocol::types::ClusterId;
-use quorate_protocol::wire::{AccessKeys, Creation, Failure};
+use quorate_protocol::wire::{AccessKeys, ClusterSpec, Failure};
 
-use super::startup_phase::Phases;
+use super::startup_phase::PhaseReporter;
 use super::{Node, NodeError, NodeOptions};
-use crate::cluster::key_sync::draw_key;
+use crate::cluster::key_sync::generate_key;
 
 /// Most nodes of a development cluster.
 pub const NODES_MAX: u16 = 16;
 /// The smallest number that no node has had, in a file beside the certificates.
-const NEXT: &str = "next-node";
+const NEXT_NODE_FILE: &str = "next-node";
 /// Control port of node i is `base + 10 * i`; its shards follow it.
 const PORT_STEP: u16 = 10;
 /// HTTP port of node i is `base + 80 + i`.
@@ -39,7 +39,7 @@ const HTTP_OFFSET: u16 = 80;
 /// The access key that the cluster has from the beginning.
 const S3_KEY: &str = "dev";
 /// How long the nodes may take to find each other.
-const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How to run a development cluster.
 #[derive(Debug, Clone)]
@@ -74,7 +74,7 @@ pub struct DevCluster {
     /// Where the S3 door of the first node is, and a key for it: its id and its secret.
     pub s3: Option<(SocketAddr, String, String)>,
     /// The directory had a cluster from an earlier run.
-    pub kept: bool,
+    pub reused: bool,
 }
 
 /// A development cluster did not start, or ended by itself.
@@ -132,36 +132,36 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
     fs::create_dir_all(&certs).map_err(|source| DevError::file(&certs, source))?;
     if options.dir.ends_with(".quorate") {
         // One that others can write is not trusted by whoever finds the profile in it; an older umask left some.
-        let closed = fs::set_permissions(&options.dir, fs::Permissions::from_mode(0o700));
-        closed.map_err(|source| DevError::file(&options.dir, source))?;
+        let restricted = fs::set_permissions(&options.dir, fs::Permissions::from_mode(0o700));
+        restricted.map_err(|source| DevError::file(&options.dir, source))?;
     }
-    let kept = !numbers(&certs)?.is_empty();
-    make_certificates(&certs, if kept { 0 } else { options.nodes })?;
-    let mut running = Running { options, certs, nodes: BTreeMap::new(), s3_key: (String::new(), String::new()) };
-    let started = running.start().and_then(|()| running.found()).and_then(|()| {
-        running.wait_until_connected()?;
-        running.s3_key = running.find_s3_key()?;
-        ready(&running.write_profiles(kept)?);
-        running.wait()
+    let reused = !node_numbers(&certs)?.is_empty();
+    make_certificates(&certs, if reused { 0 } else { options.nodes })?;
+    let mut runner = DevRunner { options, certs, nodes: BTreeMap::new(), s3_key: (String::new(), String::new()) };
+    let started = runner.start().and_then(|()| runner.bootstrap()).and_then(|()| {
+        runner.wait_until_connected()?;
+        runner.s3_key = runner.ensure_s3_key()?;
+        ready(&runner.write_profiles(reused)?);
+        runner.wait()
     });
-    running.nodes.values().for_each(Node::stop);
-    let mut ended = started;
-    for (number, node) in running.nodes {
-        ended = ended.and(node.join().map_err(|source| DevError::node(name(number), source)));
+    runner.nodes.values().for_each(Node::stop);
+    let mut result = started;
+    for (number, node) in runner.nodes {
+        result = result.and(node.join().map_err(|source| DevError::node(node_name(number), source)));
     }
-    ended
+    result
 }
 
 /// Makes a certificate for one more node; whoever runs the cluster in this directory then starts it. Its name.
-pub fn enlist(dir: &Path) -> Result<String, DevError> {
+pub fn add_node(dir: &Path) -> Result<String, DevError> {
     let certs = dir.join("certs");
     let number = next_number(&certs)?;
     issue_nodes(&Authority::load(&certs)?, &certs, number..number + 1)?;
-    Ok(name(number))
+    Ok(node_name(number))
 }
 
 /// The nodes of this process.
-struct Running<'a> {
+struct DevRunner<'a> {
     options: &'a DevOptions,
     certs: PathBuf,
     /// By number, from 1.
@@ -170,10 +170,10 @@ struct Running<'a> {
     s3_key: (String, String),
 }
 
-impl Running<'_> {
+impl DevRunner<'_> {
     /// Starts each node that has a certificate and does not run.
     fn start(&mut self) -> Result<(), DevError> {
-        let numbers = numbers(&self.certs)?;
+        let numbers = node_numbers(&self.certs)?;
         let nodes = u16::try_from(numbers.len()).unwrap_or(u16::MAX);
         for number in numbers {
             if self.nodes.contains_key(&number) {
@@ -184,39 +184,39 @@ impl Running<'_> {
                 config,
                 open_http: true,
                 accept_loss: false,
-                phases: Phases::default(),
+                phase_reporter: PhaseReporter::default(),
                 nodes,
                 commit: self.options.commit,
             };
-            let node = Node::start(options).map_err(|source| DevError::node(name(number), source))?;
+            let node = Node::start(options).map_err(|source| DevError::node(node_name(number), source))?;
             self.nodes.insert(number, node);
         }
         Ok(())
     }
 
     /// Creates the cluster, or takes nodes in again that have lost their directory. One that was never in it waits.
-    fn found(&self) -> Result<(), DevError> {
+    fn bootstrap(&self) -> Result<(), DevError> {
         let member = self.nodes.values().find(|node| node.is_member());
-        let present = member.and_then(|node| Some((node.state()?.creation?, node.charter()?)));
-        let Some((creation, charter)) = present else {
-            let creation = new_creation(self.options, Authority::load(&self.certs)?.cluster(), &self.nodes)?;
+        let existing = member.and_then(|node| Some((node.state()?.spec?, node.metadata()?)));
+        let Some((spec, metadata)) = existing else {
+            let spec = new_spec(self.options, Authority::load(&self.certs)?.cluster(), &self.nodes)?;
             return self
                 .nodes
                 .values()
-                .try_for_each(|node| node.create(creation.clone()).map(drop).map_err(DevError::Create));
+                .try_for_each(|node| node.create(spec.clone()).map(drop).map_err(DevError::Create));
         };
-        let was_member = |node: &&Node| !node.is_member() && charter.roster().member(node.id()).is_some();
+        let was_member = |node: &&Node| !node.is_member() && metadata.roster().member(node.id()).is_some();
         self.nodes
             .values()
             .filter(was_member)
-            .try_for_each(|node| node.join_cluster(&creation, charter.clone()).map(drop).map_err(DevError::Create))
+            .try_for_each(|node| node.join_cluster(&spec, metadata.clone()).map(drop).map_err(DevError::Create))
     }
 
     fn wait_until_connected(&self) -> Result<(), DevError> {
-        let began = Instant::now();
+        let start = Instant::now();
         while !self.nodes.values().all(Node::is_connected) {
-            if began.elapsed() > CONNECTED_WITHIN || self.nodes.values().any(Node::is_finished) {
-                return Err(DevError::NotConnected(CONNECTED_WITHIN));
+            if start.elapsed() > CONNECT_TIMEOUT || self.nodes.values().any(Node::is_finished) {
+                return Err(DevError::NotConnected(CONNECT_TIMEOUT));
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -225,24 +225,24 @@ impl Running<'_> {
 
     /// Returns when a signal says to stop, or a node has ended that was not to leave.
     fn wait(&mut self) -> Result<(), DevError> {
-        let mut ended = Ok(());
+        let mut result = Ok(());
         let waited = super::run::wait_for_stop(|| {
-            ended = self.look();
-            ended.is_err()
+            result = self.poll_nodes();
+            result.is_err()
         });
-        ended.and(waited.map_err(|source| DevError::node("dev".to_owned(), source)))
+        result.and(waited.map_err(|source| DevError::node("dev".to_owned(), source)))
     }
 
     /// Starts nodes that were added, and clears up after those that have left.
-    fn look(&mut self) -> Result<(), DevError> {
+    fn poll_nodes(&mut self) -> Result<(), DevError> {
         let finished: Vec<u16> =
             self.nodes.iter().filter(|(_, node)| node.is_finished()).map(|(number, _)| *number).collect();
         for number in &finished {
             let Some(node) = self.nodes.remove(number) else { continue };
-            node.join().map_err(|source| DevError::node(name(*number), source))?;
-            self.clear_up(*number)?;
+            node.join().map_err(|source| DevError::node(node_name(*number), source))?;
+            self.remove_node_files(*number)?;
         }
-        let added = numbers(&self.certs)?.iter().any(|number| !self.nodes.contains_key(number));
+        let added = node_numbers(&self.certs)?.iter().any(|number| !self.nodes.contains_key(number));
         if added {
             self.start()?;
         }
@@ -253,27 +253,27 @@ impl Running<'_> {
     }
 
     /// A node that has left needs another certificate and another directory to come back.
-    fn clear_up(&self, number: u16) -> Result<(), DevError> {
-        let name = name(number);
+    fn remove_node_files(&self, number: u16) -> Result<(), DevError> {
+        let name = node_name(number);
         let data = self.options.dir.join(&name);
         fs::remove_dir_all(&data).map_err(|source| DevError::file(&data, source))?;
-        for end in ["crt", "key"] {
-            let file = self.certs.join(format!("{name}.{end}"));
+        for extension in ["crt", "key"] {
+            let file = self.certs.join(format!("{name}.{extension}"));
             fs::remove_file(&file).map_err(|source| DevError::file(&file, source))?;
         }
         Ok(())
     }
 
-    fn write_profiles(&self, kept: bool) -> Result<DevCluster, DevError> {
+    fn write_profiles(&self, reused: bool) -> Result<DevCluster, DevError> {
         let certs = fs::canonicalize(&self.certs).map_err(|source| DevError::file(&self.certs, source))?;
         let numbers = || self.nodes.keys().copied();
         let nodes: Vec<SocketAddr> = numbers().map(|number| control_address(self.options, number)).collect();
         let http: Vec<SocketAddr> = numbers().map(|number| http_address(self.options, number)).collect();
-        let write = |file: &str, who: &str| {
+        let write = |file: &str, identity: &str| {
             let path = self.options.dir.join(file);
             let profile = Profile {
                 nodes: nodes.clone(),
-                tls: CredentialFiles::named(&certs, who),
+                tls: CredentialFiles::named(&certs, identity),
                 read_quorum: None,
                 write_quorum: None,
                 timeout: Duration::from_secs(2),
@@ -285,21 +285,21 @@ impl Running<'_> {
         let s3 = numbers().find_map(|number| s3_address(self.options, number));
         let (id, secret) = self.s3_key.clone();
         let s3 = s3.map(|address| (address, id, secret));
-        Ok(DevCluster { profile, admin_profile, names: numbers().map(name).collect(), nodes, http, s3, kept })
+        Ok(DevCluster { profile, admin_profile, names: numbers().map(node_name).collect(), nodes, http, s3, reused })
     }
 
     /// The same, made anew unless a node knows it. Nodes that are added hear of it from the others.
-    fn find_s3_key(&self) -> Result<(String, String), DevError> {
+    fn ensure_s3_key(&self) -> Result<(String, String), DevError> {
         let mut keys = AccessKeys::default();
         for node in self.nodes.values() {
-            keys = node.access_keys(keys).map_err(DevError::Create)?;
+            keys = node.merge_access_keys(keys).map_err(DevError::Create)?;
         }
         if keys.iter().all(|(_, key)| key.name != S3_KEY) {
-            let (id, key) = draw_key(S3_KEY, None, false);
-            keys = keys.join(AccessKeys::of(id, key));
+            let (id, key) = generate_key(S3_KEY, None, false);
+            keys = keys.join(AccessKeys::single(id, key));
             self.nodes
                 .values()
-                .try_for_each(|node| node.access_keys(keys.clone()).map(drop))
+                .try_for_each(|node| node.merge_access_keys(keys.clone()).map(drop))
                 .map_err(DevError::Create)?;
         }
         let key = keys.iter().find(|(_, key)| key.name == S3_KEY);
@@ -307,7 +307,7 @@ impl Running<'_> {
     }
 }
 
-fn name(number: u16) -> String {
+fn node_name(number: u16) -> String {
     format!("n{number}")
 }
 
@@ -326,11 +326,11 @@ fn s3_address(options: &DevOptions, number: u16) -> Option<SocketAddr> {
 }
 
 /// The numbers of the nodes that have a certificate, rising.
-fn numbers(certs: &Path) -> Result<BTreeSet<u16>, DevError> {
-    let bad = |source| DevError::file(certs, source);
+fn node_numbers(certs: &Path) -> Result<BTreeSet<u16>, DevError> {
+    let file_error = |source| DevError::file(certs, source);
     let mut numbers = BTreeSet::new();
-    for entry in fs::read_dir(certs).map_err(bad)? {
-        let file = entry.map_err(bad)?.file_name();
+    for entry in fs::read_dir(certs).map_err(file_error)? {
+        let file = entry.map_err(file_error)?.file_name();
         let name = file.to_str().and_then(|file| file.strip_suffix(".crt")?.strip_prefix('n'));
         // A leading zero would be another name for the same node.
         numbers.extend(name.and_then(|number| number.parse::<u16>().ok()).filter(|number| *number > 0));
@@ -341,9 +341,9 @@ fn numbers(certs: &Path) -> Result<BTreeSet<u16>, DevError> {
 /// The number of the next node: one that none has had.
 fn next_number(certs: &Path) -> Result<u16, DevError> {
     let after = |numbers: &BTreeSet<u16>| numbers.last().map_or(1, |last| last + 1);
-    let noted = fs::read_to_string(certs.join(NEXT)).ok().and_then(|text| text.trim().parse().ok());
-    let number = after(&numbers(certs)?).max(noted.unwrap_or(1));
-    if numbers(certs)?.len() >= usize::from(NODES_MAX) || number >= u16::MAX / PORT_STEP {
+    let recorded = fs::read_to_string(certs.join(NEXT_NODE_FILE)).ok().and_then(|text| text.trim().parse().ok());
+    let number = after(&node_numbers(certs)?).max(recorded.unwrap_or(1));
+    if node_numbers(certs)?.len() >= usize::from(NODES_MAX) || number >= u16::MAX / PORT_STEP {
         return Err(DevError::Full(number));
     }
     Ok(number)
@@ -351,7 +351,7 @@ fn next_number(certs: &Path) -> Result<u16, DevError> {
 
 /// Whatever is missing of the certificates; what is there stays. `nodes` are made for a new cluster.
 fn make_certificates(certs: &Path, nodes: u16) -> Result<(), DevError> {
-    let now = Moment::now();
+    let now = CertTime::now();
     let authority = match certs.join(CERTIFICATE_FILE).exists() {
         true => Authority::load(certs)?,
         false => Authority::create(certs, random_cluster()?, AUTHORITY_LIFETIME, now)?,
@@ -366,9 +366,9 @@ fn make_certificates(certs: &Path, nodes: u16) -> Result<(), DevError> {
 
 fn issue_nodes(authority: &Authority, certs: &Path, numbers: std::ops::Range<u16>) -> Result<(), DevError> {
     for number in numbers {
-        let (name, next) = (name(number), certs.join(NEXT));
+        let (name, next) = (node_name(number), certs.join(NEXT_NODE_FILE));
         fs::write(&next, format!("{}\n", number + 1)).map_err(|source| DevError::file(&next, source))?;
-        authority.issue(&name, Role::Node(random_node()?), LEAF_LIFETIME, Moment::now())?.write(certs, &name)?;
+        authority.issue(&name, Role::Node(random_node()?), LEAF_LIFETIME, CertTime::now())?.write(certs, &name)?;
     }
     Ok(())
 }
@@ -377,7 +377,7 @@ fn issue_nodes(authority: &Authority, certs: &Path, numbers: std::ops::Range<u16
 fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<ServerConfig, DevError> {
     let certs = fs::canonicalize(certs).map_err(|source| DevError::file(certs, source))?;
     let dir = fs::canonicalize(&options.dir).map_err(|source| DevError::file(&options.dir, source))?;
-    let name = name(number);
+    let name = node_name(number);
     let files = CredentialFiles::named(&certs, &name);
     let s3 = s3_address(options, number).map(|address| format!("[s3]\nlisten = \"{address}\"\ntls = \"off\"\n"));
     // Through the parser, so that a development node and a real one differ in nothing.
@@ -403,15 +403,15 @@ fn quoted(path: &Path) -> String {
     toml::Value::String(path.display().to_string()).to_string()
 }
 
-fn new_creation(options: &DevOptions, cluster: ClusterId, nodes: &BTreeMap<u16, Node>) -> Result<Creation, DevError> {
+fn new_spec(options: &DevOptions, cluster: ClusterId, nodes: &BTreeMap<u16, Node>) -> Result<ClusterSpec, DevError> {
     let member = |(number, node): (&u16, &Node)| Member {
         id: node.id(),
-        name: name(*number),
+        name: node_name(*number),
         zone: String::new(),
         weight: 100,
         address: control_address(options, *number),
     };
     let roster = Roster::new(nodes.iter().map(member).collect())?;
-    let parameters = Parameters { partitions: 64, replicas: 3, hash_seed: crate::entropy::seed_u64() };
-    Ok(Creation::first(cluster, roster, parameters, crate::entropy::random())?)
+    let parameters = RingParameters { partitions: 64, replicas: 3, hash_seed: crate::entropy::seed_u64() };
+    Ok(ClusterSpec::initial(cluster, roster, parameters, crate::entropy::random())?)
 }

@@ -12,22 +12,22 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use control_thread::Control;
-use quorate_protocol::ring::Charter;
+use control_thread::ControlPlane;
+use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{AccessKeys, Creation, Failure, FailureCode, NodeState, Rekey, encode_control};
+use quorate_protocol::wire::{AccessKeys, ClusterSpec, Failure, FailureCode, NodeState, RekeyRequest, encode_control};
 use quorate_storage::MetaError;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::cluster::rpc::{ORDERS_MAX, Order};
-use crate::node::bootstrap::Founding;
-use crate::node::cert_reload::Renewal;
-use crate::node::disk_space::explain_full;
-use crate::node::fd_limits::{Descriptors, explain_exhausted};
-use crate::node::startup_phase::Phase;
+use crate::cluster::rpc::{COMMAND_QUEUE_MAX, ControlCommand};
+use crate::node::bootstrap::Bootstrap;
+use crate::node::cert_reload::CertReloadHandle;
+use crate::node::disk_space::map_disk_full;
+use crate::node::fd_limits::{FdLimits, map_fd_exhaustion};
+use crate::node::startup_phase::NodePhase;
 use crate::shard::thread::ShardThread;
 use crate::state::NodeShared;
-use crate::systemd::health_check::Pulse;
+use crate::systemd::health_check::HealthCheck;
 
 pub use control_thread::NodeOptions;
 
@@ -49,24 +49,24 @@ pub mod startup_phase;
 #[derive(Debug)]
 pub struct Node {
     shared: Arc<NodeShared>,
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<ControlCommand>,
     stop: watch::Sender<bool>,
-    join: JoinHandle<Result<(), NodeError>>,
+    thread: JoinHandle<Result<(), NodeError>>,
 }
 
 impl Node {
     /// Starts a node. Returns once its ports are open and, if it belongs to a cluster, its shards serve.
     pub fn start(options: NodeOptions) -> Result<Self, NodeError> {
         let (stop, stopped) = watch::channel(false);
-        let (orders, ordered) = mpsc::channel(ORDERS_MAX);
-        let (started, is_started) = std::sync::mpsc::sync_channel(1);
-        let to_self = orders.clone();
-        let join = std::thread::Builder::new()
+        let (commands, command_rx) = mpsc::channel(COMMAND_QUEUE_MAX);
+        let (started, started_rx) = std::sync::mpsc::sync_channel(1);
+        let command_tx = commands.clone();
+        let thread = std::thread::Builder::new()
             .name("control".to_owned())
-            .spawn(move || control_thread(options, to_self, ordered, stopped, &started))?;
-        match is_started.recv() {
-            Ok(shared) => Ok(Self { shared, orders, stop, join }),
-            Err(_) => Err(join.join().unwrap_or(Err(NodeError::Panicked)).err().unwrap_or(NodeError::Panicked)),
+            .spawn(move || control_thread(options, command_tx, command_rx, stopped, &started))?;
+        match started_rx.recv() {
+            Ok(shared) => Ok(Self { shared, commands, stop, thread }),
+            Err(_) => Err(thread.join().unwrap_or(Err(NodeError::Panicked)).err().unwrap_or(NodeError::Panicked)),
         }
     }
 
@@ -89,48 +89,48 @@ impl Node {
     }
 
     /// Makes it a member, as an administrator's `Create` does.
-    pub fn create(&self, creation: Creation) -> Result<NodeState, Failure> {
-        let founding = Founding::new(creation, &[]);
-        self.found(founding.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?)
+    pub fn create(&self, spec: ClusterSpec) -> Result<NodeState, Failure> {
+        let bootstrap = Bootstrap::new(spec, &[]);
+        self.bootstrap(bootstrap.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?)
     }
 
     /// Makes it a member of a cluster that there is, as an administrator's `Join` does.
-    pub fn join_cluster(&self, creation: &Creation, charter: Charter) -> Result<NodeState, Failure> {
-        self.found(Founding::joining(creation, charter))
+    pub fn join_cluster(&self, spec: &ClusterSpec, metadata: ClusterMetadata) -> Result<NodeState, Failure> {
+        self.bootstrap(Bootstrap::joining(spec, metadata))
     }
 
     /// Who is a member of its cluster, and who is to own what.
     #[must_use]
-    pub fn charter(&self) -> Option<Charter> {
-        self.shared.charter().map(|charter| Charter::clone(&charter))
+    pub fn metadata(&self) -> Option<ClusterMetadata> {
+        self.shared.metadata().map(|metadata| ClusterMetadata::clone(&metadata))
     }
 
     /// Gives it more access keys of the S3 door, as an administrator does. All that there are then.
-    pub fn access_keys(&self, news: AccessKeys) -> Result<AccessKeys, Failure> {
-        let (tell, told) = oneshot::channel();
+    pub fn merge_access_keys(&self, new_keys: AccessKeys) -> Result<AccessKeys, Failure> {
+        let (reply_tx, reply_rx) = oneshot::channel();
         let stopping = || Failure::new(FailureCode::Stopping, "this node is stopping");
-        self.orders.blocking_send(Order::AccessKeys(news, Some(tell))).map_err(|_| stopping())?;
-        told.blocking_recv().unwrap_or_else(|_| Err(stopping()))
+        self.commands.blocking_send(ControlCommand::AccessKeys(new_keys, Some(reply_tx))).map_err(|_| stopping())?;
+        reply_rx.blocking_recv().unwrap_or_else(|_| Err(stopping()))
     }
 
-    fn found(&self, founding: Founding) -> Result<NodeState, Failure> {
-        let (tell, told) = oneshot::channel();
+    fn bootstrap(&self, bootstrap: Bootstrap) -> Result<NodeState, Failure> {
+        let (reply_tx, reply_rx) = oneshot::channel();
         let stopping = || Failure::new(FailureCode::Stopping, "this node is stopping");
-        self.orders.blocking_send(Order::Create(Box::new(founding), tell)).map_err(|_| stopping())?;
-        told.blocking_recv().unwrap_or_else(|_| Err(stopping()))
+        self.commands.blocking_send(ControlCommand::Create(Box::new(bootstrap), reply_tx)).map_err(|_| stopping())?;
+        reply_rx.blocking_recv().unwrap_or_else(|_| Err(stopping()))
     }
 
     /// What created it, if anything did.
     #[must_use]
     pub fn state(&self) -> Option<NodeState> {
-        let (tell, told) = oneshot::channel();
-        self.orders.blocking_send(Order::State(tell)).ok()?;
-        told.blocking_recv().ok()
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.commands.blocking_send(ControlCommand::State(reply_tx)).ok()?;
+        reply_rx.blocking_recv().ok()
     }
 
     /// Feels whether its threads and its disk answer.
-    pub(crate) fn pulse(&self, data_dir: &Path) -> std::io::Result<Pulse> {
-        Pulse::new(self.shared.clone(), self.orders.clone(), data_dir)
+    pub(crate) fn health_check(&self, data_dir: &Path) -> std::io::Result<HealthCheck> {
+        HealthCheck::new(self.shared.clone(), self.commands.clone(), data_dir)
     }
 
     /// Tells it to stop: no new requests, finish what is under way.
@@ -141,69 +141,69 @@ impl Node {
     }
 
     /// Where one asks it to look at its certificate files now.
-    pub(crate) fn renewal(&self) -> Arc<Renewal> {
-        self.shared.renewal.clone()
+    pub(crate) fn cert_reload(&self) -> Arc<CertReloadHandle> {
+        self.shared.cert_reload.clone()
     }
 
     /// Has requests that take this long noted in the log, from now on.
-    pub(crate) fn slow_requests(&self) -> impl Fn(Option<Duration>) + 'static {
+    pub(crate) fn slow_log_setter(&self) -> impl Fn(Option<Duration>) + 'static {
         let shared = self.shared.clone();
-        move |threshold| shared.account_for_slow(threshold)
+        move |threshold| shared.set_slow_log_threshold(threshold)
     }
 
     /// Whether it has ended, by itself or because it was told to.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        self.join.is_finished()
+        self.thread.is_finished()
     }
 
     /// Waits for its end, and says how it was.
     pub fn join(self) -> Result<(), NodeError> {
-        self.join.join().unwrap_or(Err(NodeError::Panicked))
+        self.thread.join().unwrap_or(Err(NodeError::Panicked))
     }
 }
 
 fn control_thread(
     options: NodeOptions,
-    orders: mpsc::Sender<Order>,
-    ordered: mpsc::Receiver<Order>,
+    commands: mpsc::Sender<ControlCommand>,
+    command_rx: mpsc::Receiver<ControlCommand>,
     stopped: watch::Receiver<bool>,
     started: &std::sync::mpsc::SyncSender<Arc<NodeShared>>,
 ) -> Result<(), NodeError> {
-    let descriptors = Descriptors::claim(options.nodes, options.config.shards)?;
+    let fd_limits = FdLimits::allocate(options.nodes, options.config.shards)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let data = options.config.data_dir.clone();
-        let full = |error| explain_full(explain_exhausted(error), &data);
-        let mut control = Control::open(options, descriptors, orders).map_err(full)?;
-        match control.begin().await {
+        let data_dir = options.config.data_dir.clone();
+        let map_error = |error| map_disk_full(map_fd_exhaustion(error), &data_dir);
+        let mut control = ControlPlane::open(options, fd_limits, commands).map_err(map_error)?;
+        match control.start().await {
             Ok(()) => {}
             Err(error) => {
-                control.end().await.map_err(full)?;
-                return Err(full(error));
+                control.shutdown().await.map_err(map_error)?;
+                return Err(map_error(error));
             }
         }
         if started.send(control.shared.clone()).is_err() {
             tracing::debug!("nobody waits for the start any more");
         }
-        let disk = control.take_orders(ordered, stopped).await;
-        let closed = control.end().await;
-        disk.and(closed).map_err(full)
+        let result = control.run(command_rx, stopped).await;
+        let closed = control.shutdown().await;
+        result.and(closed).map_err(map_error)
     })
 }
 
-impl Control {
+impl ControlPlane {
     /// Carries out orders until the node is told to stop or a shard ends by itself.
-    async fn take_orders(
+    async fn run(
         &mut self,
-        mut ordered: mpsc::Receiver<Order>,
+        mut command_rx: mpsc::Receiver<ControlCommand>,
         mut stopped: watch::Receiver<bool>,
     ) -> Result<(), NodeError> {
-        let mut pulse = tokio::time::interval(Duration::from_millis(100));
+        let mut ticker = tokio::time::interval(Duration::from_millis(100));
         loop {
             tokio::select! {
-                order = ordered.recv() => match order {
-                    Some(order) => self.carry_out(order).await?,
+                command = command_rx.recv() => match command {
+                    Some(command) => self.handle_command(command).await?,
                     None => return Ok(()),
                 },
                 // An error means that the node was dropped: nobody can stop it any more, so it stops.
@@ -212,123 +212,129 @@ impl Control {
                         return Ok(());
                     }
                 }
-                _ = pulse.tick() => {
+                _ = ticker.tick() => {
                     if self.shards.iter().any(ShardThread::is_finished) {
                         return Ok(());
                     }
-                    self.recover_standing().await?;
-                    if self.has_left().await? {
+                    self.poll_verification().await?;
+                    if self.poll_leave().await? {
                         return Ok(());
                     }
-                    self.look_at_links();
-                    self.renew_life().await?;
+                    self.poll_links();
+                    self.tick_disk_epoch().await?;
                 }
             }
         }
     }
 
-    async fn carry_out(&mut self, order: Order) -> Result<(), NodeError> {
-        match order {
-            Order::State(tell) => drop(tell.send(self.state())),
-            Order::Create(founding, tell) => {
-                let created = self.create(*founding).await;
+    async fn handle_command(&mut self, command: ControlCommand) -> Result<(), NodeError> {
+        match command {
+            ControlCommand::State(reply_tx) => drop(reply_tx.send(self.state())),
+            ControlCommand::Create(bootstrap, reply_tx) => {
+                let created = self.create(*bootstrap).await;
                 let fatal = self.store.is_none();
                 let reason = created.as_ref().err().map(ToString::to_string);
-                drop(tell.send(created));
+                drop(reply_tx.send(created));
                 if fatal {
                     return Err(NodeError::Disk(reason.unwrap_or_default()));
                 }
             }
-            Order::Rekey(rekey, tell) => drop(tell.send(self.rekey(&rekey))),
-            Order::Vouch(node, vouch, tell) => {
-                let vouched = self.lives.handle_vouch(self.shared.clock.instant(), node, &vouch);
-                if !vouched.unknown.is_empty() {
+            ControlCommand::Rekey(rekey, reply_tx) => drop(reply_tx.send(self.rekey(&rekey))),
+            ControlCommand::EpochCheck(node, check, reply_tx) => {
+                let check_reply = self.epochs.handle_check(self.shared.clock.instant(), node, &check);
+                if !check_reply.unknown.is_empty() {
                     tracing::error!(member = %node, "a member came back with another disk, or an older copy of it");
                 }
                 // What is remembered is on the disk before it is told.
-                self.carry_out_lives().await?;
-                if tell.send(vouched).is_err() {
+                self.flush_epoch_outputs().await?;
+                if reply_tx.send(check_reply).is_err() {
                     tracing::debug!(member = %node, "the asker is gone");
                 }
             }
-            Order::Vouched(by, vouched) => {
-                self.lives.handle_vouched(self.shared.clock.instant(), by, &vouched);
-                self.carry_out_lives().await?;
+            ControlCommand::EpochCheckReply(peer, check_reply) => {
+                self.epochs.handle_check_reply(self.shared.clock.instant(), peer, &check_reply);
+                self.flush_epoch_outputs().await?;
             }
-            Order::Change(expected, charter, tell) => drop(tell.send(self.change(expected, *charter).await)),
-            Order::ChangeTable(author, change, tell) => drop(tell.send(self.change_table(&author, &change).await)),
-            Order::Charter(charter, tell) => self.hear_member(*charter, tell).await?,
-            Order::AccessKeys(news, tell) => access_keys::hear(&self.shared, self.store.as_ref(), news, tell),
-            Order::Links => {
-                self.look_at_links();
-                self.carry_out_lives().await?;
+            ControlCommand::ChangeLayout(expected, metadata, reply_tx) => {
+                drop(reply_tx.send(self.change_layout(expected, *metadata).await))
+            }
+            ControlCommand::ChangeTable(author, change, reply_tx) => {
+                drop(reply_tx.send(self.change_table(&author, &change).await))
+            }
+            ControlCommand::Metadata(metadata, reply_tx) => self.handle_peer_metadata(*metadata, reply_tx).await?,
+            ControlCommand::AccessKeys(new_keys, reply_tx) => {
+                access_keys::handle_keys(&self.shared, self.store.as_ref(), new_keys, reply_tx)
+            }
+            ControlCommand::LinksChanged => {
+                self.poll_links();
+                self.flush_epoch_outputs().await?;
             }
         }
         Ok(())
     }
 
     /// Once, fsynced; the same content again is success, other content is refused with both ids.
-    async fn create(&mut self, founding: Founding) -> Result<NodeState, Failure> {
-        let creation = founding.creation.clone();
-        if let Some(present) = &self.creation {
-            if *present == creation {
+    async fn create(&mut self, bootstrap: Bootstrap) -> Result<NodeState, Failure> {
+        let spec = bootstrap.spec.clone();
+        if let Some(current) = &self.spec {
+            if *current == spec {
                 return Ok(self.state());
             }
-            if founding.is_joining(present) {
+            if bootstrap.is_rejoin(current) {
                 let unreadable = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
-                self.hear(founding.charter).await.map_err(unreadable)?;
+                self.merge_metadata(bootstrap.metadata).await.map_err(unreadable)?;
                 return Ok(self.state());
             }
             let text = format!(
                 "this node belongs to cluster {} with layout {} already; cluster {} with layout {} is refused",
-                present.cluster, present.layout, creation.cluster, creation.layout
+                current.cluster, current.layout, spec.cluster, spec.layout
             );
             return Err(Failure::new(FailureCode::Conflict, text));
         }
-        self.check(&creation)?;
+        self.validate_spec(&spec)?;
         let disk_failed = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
         // Before it is a member: a node that had another disk must not count because it ends here.
-        let joined = self.join(&creation.roster, true).await;
+        let joined = self.join(&spec.roster, true).await;
         joined.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
         let store = self.store.as_ref().ok_or_else(|| Failure::new(FailureCode::Stopping, "the node is stopping"))?;
-        founding.keep(store, self.shared.node).map_err(disk_failed)?;
-        let became = self.become_member(founding).await;
-        became.inspect_err(|_| self.phases.enter(Phase::Waiting))?;
-        self.creation = Some(creation);
+        bootstrap.persist(store, self.shared.node).map_err(disk_failed)?;
+        let result = self.become_member(bootstrap).await;
+        result.inspect_err(|_| self.phase_reporter.enter(NodePhase::Waiting))?;
+        self.spec = Some(spec);
         Ok(self.state())
     }
 
     /// Takes other keys of context tokens: on the disk first, for whoever is given a context may bring it back after a
     /// restart.
-    fn rekey(&mut self, rekey: &Rekey) -> Result<NodeState, Failure> {
-        let Some(creation) = &mut self.creation else {
+    fn rekey(&mut self, rekey: &RekeyRequest) -> Result<NodeState, Failure> {
+        let Some(spec) = &mut self.spec else {
             let text = "this node does not belong to a cluster yet, so it has no keys; run `quorate cluster create`";
             return Err(Failure::new(FailureCode::Uninitialised, text));
         };
-        if creation.token_keys != rekey.keys {
-            if creation.token_keys != rekey.expected {
+        if spec.token_keys != rekey.keys {
+            if spec.token_keys != rekey.expected {
                 let text = "this node's token keys were changed meanwhile; run the command again, alone";
                 return Err(Failure::new(FailureCode::Conflict, text));
             }
             let store = self.store.as_ref();
             let store = store.ok_or_else(|| Failure::new(FailureCode::Stopping, "the node is stopping"))?;
-            let renewed = Creation { token_keys: rekey.keys, ..creation.clone() };
+            let renewed = ClusterSpec { token_keys: rekey.keys, ..spec.clone() };
             let disk_failed = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
-            store.meta().put_creation(&encode_control(&renewed)).map_err(disk_failed)?;
-            *creation = renewed;
-            self.shared.change_view(|view| view.with_token_keys(rekey.keys));
+            store.meta().put_cluster_spec(&encode_control(&renewed)).map_err(disk_failed)?;
+            *spec = renewed;
+            self.shared.update_view(|view| view.with_token_keys(rekey.keys));
             tracing::info!(key = rekey.keys.current.id(), "context tokens are made with this key");
         }
         Ok(self.state())
     }
 
-    fn check(&self, creation: &Creation) -> Result<(), Failure> {
+    fn validate_spec(&self, spec: &ClusterSpec) -> Result<(), Failure> {
         let conflict = |text: String| Failure::new(FailureCode::Conflict, text);
-        if creation.cluster != self.shared.cluster {
+        if spec.cluster != self.shared.cluster {
             let ours = self.shared.cluster;
-            return Err(conflict(format!("this node's certificate is of cluster {ours}, not {}", creation.cluster)));
+            return Err(conflict(format!("this node's certificate is of cluster {ours}, not {}", spec.cluster)));
         }
-        let Some(member) = creation.roster.member(self.shared.node) else {
+        let Some(member) = spec.roster.member(self.shared.node) else {
             return Err(conflict(format!("the roster has no node {}, which this one is", self.shared.node)));
         };
         let advertised = self.shared.config.advertise;

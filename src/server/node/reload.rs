@@ -8,35 +8,35 @@
 use quorate_config::{ConfigError, ServerConfig};
 
 /// What a subscriber made of a configuration: a word on what is different now, nothing, or why it keeps what it had.
-pub type Taken = Result<Option<String>, String>;
+pub type ReloadResult = Result<Option<String>, String>;
 
-type Read = Box<dyn FnMut() -> Result<ServerConfig, ConfigError>>;
-type Take = Box<dyn FnMut(&ServerConfig) -> Taken>;
+type ConfigLoader = Box<dyn FnMut() -> Result<ServerConfig, ConfigError>>;
+type ReloadCallback = Box<dyn FnMut(&ServerConfig) -> ReloadResult>;
 
 /// Where a configuration comes from, and who takes it.
-pub struct Reloads {
-    started_with: ServerConfig,
-    read: Read,
-    subscribers: Vec<Subscriber>,
+pub struct ConfigReloader {
+    initial: ServerConfig,
+    load: ConfigLoader,
+    subscribers: Vec<ReloadSubscriber>,
 }
 
-struct Subscriber {
+struct ReloadSubscriber {
     name: &'static str,
     fields: &'static [&'static str],
-    take: Take,
+    callback: ReloadCallback,
 }
 
-impl std::fmt::Debug for Reloads {
+impl std::fmt::Debug for ConfigReloader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let names: Vec<_> = self.subscribers.iter().map(|subscriber| subscriber.name).collect();
         f.debug_struct("Reloads").field("subscribers", &names).finish_non_exhaustive()
     }
 }
 
-impl Reloads {
-    /// Of a node that was started with this configuration; `read` reads it again.
-    pub fn new(started_with: ServerConfig, read: impl FnMut() -> Result<ServerConfig, ConfigError> + 'static) -> Self {
-        Self { started_with, read: Box::new(read), subscribers: Vec::new() }
+impl ConfigReloader {
+    /// Of a node that was started with this configuration; `load` reads it again.
+    pub fn new(initial: ServerConfig, load: impl FnMut() -> Result<ServerConfig, ConfigError> + 'static) -> Self {
+        Self { initial, load: Box::new(load), subscribers: Vec::new() }
     }
 
     /// Somebody who changes while the node runs. `fields` are those that it looks at, as `log.level`; a subscriber is
@@ -45,14 +45,14 @@ impl Reloads {
         &mut self,
         name: &'static str,
         fields: &'static [&'static str],
-        take: impl FnMut(&ServerConfig) -> Taken + 'static,
+        callback: impl FnMut(&ServerConfig) -> ReloadResult + 'static,
     ) {
-        self.subscribers.push(Subscriber { name, fields, take: Box::new(take) });
+        self.subscribers.push(ReloadSubscriber { name, fields, callback: Box::new(callback) });
     }
 
     /// Reloads, and says in a line what came of it.
-    pub(crate) fn carry_out(&mut self) -> String {
-        let config = match (self.read)() {
+    pub(crate) fn reload(&mut self) -> String {
+        let config = match (self.load)() {
             Ok(config) => config,
             Err(error) => {
                 tracing::error!(%error, "reload refused; everything stays as it is");
@@ -62,11 +62,11 @@ impl Reloads {
         let mut report = Vec::new();
         for subscriber in &mut self.subscribers {
             let name = subscriber.name;
-            match (subscriber.take)(&config) {
+            match (subscriber.callback)(&config) {
                 Ok(None) => {}
-                Ok(Some(words)) => {
-                    tracing::info!("reloaded: {name}: {words}");
-                    report.push(format!("{name}: {words}"));
+                Ok(Some(message)) => {
+                    tracing::info!("reloaded: {name}: {message}");
+                    report.push(format!("{name}: {message}"));
                 }
                 Err(reason) => {
                     tracing::error!("reload: {name} stays as it is: {reason}");
@@ -74,10 +74,11 @@ impl Reloads {
                 }
             }
         }
-        let looked_at = |field: &&str| self.subscribers.iter().any(|subscriber| subscriber.fields.contains(field));
-        let waiting: Vec<_> = config.differs_in(&self.started_with).into_iter().filter(|f| !looked_at(f)).collect();
-        if !waiting.is_empty() {
-            let fields = waiting.join(", ");
+        let is_reloadable = |field: &&str| self.subscribers.iter().any(|subscriber| subscriber.fields.contains(field));
+        let needs_restart: Vec<_> =
+            config.changed_fields(&self.initial).into_iter().filter(|f| !is_reloadable(f)).collect();
+        if !needs_restart.is_empty() {
+            let fields = needs_restart.join(", ");
             tracing::warn!(fields, "reload: these fields have changed and wait for a restart");
             report.push(format!("changed and waiting for a restart: {fields}"));
         }
@@ -108,8 +109,8 @@ mod tests {
     fn reload(text: &'static str) -> (String, usize) {
         let calls = Rc::new(RefCell::new(0));
         let counted = Rc::clone(&calls);
-        let mut reloads = Reloads::new(parse(FILE).unwrap(), move || parse(text));
-        reloads.subscribe("log level", &["log.level"], move |config| {
+        let mut reloader = ConfigReloader::new(parse(FILE).unwrap(), move || parse(text));
+        reloader.subscribe("log level", &["log.level"], move |config| {
             *counted.borrow_mut() += 1;
             match config.log.level.as_str() {
                 "info" => Ok(None),
@@ -117,7 +118,7 @@ mod tests {
                 level => Ok(Some(level.to_owned())),
             }
         });
-        (reloads.carry_out(), calls.take())
+        (reloader.reload(), calls.take())
     }
 
     #[test]
@@ -126,8 +127,8 @@ mod tests {
         let changed = FILE.replace("info", "warn").replace("shards = 1", "shards = 2").leak();
         let expected = "reloaded: log level: warn; changed and waiting for a restart: shards";
         assert_eq!(reload(changed), (expected.to_owned(), 1));
-        let refused = FILE.replace("info", "debug").leak();
-        assert_eq!(reload(refused), ("reloaded: log level stays as it is: too much".to_owned(), 1));
+        let rejected = FILE.replace("info", "debug").leak();
+        assert_eq!(reload(rejected), ("reloaded: log level stays as it is: too much".to_owned(), 1));
     }
 
     #[test]

@@ -5,31 +5,31 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::reload::Reloads;
+use super::reload::ConfigReloader;
 use super::{Node, NodeError, NodeOptions};
-use crate::systemd::supervisor::Supervision;
+use crate::systemd::supervisor::Supervisor;
 
 /// Between two looks whether a node has ended by itself.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts a node, calls `ready` when it runs, and returns after SIGTERM or Ctrl-C, or when the node ends by itself.
 /// SIGHUP reloads; who started the process with a `NOTIFY_SOCKET` is told of all of it.
-pub fn run(options: NodeOptions, mut reloads: Reloads, ready: impl FnOnce(&Node)) -> Result<(), NodeError> {
-    let supervision = Supervision::of_environment()?;
-    let options = NodeOptions { phases: supervision.phases(), ..options };
-    let ended = supervised(options, &mut reloads, ready, &supervision);
-    if let Err(error) = &ended {
-        supervision.failed(error);
+pub fn run(options: NodeOptions, mut reloader: ConfigReloader, ready: impl FnOnce(&Node)) -> Result<(), NodeError> {
+    let supervisor = Supervisor::from_env()?;
+    let options = NodeOptions { phase_reporter: supervisor.phase_reporter(), ..options };
+    let result = run_supervised(options, &mut reloader, ready, &supervisor);
+    if let Err(error) = &result {
+        supervisor.failed(error);
     }
-    supervision.end();
-    ended
+    supervisor.shutdown();
+    result
 }
 
-fn supervised(
+fn run_supervised(
     options: NodeOptions,
-    reloads: &mut Reloads,
+    reloader: &mut ConfigReloader,
     ready: impl FnOnce(&Node),
-    supervision: &Supervision,
+    supervisor: &Supervisor,
 ) -> Result<(), NodeError> {
     let runtime = runtime()?;
     // From here on a SIGHUP does not end the process; one that comes during the start is carried out after it. SIGTERM
@@ -38,25 +38,25 @@ fn supervised(
     let (data_dir, slow_requests) = (options.config.data_dir.clone(), options.config.log.slow_requests);
     let node = Node::start(options)?;
     let mut stop = StopSignals::listen(&runtime)?;
-    let renewal = node.renewal();
+    let cert_reload = node.cert_reload();
     // It says itself what came of it: the files are read on a thread of their own.
-    reloads.subscribe("certificates", &[], move |_| {
-        renewal.ask();
+    reloader.subscribe("certificates", &[], move |_| {
+        cert_reload.trigger();
         Ok(None)
     });
-    let (mut threshold, account_for) = (slow_requests, node.slow_requests());
-    reloads.subscribe("slow requests", &["log.slow_requests"], move |config| {
+    let (mut threshold, set_threshold) = (slow_requests, node.slow_log_setter());
+    reloader.subscribe("slow requests", &["log.slow_requests"], move |config| {
         let wanted = config.log.slow_requests;
         if wanted == threshold {
             return Ok(None);
         }
-        account_for(wanted);
+        set_threshold(wanted);
         threshold = wanted;
-        let words = |time: Duration| format!("noted from {} on", humantime::format_duration(time));
-        Ok(Some(wanted.map_or_else(|| "not noted any more".to_owned(), words)))
+        let describe = |time: Duration| format!("noted from {} on", humantime::format_duration(time));
+        Ok(Some(wanted.map_or_else(|| "not noted any more".to_owned(), describe)))
     });
     ready(&node);
-    supervision.ready(|| node.pulse(&data_dir))?;
+    supervisor.ready(|| node.health_check(&data_dir))?;
     loop {
         let reload = runtime.block_on(async {
             tokio::select! {
@@ -67,19 +67,19 @@ fn supervised(
         if !reload {
             break;
         }
-        supervision.reloading();
-        supervision.reloaded(reloads.carry_out());
+        supervisor.reloading();
+        supervisor.reloaded(reloader.reload());
     }
-    supervision.stopping();
+    supervisor.stopping();
     node.stop();
     node.join()
 }
 
 /// Returns when a signal says to stop, or this does, which is asked five times a second.
-pub(crate) fn wait_for_stop(is_over: impl FnMut() -> bool) -> Result<(), NodeError> {
+pub(crate) fn wait_for_stop(should_stop: impl FnMut() -> bool) -> Result<(), NodeError> {
     let runtime = runtime()?;
     let mut stop = StopSignals::listen(&runtime)?;
-    runtime.block_on(stop.wait(is_over));
+    runtime.block_on(stop.wait(should_stop));
     Ok(())
 }
 
@@ -95,14 +95,14 @@ impl StopSignals {
         Ok(Self { terminate, interrupt: listen(runtime, SignalKind::interrupt())? })
     }
 
-    async fn wait(&mut self, mut is_over: impl FnMut() -> bool) {
-        let mut pulse = tokio::time::interval(LOOK_EVERY);
+    async fn wait(&mut self, mut should_stop: impl FnMut() -> bool) {
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return,
                 _ = self.interrupt.recv() => return,
-                _ = pulse.tick() => {
-                    if is_over() {
+                _ = ticker.tick() => {
+                    if should_stop() {
                         return;
                     }
                 }
@@ -116,6 +116,6 @@ fn runtime() -> std::io::Result<Runtime> {
 }
 
 fn listen(runtime: &Runtime, kind: SignalKind) -> std::io::Result<Signal> {
-    let _inside = runtime.enter();
+    let _guard = runtime.enter();
     signal(kind)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 /// A stretch of a node's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Phase {
+pub enum NodePhase {
     /// Certificates and their key.
     ReadingCertificates,
     /// The log of an unclean stop is replayed, damaged files are rebuilt.
@@ -27,11 +27,11 @@ pub enum Phase {
     Stopping,
 }
 
-impl Phase {
+impl NodePhase {
     /// Whether this is work with an end, as opposed to a state to be in. Its time depends on the disk and on how much
     /// there is, so it is extended while it goes on.
     #[must_use]
-    pub const fn is_work(self) -> bool {
+    pub const fn is_transient(self) -> bool {
         match self {
             Self::ReadingCertificates
             | Self::RecoveringStorage
@@ -44,7 +44,7 @@ impl Phase {
     }
 }
 
-impl fmt::Display for Phase {
+impl fmt::Display for NodePhase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ReadingCertificates => f.write_str("reading the certificates"),
@@ -61,25 +61,25 @@ impl fmt::Display for Phase {
 
 /// Who is told of phases; nobody, by default.
 #[derive(Clone, Default)]
-pub struct Phases(Option<Arc<dyn Fn(Phase) + Send + Sync>>);
+pub struct PhaseReporter(Option<Arc<dyn Fn(NodePhase) + Send + Sync>>);
 
-impl Phases {
+impl PhaseReporter {
     /// Tells this function, on the node's own threads: it must not wait.
     #[must_use]
-    pub fn to(tell: impl Fn(Phase) + Send + Sync + 'static) -> Self {
-        Self(Some(Arc::new(tell)))
+    pub fn new(callback: impl Fn(NodePhase) + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(callback)))
     }
 
     /// Another phase has begun.
-    pub(crate) fn enter(&self, phase: Phase) {
+    pub(crate) fn enter(&self, phase: NodePhase) {
         tracing::debug!(%phase, "phase");
-        if let Some(tell) = &self.0 {
-            tell(phase);
+        if let Some(callback) = &self.0 {
+            callback(phase);
         }
     }
 }
 
-impl fmt::Debug for Phases {
+impl fmt::Debug for PhaseReporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Phases").field(&self.0.is_some()).finish()
     }

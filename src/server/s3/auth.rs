@@ -13,16 +13,16 @@ use s3s::path::S3Path;
 use s3s::{S3Result, s3_error};
 
 use super::checksum::unknown_checksum;
-use super::operations::is_there;
+use super::operations::is_supported;
 use super::signature::{self, QueryPairs};
 use crate::state::NodeShared;
 
 /// The keys of the cluster, as this node knows them.
 #[derive(Debug, Clone)]
-pub(super) struct Gate(pub(super) Arc<NodeShared>);
+pub(super) struct S3Authorizer(pub(super) Arc<NodeShared>);
 
 /// Headers that mean something which is not there, by how they begin.
-const NOT_THERE: &[(&str, &str)] = &[
+const UNSUPPORTED_HEADERS: &[(&str, &str)] = &[
     ("x-amz-server-side-encryption", "encryption by the server"),
     ("x-amz-object-lock-", "locks on objects"),
     ("x-amz-tagging", "tags"),
@@ -35,7 +35,7 @@ const NOT_THERE: &[(&str, &str)] = &[
     ("x-amz-rename-source", "renaming"),
 ];
 /// The same on writes only: a read that has them is answered by them.
-const NOT_ON_WRITES: &[(&str, &str)] = &[
+const UNSUPPORTED_WRITE_HEADERS: &[(&str, &str)] = &[
     ("if-match", "conditions on writes"),
     ("if-none-match", "conditions on writes"),
     ("if-modified-since", "conditions on writes"),
@@ -43,14 +43,14 @@ const NOT_ON_WRITES: &[(&str, &str)] = &[
     ("x-amz-if-match-", "conditions on writes"),
 ];
 /// Whose tags a copy has: there are none, and it has none either way.
-const TAGS_OF_COPY: &str = "x-amz-tagging-directive";
+const TAGGING_DIRECTIVE: &str = "x-amz-tagging-directive";
 /// The only class of storage.
-const CLASS: &[u8] = b"STANDARD";
+const STORAGE_CLASS: &[u8] = b"STANDARD";
 /// What an ACL may say: that only the owner of the keys has rights, which is so.
 const ACLS: [&str; 3] = ["", "private", "bucket-owner-full-control"];
 
 #[async_trait::async_trait]
-impl S3Auth for Gate {
+impl S3Auth for S3Authorizer {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         let keys = self.0.access_keys();
         let key = keys.get(access_key).ok_or_else(|| {
@@ -61,7 +61,7 @@ impl S3Auth for Gate {
 }
 
 #[async_trait::async_trait]
-impl S3Access for Gate {
+impl S3Access for S3Authorizer {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let query = context.extensions_mut().remove::<QueryPairs>();
         let query = query.ok_or_else(|| s3_error!(InternalError, "the request came without its query; report this"))?;
@@ -74,18 +74,18 @@ impl S3Access for Gate {
         };
         signature::check(&query, context.headers())?;
         let operation = context.s3_op().name();
-        if !is_there(operation) {
+        if !is_supported(operation) {
             return Err(s3_error!(NotImplemented, "{operation}: this server does not have it; nothing was changed"));
         }
-        judge(key, operation, bucket)?;
-        refuse_what_is_not_there(context.method(), context.headers())
+        authorize(key, operation, bucket)?;
+        reject_unsupported_headers(context.method(), context.headers())
     }
 }
 
 /// Whether a key is good for an operation.
-fn judge(key: &AccessKey, operation: &str, bucket: Option<&str>) -> S3Result<()> {
-    let looks = ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb));
-    if key.read_only && !looks {
+fn authorize(key: &AccessKey, operation: &str, bucket: Option<&str>) -> S3Result<()> {
+    let is_read = ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb));
+    if key.read_only && !is_read {
         return Err(s3_error!(AccessDenied, "the key {} may only read", key.name));
     }
     match (&key.bucket, bucket) {
@@ -96,11 +96,11 @@ fn judge(key: &AccessKey, operation: &str, bucket: Option<&str>) -> S3Result<()>
     }
 }
 
-fn refuse_what_is_not_there(method: &Method, headers: &HeaderMap) -> S3Result<()> {
-    let writes = !matches!(*method, Method::GET | Method::HEAD);
-    let refused = NOT_THERE.iter().chain(NOT_ON_WRITES.iter().filter(|_| writes));
-    for name in headers.keys().map(axum::http::HeaderName::as_str).filter(|name| *name != TAGS_OF_COPY) {
-        if let Some((_, what)) = refused.clone().find(|(beginning, _)| name.starts_with(beginning)) {
+fn reject_unsupported_headers(method: &Method, headers: &HeaderMap) -> S3Result<()> {
+    let is_write = !matches!(*method, Method::GET | Method::HEAD);
+    let unsupported = UNSUPPORTED_HEADERS.iter().chain(UNSUPPORTED_WRITE_HEADERS.iter().filter(|_| is_write));
+    for name in headers.keys().map(axum::http::HeaderName::as_str).filter(|name| *name != TAGGING_DIRECTIVE) {
+        if let Some((_, what)) = unsupported.clone().find(|(prefix, _)| name.starts_with(prefix)) {
             return Err(s3_error!(NotImplemented, "{name}: this server has no {what}; nothing was changed"));
         }
     }
@@ -108,7 +108,7 @@ fn refuse_what_is_not_there(method: &Method, headers: &HeaderMap) -> S3Result<()
         return Err(s3_error!(NotImplemented, "{name}: this server has no such checksum; use CRC32 or SHA256"));
     }
     let class = headers.get("x-amz-storage-class").map(HeaderValue::as_bytes);
-    if class.is_some_and(|class| class != CLASS) {
+    if class.is_some_and(|class| class != STORAGE_CLASS) {
         return Err(s3_error!(NotImplemented, "x-amz-storage-class: this server has STANDARD and no other"));
     }
     match headers.get("x-amz-acl").map(|acl| acl.to_str().unwrap_or_default()) {
@@ -126,9 +126,9 @@ mod tests {
 
     use super::*;
 
-    fn refused(method: &Method, name: &'static str, value: &'static str) -> Option<String> {
+    fn rejection(method: &Method, name: &'static str, value: &'static str) -> Option<String> {
         let headers: HeaderMap = [(name.try_into().unwrap(), value.try_into().unwrap())].into_iter().collect();
-        let error = refuse_what_is_not_there(method, &headers).err()?;
+        let error = reject_unsupported_headers(method, &headers).err()?;
         assert_eq!(error.code().as_str(), "NotImplemented");
         Some(error.message().unwrap().to_owned())
     }
@@ -137,37 +137,37 @@ mod tests {
     fn put_with_if_none_match_is_refused() {
         for name in ["if-match", "if-none-match", "if-unmodified-since", "x-amz-if-match-size"] {
             for method in [Method::PUT, Method::POST, Method::DELETE] {
-                assert!(refused(&method, name, "*").unwrap().contains(name), "{method} {name}");
+                assert!(rejection(&method, name, "*").unwrap().contains(name), "{method} {name}");
             }
-            assert_eq!(refused(&Method::GET, name, "*"), None, "a read is answered by it");
+            assert_eq!(rejection(&Method::GET, name, "*"), None, "a read is answered by it");
         }
-        assert!(refused(&Method::PUT, "x-amz-server-side-encryption-customer-key", "k").is_some());
-        assert!(refused(&Method::PUT, "x-amz-acl", "public-read").is_some());
-        assert_eq!(refused(&Method::PUT, "x-amz-acl", "private"), None);
-        assert!(refused(&Method::PUT, "x-amz-storage-class", "GLACIER").is_some());
-        assert_eq!(refused(&Method::PUT, "x-amz-storage-class", "STANDARD"), None);
-        assert_eq!(refused(&Method::PUT, "x-amz-meta-if-match", "x"), None);
+        assert!(rejection(&Method::PUT, "x-amz-server-side-encryption-customer-key", "k").is_some());
+        assert!(rejection(&Method::PUT, "x-amz-acl", "public-read").is_some());
+        assert_eq!(rejection(&Method::PUT, "x-amz-acl", "private"), None);
+        assert!(rejection(&Method::PUT, "x-amz-storage-class", "GLACIER").is_some());
+        assert_eq!(rejection(&Method::PUT, "x-amz-storage-class", "STANDARD"), None);
+        assert_eq!(rejection(&Method::PUT, "x-amz-meta-if-match", "x"), None);
     }
 
     #[test]
     fn checksum_that_nobody_compares_is_refused() {
-        assert!(refused(&Method::PUT, "x-amz-checksum-sha512", "AA==").is_some());
-        assert!(refused(&Method::PUT, "x-amz-trailer", "x-amz-checksum-xxhash3").is_some());
-        assert_eq!(refused(&Method::PUT, "x-amz-trailer", "x-amz-checksum-crc32"), None);
-        assert_eq!(refused(&Method::GET, "x-amz-checksum-mode", "ENABLED"), None);
+        assert!(rejection(&Method::PUT, "x-amz-checksum-sha512", "AA==").is_some());
+        assert!(rejection(&Method::PUT, "x-amz-trailer", "x-amz-checksum-xxhash3").is_some());
+        assert_eq!(rejection(&Method::PUT, "x-amz-trailer", "x-amz-checksum-crc32"), None);
+        assert_eq!(rejection(&Method::GET, "x-amz-checksum-mode", "ENABLED"), None);
     }
 
     /// `aws s3 cp --copy-props none` says it of every copy.
     #[test]
     fn copy_may_say_whose_tags_it_has_and_may_have_none_of_its_own() {
-        assert_eq!(refused(&Method::PUT, "x-amz-tagging-directive", "REPLACE"), None);
-        assert!(refused(&Method::PUT, "x-amz-tagging", "a=b").unwrap().contains("no tags"));
+        assert_eq!(rejection(&Method::PUT, "x-amz-tagging-directive", "REPLACE"), None);
+        assert!(rejection(&Method::PUT, "x-amz-tagging", "a=b").unwrap().contains("no tags"));
     }
 
     #[test]
     fn operations_go_by_the_names_of_amazon() {
-        assert!(is_there("PutObject") && is_there("ListObjectsV2") && is_there("UploadPartCopy"));
-        assert!(!is_there("PutBucketPolicy") && !is_there("PostObject") && !is_there(""));
+        assert!(is_supported("PutObject") && is_supported("ListObjectsV2") && is_supported("UploadPartCopy"));
+        assert!(!is_supported("PutBucketPolicy") && !is_supported("PostObject") && !is_supported(""));
     }
 
     #[test]
@@ -180,11 +180,11 @@ mod tests {
             created: WallTime::default(),
             revoked: false,
         };
-        assert!(judge(&key(None, false), "PutObject", Some("a")).is_ok());
-        assert!(judge(&key(None, true), "PutObject", Some("a")).is_err());
-        assert!(judge(&key(None, true), "DeleteObjects", Some("a")).is_err());
-        assert!(judge(&key(None, true), "GetObject", Some("a")).is_ok());
-        assert!(judge(&key(Some("a"), false), "GetObject", Some("b")).is_err());
-        assert!(judge(&key(Some("a"), false), "ListBuckets", None).is_ok());
+        assert!(authorize(&key(None, false), "PutObject", Some("a")).is_ok());
+        assert!(authorize(&key(None, true), "PutObject", Some("a")).is_err());
+        assert!(authorize(&key(None, true), "DeleteObjects", Some("a")).is_err());
+        assert!(authorize(&key(None, true), "GetObject", Some("a")).is_ok());
+        assert!(authorize(&key(Some("a"), false), "GetObject", Some("b")).is_err());
+        assert!(authorize(&key(Some("a"), false), "ListBuckets", None).is_ok());
     }
 }

@@ -16,10 +16,10 @@ const SIGNED_CHUNK_BYTES_MAX: u64 = 2 << 20;
 
 /// Whose fault: the sender's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum FramingError {
+pub(super) enum AwsChunkedError {
     /// Send shorter ones.
     #[error("a signed chunk of the body has {0} bytes; the limit is {SIGNED_CHUNK_BYTES_MAX}")]
-    Long(u64),
+    ChunkTooLong(u64),
     /// This is no chunk.
     #[error("the body is not in chunks as its headers say")]
     Malformed,
@@ -27,60 +27,60 @@ pub(super) enum FramingError {
 
 /// Where in its frames a body is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum DecoderState {
     /// In the length of a chunk, which is so far.
     Length(Option<u64>),
     /// Behind the length, before the end of the line.
-    Rest(u64),
+    Extension(u64),
     /// So many bytes of the chunk to go.
     Data(u64),
     /// Behind them; so many bytes of the line's end have come.
-    End(usize),
+    DataEnd(usize),
     /// Behind the last chunk.
     Trailers,
 }
 
 /// A body in chunks, while it comes.
 #[derive(Debug)]
-pub(super) struct Framing {
+pub(super) struct AwsChunkedDecoder {
     is_signed: bool,
-    place: Place,
-    cut: VecDeque<Bytes>,
+    state: DecoderState,
+    output: VecDeque<Bytes>,
 }
 
 /// The end of a line.
 const LINE_END: &[u8; 2] = b"\r\n";
 
-impl Framing {
+impl AwsChunkedDecoder {
     pub(super) const fn new(is_signed: bool) -> Self {
-        Self { is_signed, place: Place::Length(None), cut: VecDeque::new() }
+        Self { is_signed, state: DecoderState::Length(None), output: VecDeque::new() }
     }
 
     /// The next bytes to hand on.
     pub(super) fn next(&mut self) -> Option<Bytes> {
-        self.cut.pop_front()
+        self.output.pop_front()
     }
 
     /// Takes what came.
-    pub(super) fn take(&mut self, mut came: Bytes) -> Result<(), FramingError> {
+    pub(super) fn push(&mut self, mut received: Bytes) -> Result<(), AwsChunkedError> {
         if self.is_signed {
-            self.cut.push_back(came.clone());
+            self.output.push_back(received.clone());
         }
-        while let Some(byte) = came.first().copied() {
-            self.place = match self.place {
-                Place::Data(left) => {
-                    let data = came.split_to(usize::try_from(left).unwrap_or(usize::MAX).min(came.len()));
+        while let Some(byte) = received.first().copied() {
+            self.state = match self.state {
+                DecoderState::Data(left) => {
+                    let data = received.split_to(usize::try_from(left).unwrap_or(usize::MAX).min(received.len()));
                     let left = left - data.len() as u64;
-                    self.hand_on(&[format!("{:x}\r\n", data.len()).into(), data, Bytes::from_static(LINE_END)]);
-                    if left == 0 { Place::End(0) } else { Place::Data(left) }
+                    self.emit(&[format!("{:x}\r\n", data.len()).into(), data, Bytes::from_static(LINE_END)]);
+                    if left == 0 { DecoderState::DataEnd(0) } else { DecoderState::Data(left) }
                 }
-                Place::Trailers => {
-                    self.hand_on(&[came]);
+                DecoderState::Trailers => {
+                    self.emit(&[received]);
                     return Ok(());
                 }
-                head => {
-                    came.advance(1);
-                    self.read(head, byte)?
+                state => {
+                    received.advance(1);
+                    self.advance(state, byte)?
                 }
             };
         }
@@ -88,33 +88,33 @@ impl Framing {
     }
 
     /// Goes one byte on between two chunks.
-    fn read(&mut self, place: Place, byte: u8) -> Result<Place, FramingError> {
-        match (place, byte) {
-            (Place::Length(Some(length)), b';' | b'\r') => Ok(Place::Rest(length)),
-            (Place::Length(so_far), _) => {
-                let digit = char::from(byte).to_digit(16).ok_or(FramingError::Malformed)?;
-                let length = so_far.unwrap_or(0).checked_mul(16).ok_or(FramingError::Malformed)?;
-                Ok(Place::Length(Some(length | u64::from(digit))))
+    fn advance(&mut self, state: DecoderState, byte: u8) -> Result<DecoderState, AwsChunkedError> {
+        match (state, byte) {
+            (DecoderState::Length(Some(length)), b';' | b'\r') => Ok(DecoderState::Extension(length)),
+            (DecoderState::Length(so_far), _) => {
+                let digit = char::from(byte).to_digit(16).ok_or(AwsChunkedError::Malformed)?;
+                let length = so_far.unwrap_or(0).checked_mul(16).ok_or(AwsChunkedError::Malformed)?;
+                Ok(DecoderState::Length(Some(length | u64::from(digit))))
             }
-            (Place::Rest(0), b'\n') => {
-                self.hand_on(&[Bytes::from_static(b"0\r\n")]);
-                Ok(Place::Trailers)
+            (DecoderState::Extension(0), b'\n') => {
+                self.emit(&[Bytes::from_static(b"0\r\n")]);
+                Ok(DecoderState::Trailers)
             }
-            (Place::Rest(length), b'\n') if self.is_signed && length > SIGNED_CHUNK_BYTES_MAX => {
-                Err(FramingError::Long(length))
+            (DecoderState::Extension(length), b'\n') if self.is_signed && length > SIGNED_CHUNK_BYTES_MAX => {
+                Err(AwsChunkedError::ChunkTooLong(length))
             }
-            (Place::Rest(length), b'\n') => Ok(Place::Data(length)),
-            (Place::End(0), b'\r') => Ok(Place::End(1)),
-            (Place::End(1), b'\n') => Ok(Place::Length(None)),
-            (Place::Rest(_), _) => Ok(place),
-            _ => Err(FramingError::Malformed),
+            (DecoderState::Extension(length), b'\n') => Ok(DecoderState::Data(length)),
+            (DecoderState::DataEnd(0), b'\r') => Ok(DecoderState::DataEnd(1)),
+            (DecoderState::DataEnd(1), b'\n') => Ok(DecoderState::Length(None)),
+            (DecoderState::Extension(_), _) => Ok(state),
+            _ => Err(AwsChunkedError::Malformed),
         }
     }
 
     /// Signed chunks are handed on as they came.
-    fn hand_on(&mut self, cut: &[Bytes]) {
+    fn emit(&mut self, parts: &[Bytes]) {
         if !self.is_signed {
-            self.cut.extend(cut.iter().cloned());
+            self.output.extend(parts.iter().cloned());
         }
     }
 }
@@ -123,10 +123,10 @@ impl Framing {
 mod tests {
     use super::*;
 
-    fn read(is_signed: bool, body: &[u8], size: usize) -> Result<Vec<u8>, FramingError> {
-        let mut framing = Framing::new(is_signed);
-        body.chunks(size).try_for_each(|piece| framing.take(Bytes::copy_from_slice(piece)))?;
-        Ok(std::iter::from_fn(|| framing.next()).flatten().collect())
+    fn read(is_signed: bool, body: &[u8], size: usize) -> Result<Vec<u8>, AwsChunkedError> {
+        let mut decoder = AwsChunkedDecoder::new(is_signed);
+        body.chunks(size).try_for_each(|bytes| decoder.push(Bytes::copy_from_slice(bytes)))?;
+        Ok(std::iter::from_fn(|| decoder.next()).flatten().collect())
     }
 
     #[test]
@@ -146,14 +146,17 @@ mod tests {
         let body = b"5;chunk-signature=ab\r\nhello\r\n0;chunk-signature=cd\r\n\r\n";
         for size in 1..=body.len() {
             assert_eq!(read(true, body, size).unwrap(), body);
-            assert_eq!(read(true, b"200001;chunk-signature=ab\r\n", size), Err(FramingError::Long(0x0020_0001)));
+            assert_eq!(
+                read(true, b"200001;chunk-signature=ab\r\n", size),
+                Err(AwsChunkedError::ChunkTooLong(0x0020_0001))
+            );
         }
     }
 
     #[test]
     fn what_is_no_chunk_is_refused() {
         for body in ["hello", "\r\n", "5\r\nhello!", "5\r\nhello\r5", "fffffffffffffffff\r\n", ";\r\n"] {
-            assert_eq!(read(false, body.as_bytes(), 3), Err(FramingError::Malformed), "{body:?}");
+            assert_eq!(read(false, body.as_bytes(), 3), Err(AwsChunkedError::Malformed), "{body:?}");
         }
     }
 }

@@ -8,10 +8,10 @@ use s3s::dto::{
 };
 use s3s::{S3Request, S3Response, S3Result, s3_error};
 
-use super::error::told;
-use super::handler::{Shop, bucket_name, time};
+use super::error::to_s3_error;
+use super::handler::{S3Handler, bucket_name, to_timestamp};
 
-impl Shop {
+impl S3Handler {
     pub(super) async fn create(
         &self,
         request: S3Request<CreateBucketInput>,
@@ -23,13 +23,13 @@ impl Shop {
         match self.objects(&request)?.create_bucket(&name).await {
             // As in us-east-1, the region of those who name none: to make what one has is no error there.
             Err(ObjectError::BucketExists(_)) if request.input.create_bucket_configuration.is_none() => {}
-            made => made.map_err(told)?,
+            result => result.map_err(to_s3_error)?,
         }
         Ok(S3Response::new(CreateBucketOutput { location: Some(format!("/{name}")) }))
     }
 
     pub(super) async fn head(&self, request: S3Request<HeadBucketInput>) -> S3Result<S3Response<HeadBucketOutput>> {
-        self.find(&request, &request.input.bucket).await?;
+        self.require_bucket(&request, &request.input.bucket).await?;
         Ok(S3Response::new(HeadBucketOutput::default()))
     }
 
@@ -38,7 +38,7 @@ impl Shop {
         request: S3Request<DeleteBucketInput>,
     ) -> S3Result<S3Response<DeleteBucketOutput>> {
         let name = bucket_name(&request.input.bucket)?;
-        self.objects(&request)?.delete_bucket(&name).await.map_err(told)?;
+        self.objects(&request)?.delete_bucket(&name).await.map_err(to_s3_error)?;
         Ok(S3Response::new(DeleteBucketOutput {}))
     }
 
@@ -46,7 +46,7 @@ impl Shop {
         &self,
         request: S3Request<GetBucketLocationInput>,
     ) -> S3Result<S3Response<GetBucketLocationOutput>> {
-        self.find(&request, &request.input.bucket).await?;
+        self.require_bucket(&request, &request.input.bucket).await?;
         Ok(S3Response::new(GetBucketLocationOutput::default()))
     }
 
@@ -55,7 +55,7 @@ impl Shop {
         &self,
         request: S3Request<GetBucketVersioningInput>,
     ) -> S3Result<S3Response<GetBucketVersioningOutput>> {
-        self.find(&request, &request.input.bucket).await?;
+        self.require_bucket(&request, &request.input.bucket).await?;
         Ok(S3Response::new(GetBucketVersioningOutput::default()))
     }
 
@@ -67,32 +67,32 @@ impl Shop {
         if request.input.bucket_region.is_some() {
             return Err(s3_error!(NotImplemented, "bucket-region: this server is one region"));
         }
-        let all = self.objects(&request)?.buckets().await.map_err(told)?;
+        let all = self.objects(&request)?.buckets().await.map_err(to_s3_error)?;
         let prefix = request.input.prefix.clone().unwrap_or_default();
-        let shown = all.into_iter().filter(|bucket| bucket.name.as_str().starts_with(&prefix));
-        let opened = shown.filter(|bucket| self.opens(&request, bucket.name.as_str()));
+        let entries = all.into_iter().filter(|bucket| bucket.name.as_str().starts_with(&prefix));
+        let allowed = entries.filter(|bucket| self.can_access(&request, bucket.name.as_str()));
         // The token is the last name of the page before.
-        let behind = request.input.continuation_token.clone().unwrap_or_default();
-        let mut rest = opened.filter(|bucket| bucket.name.as_str() > behind.as_str());
-        let most = usize::try_from(request.input.max_buckets.unwrap_or(i32::MAX)).ok().filter(|most| *most > 0);
-        let most = most.ok_or_else(|| s3_error!(InvalidArgument, "max-buckets: a page has one bucket at least"))?;
-        let page: Vec<_> = rest.by_ref().take(most).collect();
+        let start_after = request.input.continuation_token.clone().unwrap_or_default();
+        let mut rest = allowed.filter(|bucket| bucket.name.as_str() > start_after.as_str());
+        let limit = usize::try_from(request.input.max_buckets.unwrap_or(i32::MAX)).ok().filter(|limit| *limit > 0);
+        let limit = limit.ok_or_else(|| s3_error!(InvalidArgument, "max-buckets: a page has one bucket at least"))?;
+        let page: Vec<_> = rest.by_ref().take(limit).collect();
         let last = page.last().filter(|_| rest.next().is_some()).map(|bucket| bucket.name.to_string());
-        let shown = page.into_iter().map(|bucket| Bucket {
+        let entries = page.into_iter().map(|bucket| Bucket {
             name: Some(bucket.name.to_string()),
-            creation_date: Some(time(bucket.created)),
+            creation_date: Some(to_timestamp(bucket.created)),
             ..Default::default()
         });
         Ok(S3Response::new(ListBucketsOutput {
-            buckets: Some(shown.collect()),
+            buckets: Some(entries.collect()),
             owner: Some(owner()),
             prefix: request.input.prefix.clone(),
             continuation_token: last,
         }))
     }
 
-    async fn find<T>(&self, request: &S3Request<T>, bucket: &str) -> S3Result<()> {
-        self.objects(request)?.find_bucket(&bucket_name(bucket)?).await.map(drop).map_err(told)
+    async fn require_bucket<T>(&self, request: &S3Request<T>, bucket: &str) -> S3Result<()> {
+        self.objects(request)?.find_bucket(&bucket_name(bucket)?).await.map(drop).map_err(to_s3_error)
     }
 }
 

@@ -12,22 +12,22 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use quorate_model::objects::{Seal, Source};
+use quorate_model::objects::{ByteSource, ObjectDigest};
 use s3s::TrailingHeaders;
 use s3s::checksum::ChecksumHasher;
 use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 use s3s::dto::StreamingBlob;
 
 /// Whoever sends nothing for so long has gone.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The bytes that came are not those that were announced. The object stays as it was. Whose fault: the sender's, or the
 /// line's.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DigestError {
+pub(super) enum ChecksumError {
     /// They have another checksum.
     #[error("the bytes have the {name} {found}, not {expected}: they were damaged on their way; send them again")]
-    Other {
+    Mismatch {
         /// Which checksum.
         name: String,
         /// As it came.
@@ -37,39 +37,39 @@ pub(super) enum DigestError {
     },
     /// The checksum is none, or was announced and did not come.
     #[error("the {name} cannot be checked: it is missing or no such checksum")]
-    Unreadable {
+    Invalid {
         /// Which checksum.
         name: String,
     },
     /// Some are missing.
     #[error("{found} bytes came, not the {expected} that were announced")]
-    Short {
+    LengthMismatch {
         /// Bytes that came.
         found: u64,
         /// That were announced.
         expected: u64,
     },
     /// No more of them came.
-    #[error("nothing more came for {} s", SILENCE_MAX.as_secs())]
-    Silent,
+    #[error("nothing more came for {} s", BODY_IDLE_TIMEOUT.as_secs())]
+    Timeout,
 }
 
 /// The digests of a body while it comes.
 #[derive(Clone)]
-pub(super) struct Digest(Arc<Mutex<State>>);
+pub(super) struct BodyHasher(Arc<Mutex<HasherState>>);
 
-struct State {
+struct HasherState {
     md5: Md5,
-    sums: ChecksumHasher,
+    checksums: ChecksumHasher,
     bytes: u64,
 }
 
 /// What a request says of its body.
-pub(super) struct Announced {
+pub(super) struct ExpectedChecksums {
     headers: HeaderMap,
     trailers: Option<TrailingHeaders>,
     /// Checksums that nobody compares: they are wanted of what is copied.
-    wanted: Vec<String>,
+    compute_only: Vec<String>,
 }
 
 const MD5: &str = "content-md5";
@@ -77,39 +77,40 @@ const TRAILER: &str = "x-amz-trailer";
 const LENGTH: &str = "x-amz-decoded-content-length";
 const PREFIX: &str = "x-amz-checksum-";
 /// Checksums that a body may have, by the ends of their headers' names.
-const SUMS: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
+const ALGORITHMS: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
 
 /// The header that a checksum comes in.
-pub(super) fn checksum_header(sum: &str) -> String {
-    format!("{PREFIX}{sum}")
+pub(super) fn checksum_header(algorithm: &str) -> String {
+    format!("{PREFIX}{algorithm}")
 }
 
 /// Which checksum a header is, if it is one.
 pub(super) fn checksum_name(header: &str) -> Option<&str> {
-    header.strip_prefix(PREFIX).filter(|sum| SUMS.contains(sum))
+    header.strip_prefix(PREFIX).filter(|algorithm| ALGORITHMS.contains(algorithm))
 }
 
 /// A checksum that a request has, in front of its body or behind it, and that nobody here can compare.
 pub(super) fn unknown_checksum(headers: &HeaderMap) -> Option<&str> {
     let trailers = headers.get_all(TRAILER).iter().filter_map(|names| names.to_str().ok());
     let mut names = headers.keys().map(HeaderName::as_str).chain(trailers.flat_map(|names| names.split(',')));
-    let is_known = |sum: &str| SUMS.contains(&sum) || ["algorithm", "mode", "type"].contains(&sum);
-    names.find(|name| name.trim().strip_prefix(PREFIX).is_some_and(|sum| !is_known(sum)))
+    let is_known =
+        |algorithm: &str| ALGORITHMS.contains(&algorithm) || ["algorithm", "mode", "type"].contains(&algorithm);
+    names.find(|name| name.trim().strip_prefix(PREFIX).is_some_and(|algorithm| !is_known(algorithm)))
 }
 
-impl Announced {
-    pub(super) fn of(headers: &HeaderMap, trailers: Option<TrailingHeaders>) -> Self {
-        Self { headers: headers.clone(), trailers, wanted: Vec::new() }
+impl ExpectedChecksums {
+    pub(super) fn from_request(headers: &HeaderMap, trailers: Option<TrailingHeaders>) -> Self {
+        Self { headers: headers.clone(), trailers, compute_only: Vec::new() }
     }
 
     /// Nothing is known of what is copied; perhaps checksums are wanted, by the names of their headers.
-    pub(super) fn of_copy(wanted: impl IntoIterator<Item = String>) -> Self {
-        Self { headers: HeaderMap::new(), trailers: None, wanted: wanted.into_iter().collect() }
+    pub(super) fn for_copy(compute_only: impl IntoIterator<Item = String>) -> Self {
+        Self { headers: HeaderMap::new(), trailers: None, compute_only: compute_only.into_iter().collect() }
     }
 
     /// The checksums that came, to be told once the body was compared with them.
-    pub(super) fn told(&self) -> HeaderMap {
-        let names = SUMS.iter().map(|sum| checksum_header(sum));
+    pub(super) fn response_headers(&self) -> HeaderMap {
+        let names = ALGORITHMS.iter().map(|algorithm| checksum_header(algorithm));
         let header = |name: String| {
             let value = HeaderValue::try_from(self.checksum(&name)?).ok()?;
             Some((HeaderName::try_from(name).ok()?, value))
@@ -126,96 +127,96 @@ impl Announced {
     fn has(&self, name: &str) -> bool {
         let trailer = self.headers.get_all(TRAILER).iter().filter_map(|value| value.to_str().ok());
         self.headers.contains_key(name)
-            || self.wanted.iter().any(|wanted| wanted == name)
+            || self.compute_only.iter().any(|candidate| candidate == name)
             || trailer.flat_map(|names| names.split(',')).any(|found| found.trim() == name)
     }
 }
 
-impl Digest {
+impl BodyHasher {
     /// The digests that a body needs.
-    pub(super) fn of(announced: &Announced) -> Self {
-        let has = |name: &str| announced.has(&checksum_header(name));
-        let sums = ChecksumHasher {
+    pub(super) fn new(declared: &ExpectedChecksums) -> Self {
+        let has = |name: &str| declared.has(&checksum_header(name));
+        let checksums = ChecksumHasher {
             crc32: has("crc32").then(Crc32::new),
             crc32c: has("crc32c").then(Crc32c::new),
             sha1: has("sha1").then(Sha1::new),
             sha256: has("sha256").then(Sha256::new),
             crc64nvme: has("crc64nvme").then(Crc64Nvme::new),
         };
-        Self(Arc::new(Mutex::new(State { md5: Md5::new(), sums, bytes: 0 })))
+        Self(Arc::new(Mutex::new(HasherState { md5: Md5::new(), checksums, bytes: 0 })))
     }
 
     /// The body, noted as it passes.
-    pub(super) fn note(&self, body: Option<StreamingBlob>) -> impl Source + use<> {
-        let digest = self.clone();
-        let body = body.map(|body| (body, digest));
+    pub(super) fn wrap(&self, body: Option<StreamingBlob>) -> impl ByteSource + use<> {
+        let hasher = self.clone();
+        let body = body.map(|body| (body, hasher));
         Box::pin(stream::unfold(body, async |body| {
-            let (mut body, digest) = body?;
-            let came = match tokio::time::timeout(SILENCE_MAX, body.next()).await {
-                Ok(came) => came?,
-                Err(_) => return Some((Err(io::Error::other(DigestError::Silent)), None)),
+            let (mut body, hasher) = body?;
+            let received = match tokio::time::timeout(BODY_IDLE_TIMEOUT, body.next()).await {
+                Ok(received) => received?,
+                Err(_) => return Some((Err(io::Error::other(ChecksumError::Timeout)), None)),
             };
-            Some(match came {
+            Some(match received {
                 Ok(bytes) => {
-                    digest.add(&bytes);
-                    (Ok::<Bytes, io::Error>(bytes), Some((body, digest)))
+                    hasher.update(&bytes);
+                    (Ok::<Bytes, io::Error>(bytes), Some((body, hasher)))
                 }
                 Err(error) => (Err(io::Error::other(error)), None),
             })
         }))
     }
 
-    pub(super) fn add(&self, bytes: &[u8]) {
+    pub(super) fn update(&self, bytes: &[u8]) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.md5.update(bytes);
-        state.sums.update(bytes);
+        state.checksums.update(bytes);
         state.bytes += bytes.len() as u64;
     }
 
     /// The ETag and the checksums, when the body is what was announced.
-    pub(super) fn seal(&self, announced: &Announced) -> io::Result<Seal> {
-        let empty = State { md5: Md5::new(), sums: ChecksumHasher::default(), bytes: 0 };
+    pub(super) fn finish(&self, declared: &ExpectedChecksums) -> io::Result<ObjectDigest> {
+        let empty = HasherState { md5: Md5::new(), checksums: ChecksumHasher::default(), bytes: 0 };
         let state = std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), empty);
-        let length = announced.headers.get(LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let length = declared.headers.get(LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         if let Some(expected) = length.filter(|expected| *expected != state.bytes) {
-            return Err(io::Error::other(DigestError::Short { found: state.bytes, expected }));
+            return Err(io::Error::other(ChecksumError::LengthMismatch { found: state.bytes, expected }));
         }
         let md5 = state.md5.finalize();
-        let sums = state.sums.finalize();
-        let of_md5 = announced.has(MD5).then(|| STANDARD.encode(md5));
+        let checksums = state.checksums.finalize();
+        let of_md5 = declared.has(MD5).then(|| STANDARD.encode(md5));
         let found = [
             (MD5.to_owned(), of_md5),
-            (checksum_header("crc32"), sums.checksum_crc32),
-            (checksum_header("crc32c"), sums.checksum_crc32c),
-            (checksum_header("sha1"), sums.checksum_sha1),
-            (checksum_header("sha256"), sums.checksum_sha256),
-            (checksum_header("crc64nvme"), sums.checksum_crc64nvme),
+            (checksum_header("crc32"), checksums.checksum_crc32),
+            (checksum_header("crc32c"), checksums.checksum_crc32c),
+            (checksum_header("sha1"), checksums.checksum_sha1),
+            (checksum_header("sha256"), checksums.checksum_sha256),
+            (checksum_header("crc64nvme"), checksums.checksum_crc64nvme),
         ];
-        let mut seal = Seal::from(hex(&md5));
+        let mut object_digest = ObjectDigest::from(hex(&md5));
         for (name, found) in found {
             let Some(found) = found else { continue };
             if name != MD5 {
-                seal.headers.insert(name.clone(), found.clone());
+                object_digest.headers.insert(name.clone(), found.clone());
             }
-            if announced.wanted.contains(&name) {
+            if declared.compute_only.contains(&name) {
                 continue;
             }
-            let Some(expected) = announced.checksum(&name) else {
-                return Err(io::Error::other(DigestError::Unreadable { name }));
+            let Some(expected) = declared.checksum(&name) else {
+                return Err(io::Error::other(ChecksumError::Invalid { name }));
             };
             if STANDARD.decode(&expected).is_err() {
-                return Err(io::Error::other(DigestError::Unreadable { name }));
+                return Err(io::Error::other(ChecksumError::Invalid { name }));
             }
             if expected != found {
-                return Err(io::Error::other(DigestError::Other { name, expected, found }));
+                return Err(io::Error::other(ChecksumError::Mismatch { name, expected, found }));
             }
         }
-        Ok(seal)
+        Ok(object_digest)
     }
 }
 
 /// The ETag of an object that came in parts, as Amazon makes it: the MD5 of the parts' MD5s, and how many there are.
-pub(super) fn etag_of_parts<'a>(etags: impl ExactSizeIterator<Item = &'a str>) -> String {
+pub(super) fn multipart_etag<'a>(etags: impl ExactSizeIterator<Item = &'a str>) -> String {
     let (mut md5, count) = (Md5::new(), etags.len());
     for etag in etags {
         // A part that the Rust client stored has no MD5: its text does as well.
@@ -239,46 +240,47 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    fn announced(headers: &[(&'static str, &str)]) -> Announced {
+    fn declared(headers: &[(&'static str, &str)]) -> ExpectedChecksums {
         let headers = headers.iter().map(|(name, value)| ((*name).try_into().unwrap(), value.parse().unwrap()));
-        Announced::of(&headers.collect(), None)
+        ExpectedChecksums::from_request(&headers.collect(), None)
     }
 
-    fn judged(headers: &[(&'static str, &str)]) -> Result<String, String> {
-        let announced = announced(headers);
-        let digest = Digest::of(&announced);
-        digest.add(b"hel");
-        digest.add(b"lo");
-        digest.seal(&announced).map(|seal| seal.etag).map_err(|error| error.to_string())
+    fn verify(headers: &[(&'static str, &str)]) -> Result<String, String> {
+        let declared = declared(headers);
+        let hasher = BodyHasher::new(&declared);
+        hasher.update(b"hel");
+        hasher.update(b"lo");
+        hasher.finish(&declared).map(|object_digest| object_digest.etag).map_err(|error| error.to_string())
     }
 
     #[test]
     fn body_is_compared_with_all_that_was_announced() {
         const HELLO: &str = "5d41402abc4b2a76b9719d911017c592";
-        assert_eq!(judged(&[]).unwrap(), HELLO);
+        assert_eq!(verify(&[]).unwrap(), HELLO);
         assert_eq!(
-            judged(&[("content-md5", "XUFAKrxLKna5cZ2REBfFkg=="), ("x-amz-checksum-crc32", "NhCmhg==")]).unwrap(),
+            verify(&[("content-md5", "XUFAKrxLKna5cZ2REBfFkg=="), ("x-amz-checksum-crc32", "NhCmhg==")]).unwrap(),
             HELLO
         );
-        let (copied, sum) = (Announced::of_copy(Some("x-amz-checksum-crc32".to_owned())), "NhCmhg==".to_owned());
-        let digest = Digest::of(&copied);
-        digest.add(b"hello");
-        assert_eq!(digest.seal(&copied).unwrap().headers, [("x-amz-checksum-crc32".to_owned(), sum)].into());
-        assert!(judged(&[("content-md5", "XUFAKrxLKna5cZ2REBfFkA==")]).unwrap_err().contains("damaged on their way"));
-        assert!(judged(&[("x-amz-checksum-crc32", "NhCmhw==")]).unwrap_err().contains("x-amz-checksum-crc32 NhCmhg=="));
-        assert!(judged(&[("x-amz-checksum-sha256", "no")]).unwrap_err().contains("cannot be checked"));
-        assert!(judged(&[("x-amz-trailer", "x-amz-checksum-crc32")]).unwrap_err().contains("missing"));
-        assert!(judged(&[("x-amz-decoded-content-length", "6")]).unwrap_err().contains("5 bytes came, not the 6"));
+        let (copied, checksum) =
+            (ExpectedChecksums::for_copy(Some("x-amz-checksum-crc32".to_owned())), "NhCmhg==".to_owned());
+        let hasher = BodyHasher::new(&copied);
+        hasher.update(b"hello");
+        assert_eq!(hasher.finish(&copied).unwrap().headers, [("x-amz-checksum-crc32".to_owned(), checksum)].into());
+        assert!(verify(&[("content-md5", "XUFAKrxLKna5cZ2REBfFkA==")]).unwrap_err().contains("damaged on their way"));
+        assert!(verify(&[("x-amz-checksum-crc32", "NhCmhw==")]).unwrap_err().contains("x-amz-checksum-crc32 NhCmhg=="));
+        assert!(verify(&[("x-amz-checksum-sha256", "no")]).unwrap_err().contains("cannot be checked"));
+        assert!(verify(&[("x-amz-trailer", "x-amz-checksum-crc32")]).unwrap_err().contains("missing"));
+        assert!(verify(&[("x-amz-decoded-content-length", "6")]).unwrap_err().contains("5 bytes came, not the 6"));
     }
 
     #[test]
     fn etag_of_parts_is_that_of_amazon() {
         // aws s3api complete-multipart-upload of two parts "hello" and "hello".
         let part = "5d41402abc4b2a76b9719d911017c592";
-        let whole = etag_of_parts([part, part].into_iter());
+        let etag = multipart_etag([part, part].into_iter());
         let mut md5 = Md5::new();
         md5.update(&unhex(part).unwrap());
         md5.update(&unhex(part).unwrap());
-        assert_eq!(whole, format!("{}-2", hex(&md5.finalize())));
+        assert_eq!(etag, format!("{}-2", hex(&md5.finalize())));
     }
 }

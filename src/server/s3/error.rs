@@ -6,11 +6,11 @@ use quorate_model::objects::{NameError, ObjectError};
 use quorate_protocol::wire::{Failure, FailureCode};
 use s3s::{S3Error, S3ErrorCode};
 
-use super::checksum::DigestError;
+use super::checksum::ChecksumError;
 use super::error_xml;
 
 /// An error of the model as S3 names it.
-pub(super) fn told(error: ObjectError<Failure>) -> S3Error {
+pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
     use S3ErrorCode as Code;
     let text = error.to_string();
     let code = match error {
@@ -32,31 +32,31 @@ pub(super) fn told(error: ObjectError<Failure>) -> S3Error {
         ObjectError::NoSuchObject(_, name) => {
             return error_xml::error(Code::NoSuchKey, "The specified key does not exist.", &[("Key", &name.as_str())]);
         }
-        ObjectError::PartSmall { number, found, least } => {
+        ObjectError::PartTooSmall { number, found, min } => {
             let text = "Your proposed upload is smaller than the minimum allowed object size.";
-            let about: [(_, &dyn Display); 3] =
-                [("ProposedSize", &found), ("MinSizeAllowed", &least), ("PartNumber", &number)];
-            return error_xml::error(Code::EntityTooSmall, text, &about);
+            let details: [(_, &dyn Display); 3] =
+                [("ProposedSize", &found), ("MinSizeAllowed", &min), ("PartNumber", &number)];
+            return error_xml::error(Code::EntityTooSmall, text, &details);
         }
-        ObjectError::Name(NameError::Bucket(_)) => Code::InvalidBucketName,
-        ObjectError::Name(NameError::Long(_)) => Code::KeyTooLongError,
+        ObjectError::Name(NameError::InvalidBucket(_)) => Code::InvalidBucketName,
+        ObjectError::Name(NameError::TooLong(_)) => Code::KeyTooLongError,
         ObjectError::Name(_) => Code::InvalidArgument,
         ObjectError::Labels(_) => Code::MetadataTooLarge,
-        ObjectError::NoSuchUpload | ObjectError::GivenUp => Code::NoSuchUpload,
+        ObjectError::NoSuchUpload | ObjectError::UploadAbandoned => Code::NoSuchUpload,
         ObjectError::NoSuchPart(_) => Code::InvalidPart,
-        ObjectError::PartOrder => Code::InvalidPartOrder,
+        ObjectError::InvalidPartOrder => Code::InvalidPartOrder,
         ObjectError::TooLarge => Code::EntityTooLarge,
-        ObjectError::Source(source) => match source.get_ref().and_then(|inner| inner.downcast_ref::<DigestError>()) {
-            Some(DigestError::Other { .. }) => Code::BadDigest,
-            Some(DigestError::Unreadable { .. }) => Code::InvalidDigest,
-            Some(DigestError::Silent) => Code::RequestTimeout,
+        ObjectError::Source(source) => match source.get_ref().and_then(|inner| inner.downcast_ref::<ChecksumError>()) {
+            Some(ChecksumError::Mismatch { .. }) => Code::BadDigest,
+            Some(ChecksumError::Invalid { .. }) => Code::InvalidDigest,
+            Some(ChecksumError::Timeout) => Code::RequestTimeout,
             // What `s3s` finds has no type that others can see.
             None if source.to_string().contains("Mismatch") => Code::BadDigest,
-            Some(DigestError::Short { .. }) | None => Code::IncompleteBody,
+            Some(ChecksumError::LengthMismatch { .. }) | None => Code::IncompleteBody,
         },
         ObjectError::Replaced | ObjectError::Incomplete { .. } => Code::ServiceUnavailable,
         ObjectError::Record(_) => Code::InternalError,
-        ObjectError::Items(failure) => match failure.code {
+        ObjectError::Store(failure) => match failure.code {
             FailureCode::Overloaded => Code::SlowDown,
             FailureCode::BadInput | FailureCode::Conflict => Code::InvalidRequest,
             FailureCode::TooLarge => Code::EntityTooLarge,
@@ -68,10 +68,10 @@ pub(super) fn told(error: ObjectError<Failure>) -> S3Error {
 }
 
 /// The same of an upload, which the client names so.
-pub(super) fn told_of_upload(id: &str) -> impl Fn(ObjectError<Failure>) -> S3Error {
+pub(super) fn to_upload_error(id: &str) -> impl Fn(ObjectError<Failure>) -> S3Error {
     move |error| match error {
         ObjectError::NoSuchUpload => no_such_upload(id),
-        error => told(error),
+        error => to_s3_error(error),
     }
 }
 

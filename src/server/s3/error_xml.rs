@@ -21,9 +21,9 @@ pub(super) const WRONG_SIGNATURE: &str = "The request signature we calculated do
                                           provided. Check your key and signing method.";
 
 /// An error with these words, about these things.
-pub(super) fn error(code: S3ErrorCode, words: &str, about: &[(&str, &dyn Display)]) -> S3Error {
-    let mut message = words.to_owned();
-    for (name, value) in about {
+pub(super) fn error(code: S3ErrorCode, summary: &str, details: &[(&str, &dyn Display)]) -> S3Error {
+    let mut message = summary.to_owned();
+    for (name, value) in details {
         // There is no way to write control characters in XML, and a line ends what is said here.
         let value = value.to_string().replace(char::is_control, "?");
         write!(message, "\n{name}: {value}").expect("a string takes all that is written to it");
@@ -32,12 +32,12 @@ pub(super) fn error(code: S3ErrorCode, words: &str, about: &[(&str, &dyn Display
 }
 
 /// The words of such an error alone.
-pub(super) fn words_of(error: &S3Error) -> Option<String> {
+pub(super) fn error_message(error: &S3Error) -> Option<String> {
     error.message().map(|message| message.lines().next().unwrap_or_default().to_owned())
 }
 
 /// The body of an answer with an error, as it is sent; none when it stays as it is.
-pub(super) fn unfold(body: &str) -> Option<String> {
+pub(super) fn expand_details(body: &str) -> Option<String> {
     let Some((before, message)) = body.split_once("<Message>") else {
         // `s3s` leaves the words to us.
         let (before, after) = body.split_once("<Code>SignatureDoesNotMatch</Code>")?;
@@ -45,14 +45,14 @@ pub(super) fn unfold(body: &str) -> Option<String> {
         return Some(format!("{before}{code}<Message>{WRONG_SIGNATURE}</Message>{after}"));
     };
     let (message, after) = message.split_once("</Message>")?;
-    let (words, about) = message.split_once('\n')?;
-    let mut told = format!("{before}<Message>{words}</Message>");
+    let (summary, details) = message.split_once('\n')?;
+    let mut xml = format!("{before}<Message>{summary}</Message>");
     // A line may have come with what somebody asked for.
     let is_name = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphabetic());
-    for (name, value) in about.lines().filter_map(|line| line.split_once(": ")).filter(|(name, _)| is_name(name)) {
-        told.extend(["<", name, ">", value, "</", name, ">"]);
+    for (name, value) in details.lines().filter_map(|line| line.split_once(": ")).filter(|(name, _)| is_name(name)) {
+        xml.extend(["<", name, ">", value, "</", name, ">"]);
     }
-    Some(told + after)
+    Some(xml + after)
 }
 
 #[cfg(test)]
@@ -62,14 +62,14 @@ mod tests {
     #[test]
     fn what_an_error_is_about_is_told_in_elements() {
         let error = error(S3ErrorCode::NoSuchKey, "There is none.", &[("Key", &"a: b\nc"), ("Size", &7)]);
-        assert_eq!(words_of(&error).unwrap(), "There is none.");
+        assert_eq!(error_message(&error).unwrap(), "There is none.");
         let body = |message: &str| format!("<Error><Code>NoSuchKey</Code><Message>{message}</Message></Error>");
-        let told =
+        let xml =
             "<Error><Code>NoSuchKey</Code><Message>There is none.</Message><Key>a: b?c</Key><Size>7</Size></Error>";
-        assert_eq!(unfold(&body(error.message().unwrap())).unwrap(), told);
-        assert_eq!(unfold(&body("There is none.")), None);
-        assert_eq!(unfold(&body("none is\na b: c")).unwrap(), body("none is"));
-        let told = unfold("<Error><Code>SignatureDoesNotMatch</Code></Error>").unwrap();
-        assert!(told.contains("</Code><Message>The request signature we calculated"), "{told}");
+        assert_eq!(expand_details(&body(error.message().unwrap())).unwrap(), xml);
+        assert_eq!(expand_details(&body("There is none.")), None);
+        assert_eq!(expand_details(&body("none is\na b: c")).unwrap(), body("none is"));
+        let xml = expand_details("<Error><Code>SignatureDoesNotMatch</Code></Error>").unwrap();
+        assert!(xml.contains("</Code><Message>The request signature we calculated"), "{xml}");
     }
 }

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use quorate_model::objects::{Info, Labels, Listing, ObjectSelection};
+use quorate_model::objects::{ListOptions, ObjectInfo, ObjectLabels, ObjectListing};
 use s3s::dto::{
     ChecksumAlgorithm, CommonPrefix, ETag, EncodingType, ListObjectsInput, ListObjectsOutput, ListObjectsV2Input,
     ListObjectsV2Output, Object, ObjectStorageClass,
@@ -15,49 +15,49 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 
 use super::buckets::owner;
 use super::checksum::checksum_name;
-use super::error::told;
+use super::error::to_s3_error;
 use super::error_xml;
-use super::handler::{Shop, bucket_name, signed, time};
+use super::handler::{S3Handler, bucket_name, to_i64, to_timestamp};
 
 /// Names of a page at most, and when nothing is said.
-pub(super) const PAGE: i32 = 1000;
+pub(super) const PAGE_SIZE_MAX: i32 = 1000;
 /// How a continuation token begins, before it says where the page does.
-const TOKEN: &[u8] = b"from:";
+const TOKEN_PREFIX: &[u8] = b"from:";
 /// What may stand in a list as it is.
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
+const URL_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
 
 /// How names are written: some have letters that XML cannot say, so clients may ask for them as in addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Spelling {
+pub(super) struct KeyEncoding {
     is_encoded: bool,
 }
 
-impl Spelling {
-    pub(super) fn of(asked: Option<&EncodingType>) -> S3Result<Self> {
-        match asked.map(EncodingType::as_str) {
+impl KeyEncoding {
+    pub(super) fn parse(requested: Option<&EncodingType>) -> S3Result<Self> {
+        match requested.map(EncodingType::as_str) {
             None => Ok(Self { is_encoded: false }),
             Some(EncodingType::URL) => Ok(Self { is_encoded: true }),
             Some(other) => Err(s3_error!(InvalidArgument, "encoding-type = {other:?}: the only one is url")),
         }
     }
 
-    pub(super) fn spell(self, text: &str) -> String {
-        if self.is_encoded { utf8_percent_encode(text, PLAIN).to_string() } else { text.to_owned() }
+    pub(super) fn encode(self, text: &str) -> String {
+        if self.is_encoded { utf8_percent_encode(text, URL_ENCODE_SET).to_string() } else { text.to_owned() }
     }
 
-    pub(super) fn groups(self, groups: &[String]) -> Vec<CommonPrefix> {
-        groups.iter().map(|group| CommonPrefix { prefix: Some(self.spell(group)) }).collect()
+    pub(super) fn common_prefixes(self, prefixes: &[String]) -> Vec<CommonPrefix> {
+        prefixes.iter().map(|group| CommonPrefix { prefix: Some(self.encode(group)) }).collect()
     }
 
-    fn objects(self, objects: &[Info], with_owner: bool) -> Vec<Object> {
-        let object = |info: &Info| Object {
+    fn objects(self, objects: &[ObjectInfo], with_owner: bool) -> Vec<Object> {
+        let object = |info: &ObjectInfo| Object {
             storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
             owner: with_owner.then(owner),
-            checksum_algorithm: checksums_of(&info.labels),
-            key: Some(self.spell(&info.name)),
-            size: signed(info.size),
+            checksum_algorithm: checksum_algorithms(&info.labels),
+            key: Some(self.encode(&info.name)),
+            size: to_i64(info.size),
             e_tag: Some(ETag::Strong(info.etag.clone())),
-            last_modified: Some(time(info.modified)),
+            last_modified: Some(to_timestamp(info.modified)),
             ..Default::default()
         };
         objects.iter().map(object).collect()
@@ -65,44 +65,45 @@ impl Spelling {
 }
 
 /// The checksums that are kept with an object, by Amazon's names.
-fn checksums_of(labels: &Labels) -> Option<Vec<ChecksumAlgorithm>> {
+fn checksum_algorithms(labels: &ObjectLabels) -> Option<Vec<ChecksumAlgorithm>> {
     let names = labels.headers.keys().filter_map(|name| checksum_name(name));
     let names: Vec<_> = names.map(|name| ChecksumAlgorithm::from(name.to_uppercase())).collect();
     (!names.is_empty()).then_some(names)
 }
 
 /// How many names a page may have, as the argument with this name says.
-pub(super) fn limit(asked: Option<i32>, name: &str) -> S3Result<usize> {
-    let limit = usize::try_from(asked.unwrap_or(PAGE).min(PAGE));
+pub(super) fn page_limit(requested: Option<i32>, name: &str) -> S3Result<usize> {
+    let limit = usize::try_from(requested.unwrap_or(PAGE_SIZE_MAX).min(PAGE_SIZE_MAX));
     limit.map_err(|_| {
         let text = format!("Argument {name} must be an integer between 0 and {}", i32::MAX);
-        let about: [(_, &dyn Display); 2] = [("ArgumentName", &name), ("ArgumentValue", &asked.unwrap_or_default())];
-        error_xml::error(S3ErrorCode::InvalidArgument, &text, &about)
+        let details: [(_, &dyn Display); 2] =
+            [("ArgumentName", &name), ("ArgumentValue", &requested.unwrap_or_default())];
+        error_xml::error(S3ErrorCode::InvalidArgument, &text, &details)
     })
 }
 
-impl Shop {
+impl S3Handler {
     pub(super) async fn list(&self, request: S3Request<ListObjectsInput>) -> S3Result<S3Response<ListObjectsOutput>> {
         let input = &request.input;
-        let spelling = Spelling::of(input.encoding_type.as_ref())?;
-        let mut selection = selection(input.prefix.as_ref(), input.delimiter.as_ref(), input.max_keys)?;
+        let encoding = KeyEncoding::parse(input.encoding_type.as_ref())?;
+        let mut options = list_options(input.prefix.as_ref(), input.delimiter.as_ref(), input.max_keys)?;
         if let Some(marker) = &input.marker {
-            selection.from = selection.behind(marker);
+            options.from = options.start_after(marker);
         }
-        let page = self.page(&request, &input.bucket, &selection).await?;
-        let last = page.objects.last().map(|info| &info.name).max(page.groups.last());
-        let spelled = |text: &Option<String>| text.as_ref().map(|text| spelling.spell(text));
+        let page = self.list_page(&request, &input.bucket, &options).await?;
+        let last = page.objects.last().map(|info| &info.name).max(page.common_prefixes.last());
+        let encode = |text: &Option<String>| text.as_ref().map(|text| encoding.encode(text));
         Ok(S3Response::new(ListObjectsOutput {
             name: Some(input.bucket.clone()),
-            prefix: Some(spelling.spell(&selection.prefix)),
-            marker: Some(spelled(&input.marker).unwrap_or_default()),
-            delimiter: spelled(&input.delimiter),
+            prefix: Some(encoding.encode(&options.prefix)),
+            marker: Some(encode(&input.marker).unwrap_or_default()),
+            delimiter: encode(&input.delimiter),
             encoding_type: input.encoding_type.clone(),
-            max_keys: Some(input.max_keys.unwrap_or(PAGE)),
+            max_keys: Some(input.max_keys.unwrap_or(PAGE_SIZE_MAX)),
             is_truncated: Some(page.next.is_some()),
-            next_marker: last.filter(|_| page.next.is_some()).map(|last| spelling.spell(last)),
-            contents: Some(spelling.objects(&page.objects, true)),
-            common_prefixes: Some(spelling.groups(&page.groups)),
+            next_marker: last.filter(|_| page.next.is_some()).map(|last| encoding.encode(last)),
+            contents: Some(encoding.objects(&page.objects, true)),
+            common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
             ..Default::default()
         }))
     }
@@ -112,51 +113,59 @@ impl Shop {
         request: S3Request<ListObjectsV2Input>,
     ) -> S3Result<S3Response<ListObjectsV2Output>> {
         let input = &request.input;
-        let spelling = Spelling::of(input.encoding_type.as_ref())?;
-        let mut selection = selection(input.prefix.as_ref(), input.delimiter.as_ref(), input.max_keys)?;
+        let encoding = KeyEncoding::parse(input.encoding_type.as_ref())?;
+        let mut options = list_options(input.prefix.as_ref(), input.delimiter.as_ref(), input.max_keys)?;
         match (&input.continuation_token, &input.start_after) {
             (Some(token), _) => {
                 let from = URL_SAFE_NO_PAD.decode(token).ok();
-                let from = from.as_deref().and_then(|from| from.strip_prefix(TOKEN)).map(Bytes::copy_from_slice);
-                selection.from = from.ok_or_else(|| {
+                let from = from.as_deref().and_then(|from| from.strip_prefix(TOKEN_PREFIX)).map(Bytes::copy_from_slice);
+                options.from = from.ok_or_else(|| {
                     let text = "The continuation token provided is incorrect";
                     error_xml::error(S3ErrorCode::InvalidArgument, text, &[("ArgumentName", &"continuation-token")])
                 })?;
             }
-            (None, Some(name)) => selection.from = selection.behind(name),
+            (None, Some(name)) => options.from = options.start_after(name),
             (None, None) => {}
         }
-        let page = self.page(&request, &input.bucket, &selection).await?;
-        let spelled = |text: &Option<String>| text.as_ref().map(|text| spelling.spell(text));
+        let page = self.list_page(&request, &input.bucket, &options).await?;
+        let encode = |text: &Option<String>| text.as_ref().map(|text| encoding.encode(text));
         Ok(S3Response::new(ListObjectsV2Output {
             name: Some(input.bucket.clone()),
-            prefix: Some(spelling.spell(&selection.prefix)),
-            delimiter: spelled(&input.delimiter),
-            start_after: spelled(&input.start_after).filter(|_| input.continuation_token.is_none()),
+            prefix: Some(encoding.encode(&options.prefix)),
+            delimiter: encode(&input.delimiter),
+            start_after: encode(&input.start_after).filter(|_| input.continuation_token.is_none()),
             encoding_type: input.encoding_type.clone(),
-            max_keys: Some(input.max_keys.unwrap_or(PAGE)),
-            key_count: i32::try_from(page.objects.len() + page.groups.len()).ok(),
+            max_keys: Some(input.max_keys.unwrap_or(PAGE_SIZE_MAX)),
+            key_count: i32::try_from(page.objects.len() + page.common_prefixes.len()).ok(),
             continuation_token: input.continuation_token.clone(),
             is_truncated: Some(page.next.is_some()),
-            next_continuation_token: page.next.as_ref().map(|next| URL_SAFE_NO_PAD.encode([TOKEN, next].concat())),
-            contents: Some(spelling.objects(&page.objects, input.fetch_owner == Some(true))),
-            common_prefixes: Some(spelling.groups(&page.groups)),
+            next_continuation_token: page
+                .next
+                .as_ref()
+                .map(|next| URL_SAFE_NO_PAD.encode([TOKEN_PREFIX, next].concat())),
+            contents: Some(encoding.objects(&page.objects, input.fetch_owner == Some(true))),
+            common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
             ..Default::default()
         }))
     }
 
     /// A page; an empty one that was asked for is the end.
-    async fn page<T>(&self, request: &S3Request<T>, bucket: &str, selection: &ObjectSelection) -> S3Result<Listing> {
-        let page = self.objects(request)?.list(&bucket_name(bucket)?, selection).await.map_err(told)?;
-        Ok(if selection.limit == 0 { Listing::default() } else { page })
+    async fn list_page<T>(
+        &self,
+        request: &S3Request<T>,
+        bucket: &str,
+        options: &ListOptions,
+    ) -> S3Result<ObjectListing> {
+        let page = self.objects(request)?.list(&bucket_name(bucket)?, options).await.map_err(to_s3_error)?;
+        Ok(if options.limit == 0 { ObjectListing::default() } else { page })
     }
 }
 
-fn selection(prefix: Option<&String>, delimiter: Option<&String>, max: Option<i32>) -> S3Result<ObjectSelection> {
-    Ok(ObjectSelection {
+fn list_options(prefix: Option<&String>, delimiter: Option<&String>, max: Option<i32>) -> S3Result<ListOptions> {
+    Ok(ListOptions {
         prefix: prefix.cloned().unwrap_or_default(),
         delimiter: delimiter.cloned().unwrap_or_default(),
-        limit: limit(max, "max-keys")?,
-        ..ObjectSelection::default()
+        limit: page_limit(max, "max-keys")?,
+        ..ListOptions::default()
     })
 }

@@ -2,20 +2,20 @@
 
 use s3s::{S3, S3Request, S3Response, S3Result, dto};
 
-use super::handler::Shop;
+use super::handler::S3Handler;
 
 /// `name: Input -> Output = what carries it out`.
 macro_rules! operations {
     ($($name:ident: $input:ident -> $output:ident = $does:ident,)*) => {
         #[async_trait::async_trait]
-        impl S3 for Shop {
+        impl S3 for S3Handler {
             $(async fn $name(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
                 self.$does(request).await
             })*
         }
 
         /// Whether the door has an operation, by Amazon's name of it.
-        pub(super) fn is_there(operation: &str) -> bool {
+        pub(super) fn is_supported(operation: &str) -> bool {
             [$(stringify!($input)),*].iter().any(|input| input.strip_suffix("Input") == Some(operation))
         }
     };
@@ -37,7 +37,7 @@ operations! {
     copy_object: CopyObjectInput -> CopyObjectOutput = copy,
     list_objects: ListObjectsInput -> ListObjectsOutput = list,
     list_objects_v2: ListObjectsV2Input -> ListObjectsV2Output = list_v2,
-    create_multipart_upload: CreateMultipartUploadInput -> CreateMultipartUploadOutput = begin,
+    create_multipart_upload: CreateMultipartUploadInput -> CreateMultipartUploadOutput = create_upload,
     upload_part: UploadPartInput -> UploadPartOutput = put_part,
     upload_part_copy: UploadPartCopyInput -> UploadPartCopyOutput = copy_part,
     complete_multipart_upload: CompleteMultipartUploadInput -> CompleteMultipartUploadOutput = complete,

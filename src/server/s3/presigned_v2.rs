@@ -12,7 +12,7 @@ use ring::hmac::{HMAC_SHA1_FOR_LEGACY_USE_ONLY, Key, verify};
 use super::signature::QueryPairs;
 
 /// What a query may say of an operation, in the order of bytes: only that is signed.
-const SIGNED: [&str; 25] = [
+const SIGNED_SUBRESOURCES: [&str; 25] = [
     "acl",
     "cors",
     "delete",
@@ -42,7 +42,7 @@ const SIGNED: [&str; 25] = [
 
 /// Takes headers of a request out of its link: whoever made it may have set metadata there, and has signed it as the
 /// headers that it stands for.
-pub(super) fn take_headers(query: &QueryPairs, headers: &mut HeaderMap) {
+pub(super) fn copy_query_headers(query: &QueryPairs, headers: &mut HeaderMap) {
     if query.get("Signature").is_none() || query.get("AWSAccessKeyId").is_none() {
         return;
     }
@@ -56,7 +56,7 @@ pub(super) fn take_headers(query: &QueryPairs, headers: &mut HeaderMap) {
 }
 
 /// Whether a request is such a link with a signature that its key did not make. One of a key that is not there is none.
-pub(super) fn is_forged(
+pub(super) fn has_invalid_signature(
     (method, uri): (&Method, &Uri),
     query: &QueryPairs,
     headers: &HeaderMap,
@@ -74,7 +74,7 @@ pub(super) fn is_forged(
         signed.extend([name, ":", &values.collect::<Vec<_>>().join(","), "\n"]);
     }
     signed += uri.path();
-    let resources = SIGNED.into_iter().filter_map(|name| Some((name, query.get(name)?)));
+    let resources = SIGNED_SUBRESOURCES.into_iter().filter_map(|name| Some((name, query.get(name)?)));
     for (number, (name, value)) in resources.enumerate() {
         signed += if number == 0 { "?" } else { "&" };
         signed += name;
@@ -105,27 +105,27 @@ mod tests {
             created: WallTime::default(),
             revoked: false,
         };
-        let keys = AccessKeys::of("a".to_owned(), key);
-        let forged = |method: &Method, link: &str, header: Option<&'static str>| {
+        let keys = AccessKeys::single("a".to_owned(), key);
+        let is_invalid = |method: &Method, url: &str, header: Option<&'static str>| {
             let headers = header.map(|name| (name.parse().unwrap(), "x".parse().unwrap()));
-            let uri = link.parse().unwrap();
-            is_forged((method, &uri), &QueryPairs::of(&uri), &headers.into_iter().collect(), &keys)
+            let uri = url.parse().unwrap();
+            has_invalid_signature((method, &uri), &QueryPairs::from_uri(&uri), &headers.into_iter().collect(), &keys)
         };
         // boto3.client("s3", .., aws_access_key_id="a", aws_secret_access_key="b").generate_presigned_url(..)
-        let link = "/b/k?AWSAccessKeyId=a&Signature=6AV3J7mOSY2fNRDyK34yeDRA2oo%3D&Expires=1797759294";
-        assert!(!forged(&Method::GET, link, None));
-        assert!(forged(&Method::PUT, link, None));
-        assert!(forged(&Method::GET, link, Some("x-amz-copy-source")));
-        assert!(forged(&Method::GET, &link.replace("=1797", "=2797"), None));
-        assert!(forged(&Method::GET, &link.replace("=6AV", "=7AV"), None));
-        assert!(!forged(&Method::GET, "/b/k?list-type=2", None), "it is signed in another way");
+        let url = "/b/k?AWSAccessKeyId=a&Signature=6AV3J7mOSY2fNRDyK34yeDRA2oo%3D&Expires=1797759294";
+        assert!(!is_invalid(&Method::GET, url, None));
+        assert!(is_invalid(&Method::PUT, url, None));
+        assert!(is_invalid(&Method::GET, url, Some("x-amz-copy-source")));
+        assert!(is_invalid(&Method::GET, &url.replace("=1797", "=2797"), None));
+        assert!(is_invalid(&Method::GET, &url.replace("=6AV", "=7AV"), None));
+        assert!(!is_invalid(&Method::GET, "/b/k?list-type=2", None), "it is signed in another way");
     }
 
     #[test]
     fn link_says_which_metadata_an_upload_has() {
-        let taken = |link: &str| {
+        let taken = |url: &str| {
             let mut headers = HeaderMap::new();
-            take_headers(&QueryPairs::of(&link.parse().unwrap()), &mut headers);
+            copy_query_headers(&QueryPairs::from_uri(&url.parse().unwrap()), &mut headers);
             headers.get("x-amz-meta-venue").map(|value| value.to_str().unwrap().to_owned())
         };
         assert_eq!(taken("/b/k?AWSAccessKeyId=a&Signature=x&x-amz-meta-venue=1%2023").as_deref(), Some("1 23"));

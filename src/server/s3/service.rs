@@ -16,16 +16,16 @@ use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
-use quorate_http::{Charge, Memory, Visitor, s3_error};
+use quorate_http::{ClientIdentity, HttpMemoryBudget, MemoryCharge, s3_error};
 use quorate_model::objects::BucketName;
 use s3s::StdError;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 
-use super::auth::Gate;
-use super::aws_chunked::Framing;
-use super::error_xml::{WRONG_SIGNATURE, unfold};
-use super::handler::Shop;
+use super::auth::S3Authorizer;
+use super::aws_chunked::AwsChunkedDecoder;
+use super::error_xml::{WRONG_SIGNATURE, expand_details};
+use super::handler::S3Handler;
 use super::signature::QueryPairs;
 use super::{presigned_v2, signature};
 use crate::state::NodeShared;
@@ -36,56 +36,56 @@ const TRANSFER_BYTES: usize = 6 << 20;
 const TRANSFER_BYTES_TOTAL_MAX: usize = 768 << 20;
 const _: () = assert!(TRANSFER_BYTES_TOTAL_MAX / 2 >= 64 * TRANSFER_BYTES);
 /// Bodies up to this size are paid for by what they have.
-const SMALL_BYTES: u64 = 64 * 1024;
+const SMALL_BODY_BYTES: u64 = 64 * 1024;
 /// How long a transfer waits for room.
-const ROOM_WITHIN: Duration = Duration::from_secs(2);
+const RESERVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Between two looks.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Lists of parts and of objects to delete, as XML, bytes: 10,000 parts with checksums.
 const XML_BYTES_MAX: usize = 4 << 20;
 
-struct Desk {
+struct S3State {
     service: S3Service,
     shared: Arc<NodeShared>,
-    memory: Memory,
+    memory: HttpMemoryBudget,
     /// The next request's. They begin with the time at which the node did, so that none comes twice.
-    numbers: AtomicU64,
+    next_request_id: AtomicU64,
 }
 
 /// The door, for a listener of the HTTP door's.
 pub(crate) fn router(shared: &Arc<NodeShared>) -> Router {
-    let mut builder = S3ServiceBuilder::new(Shop { shared: shared.clone() });
-    builder.set_auth(Gate(shared.clone()));
-    builder.set_access(Gate(shared.clone()));
+    let mut builder = S3ServiceBuilder::new(S3Handler { shared: shared.clone() });
+    builder.set_auth(S3Authorizer(shared.clone()));
+    builder.set_access(S3Authorizer(shared.clone()));
     let mut config = S3Config::default();
     config.xml_max_body_size = XML_BYTES_MAX;
     builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
-    let memory = Memory::new(TRANSFER_BYTES_TOTAL_MAX, shared.http.refused().clone());
-    shared.objects.watch(memory.clone());
-    let numbers = AtomicU64::new(shared.clock.now().wall.as_millis() << 20);
-    let desk = Desk { service: builder.build(), shared: shared.clone(), memory, numbers };
-    Router::new().fallback(serve).with_state(Arc::new(desk))
+    let memory = HttpMemoryBudget::new(TRANSFER_BYTES_TOTAL_MAX, shared.http.rejected().clone());
+    shared.objects.set_transfer_budget(memory.clone());
+    let next_request_id = AtomicU64::new(shared.clock.now().wall_time.as_millis() << 20);
+    let state = S3State { service: builder.build(), shared: shared.clone(), memory, next_request_id };
+    Router::new().fallback(serve).with_state(Arc::new(state))
 }
 
-async fn serve(State(desk): State<Arc<Desk>>, mut request: Request<Body>) -> Response<Body> {
-    let (began, route) = (Instant::now(), route_of(request.method()));
+async fn serve(State(state): State<Arc<S3State>>, mut request: Request<Body>) -> Response<Body> {
+    let (started, route) = (Instant::now(), route_label(request.method()));
     let (uri, is_head) = (request.uri().clone(), request.method() == Method::HEAD);
-    let query = QueryPairs::of(&uri);
-    presigned_v2::take_headers(&query, request.headers_mut());
-    let mut response = desk.answer(request, query).await;
+    let query = QueryPairs::from_uri(&uri);
+    presigned_v2::copy_query_headers(&query, request.headers_mut());
+    let mut response = state.handle(request, query).await;
     // `s3s` says 200 to every HEAD.
     if is_head && response.headers().contains_key(CONTENT_RANGE) {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
     // SDKs write it into their logs, and what went wrong here stands under it in ours.
-    let id = format!("{:016X}", desk.numbers.fetch_add(1, Ordering::Relaxed));
+    let id = format!("{:016X}", state.next_request_id.fetch_add(1, Ordering::Relaxed));
     if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
         tracing::warn!(%id, path = uri.path(), "an S3 request failed");
     }
     if let Ok(id) = HeaderValue::try_from(id) {
         response.headers_mut().insert("x-amz-request-id", id);
     }
-    desk.shared.http.count_as(route, response.status(), began.elapsed());
+    state.shared.http.record_route(route, response.status(), started.elapsed());
     response
 }
 
@@ -97,7 +97,7 @@ fn bucket_error(path: &str) -> Option<String> {
 }
 
 /// What the numbers of a request are counted under.
-fn route_of(method: &Method) -> &'static str {
+fn route_label(method: &Method) -> &'static str {
     match *method {
         Method::GET => "s3 GET",
         Method::HEAD => "s3 HEAD",
@@ -108,89 +108,103 @@ fn route_of(method: &Method) -> &'static str {
     }
 }
 
-impl Desk {
-    async fn answer(&self, mut request: Request<Body>, query: QueryPairs) -> Response<Body> {
-        let Some(who) = request.extensions().get::<Visitor>().cloned() else {
-            return refusal(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", "the request came without its visitor");
+impl S3State {
+    async fn handle(&self, mut request: Request<Body>, query: QueryPairs) -> Response<Body> {
+        let Some(client) = request.extensions().get::<ClientIdentity>().cloned() else {
+            return error_response(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "InternalError",
+                "the request came without its visitor",
+            );
         };
-        if let Some((code, text)) = signature::refused(request.method(), request.headers()) {
-            let is_there = code != "NotImplemented";
-            return refusal(if is_there { StatusCode::BAD_REQUEST } else { StatusCode::NOT_IMPLEMENTED }, code, text);
+        if let Some((code, text)) = signature::precheck(request.method(), request.headers()) {
+            let is_supported = code != "NotImplemented";
+            return error_response(
+                if is_supported { StatusCode::BAD_REQUEST } else { StatusCode::NOT_IMPLEMENTED },
+                code,
+                text,
+            );
         }
         if let Some(text) = bucket_error(request.uri().path()) {
-            return refusal(StatusCode::BAD_REQUEST, "InvalidBucketName", &text);
+            return error_response(StatusCode::BAD_REQUEST, "InvalidBucketName", &text);
         }
         let keys = self.shared.access_keys();
-        if presigned_v2::is_forged((request.method(), request.uri()), &query, request.headers(), &keys) {
-            return refusal(StatusCode::FORBIDDEN, "SignatureDoesNotMatch", WRONG_SIGNATURE);
+        if presigned_v2::has_invalid_signature((request.method(), request.uri()), &query, request.headers(), &keys) {
+            return error_response(StatusCode::FORBIDDEN, "SignatureDoesNotMatch", WRONG_SIGNATURE);
         }
         request.extensions_mut().insert(query);
         if request.method() == Method::POST && request.body().size_hint().lower() > XML_BYTES_MAX as u64 {
             let text = format!("a list has {XML_BYTES_MAX} bytes at most; send it in parts");
-            return refusal(StatusCode::BAD_REQUEST, "MaxMessageLengthExceeded", &text);
+            return error_response(StatusCode::BAD_REQUEST, "MaxMessageLengthExceeded", &text);
         }
         let size = request.body().size_hint().exact().unwrap_or(u64::MAX);
-        let Some(charge) = self.room(&who, size).await else { return slow_down() };
+        let Some(charge) = self.reserve(&client, size).await else { return slow_down() };
         let hash = request.headers().get("x-amz-content-sha256").map(HeaderValue::as_bytes).unwrap_or_default();
-        let framing = hash.starts_with(b"STREAMING").then(|| Framing::new(!hash.starts_with(b"STREAMING-UNSIGNED")));
-        let reads = request.method() == Method::GET;
-        let request =
-            request.map(|body| s3s::Body::http_body_unsync(Bounded { body, framing, shared: self.shared.clone() }));
+        let decoder =
+            hash.starts_with(b"STREAMING").then(|| AwsChunkedDecoder::new(!hash.starts_with(b"STREAMING-UNSIGNED")));
+        let is_read = request.method() == Method::GET;
+        let request = request
+            .map(|body| s3s::Body::http_body_unsync(BoundedRequestBody { body, decoder, shared: self.shared.clone() }));
         let response = match self.service.call(request).await {
             Ok(response) => response,
             Err(error) => {
                 let error: StdError = error.into();
                 tracing::error!(%error, "an S3 request was not answered");
-                return refusal(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", "the answer could not be written");
+                return error_response(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "InternalError",
+                    "the answer could not be written",
+                );
             }
         };
         if response.status().is_client_error() || response.status().is_server_error() {
             return response.map(|body| {
-                let told = body.bytes().and_then(|body| unfold(std::str::from_utf8(&body).ok()?));
-                told.map_or_else(|| Body::new(body), Body::from)
+                let expanded = body.bytes().and_then(|body| expand_details(std::str::from_utf8(&body).ok()?));
+                expanded.map_or_else(|| Body::new(body), Body::from)
             });
         }
-        let charge = if reads {
+        let charge = if is_read {
             drop(charge);
             let size = response.body().size_hint().exact();
             let size = size.or_else(|| response.headers().get("content-length")?.to_str().ok()?.parse().ok());
-            self.room(&who, size.unwrap_or(u64::MAX)).await
+            self.reserve(&client, size.unwrap_or(u64::MAX)).await
         } else {
             // What was changed is told, whoever else needs room.
             Some(charge)
         };
         match charge {
-            Some(charge) => response.map(|body| Body::new(Held { body, shared: self.shared.clone(), _charge: charge })),
+            Some(charge) => response
+                .map(|body| Body::new(ChargedResponseBody { body, shared: self.shared.clone(), _charge: charge })),
             None => slow_down(),
         }
     }
 
     /// Room for a body of this size.
-    async fn room(&self, who: &Visitor, size: u64) -> Option<Charge> {
-        let bytes = if size <= SMALL_BYTES { usize::try_from(size).unwrap_or_default() } else { TRANSFER_BYTES };
-        let until = Instant::now() + ROOM_WITHIN;
+    async fn reserve(&self, client: &ClientIdentity, size: u64) -> Option<MemoryCharge> {
+        let bytes = if size <= SMALL_BODY_BYTES { usize::try_from(size).unwrap_or_default() } else { TRANSFER_BYTES };
+        let deadline = Instant::now() + RESERVE_TIMEOUT;
         loop {
-            if let Some(charge) = self.memory.try_charge(who, bytes) {
+            if let Some(charge) = self.memory.try_charge(client, bytes) {
                 return Some(charge);
             }
-            if Instant::now() >= until {
-                self.memory.count_refused();
+            if Instant::now() >= deadline {
+                self.memory.record_rejected();
                 return None;
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 fn slow_down() -> Response<Body> {
     let text = "too many transfers at once, or too many of yours; try again in a moment";
-    let mut response = refusal(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", text);
+    let mut response = error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", text);
     response.headers_mut().insert(RETRY_AFTER, 1.into());
     response
 }
 
 /// An answer as `s3s` writes them.
-fn refusal(status: StatusCode, code: &str, text: &str) -> Response<Body> {
+fn error_response(status: StatusCode, code: &str, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(s3_error(code, text)));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
@@ -198,30 +212,30 @@ fn refusal(status: StatusCode, code: &str, text: &str) -> Response<Body> {
 }
 
 /// A body whose chunks are short.
-struct Bounded {
+struct BoundedRequestBody {
     body: Body,
-    framing: Option<Framing>,
+    decoder: Option<AwsChunkedDecoder>,
     shared: Arc<NodeShared>,
 }
 
-impl HttpBody for Bounded {
+impl HttpBody for BoundedRequestBody {
     type Data = Bytes;
     type Error = StdError;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
         let this = &mut *self;
         loop {
-            if let Some(piece) = this.framing.as_mut().and_then(Framing::next) {
-                return Poll::Ready(Some(Ok(Frame::data(piece))));
+            if let Some(chunk) = this.decoder.as_mut().and_then(AwsChunkedDecoder::next) {
+                return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
             let frame = match ready!(Pin::new(&mut this.body).poll_frame(context)) {
                 None => return Poll::Ready(None),
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 Some(Ok(frame)) => frame,
             };
-            this.shared.objects.received(frame.data_ref().map_or(0, Bytes::len));
-            match (&mut this.framing, frame.into_data()) {
-                (Some(framing), Ok(data)) => framing.take(data)?,
+            this.shared.objects.record_received(frame.data_ref().map_or(0, Bytes::len));
+            match (&mut this.decoder, frame.into_data()) {
+                (Some(decoder), Ok(data)) => decoder.push(data)?,
                 (None, Ok(data)) => return Poll::Ready(Some(Ok(Frame::data(data)))),
                 // Trailers of HTTP itself mean nothing here.
                 (_, Err(_)) => {}
@@ -230,7 +244,7 @@ impl HttpBody for Bounded {
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.framing {
+        match self.decoder {
             None => self.body.size_hint(),
             Some(_) => SizeHint::default(),
         }
@@ -238,20 +252,20 @@ impl HttpBody for Bounded {
 }
 
 /// A body that is paid for until it is sent.
-struct Held {
+struct ChargedResponseBody {
     body: s3s::Body,
     shared: Arc<NodeShared>,
-    _charge: Charge,
+    _charge: MemoryCharge,
 }
 
-impl HttpBody for Held {
+impl HttpBody for ChargedResponseBody {
     type Data = Bytes;
     type Error = StdError;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
         if let Poll::Ready(Some(Ok(frame))) = &polled {
-            self.shared.objects.sent(frame.data_ref().map_or(0, Bytes::len));
+            self.shared.objects.record_sent(frame.data_ref().map_or(0, Bytes::len));
         }
         polled
     }

@@ -12,18 +12,18 @@ use axum::http::{HeaderMap, Method, Uri, header};
 use s3s::{S3Result, s3_error};
 
 /// Longest life of a link, seconds: seven days, as at Amazon.
-const LINK_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
+const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
 /// How headers begin that S3 gives a meaning.
-const MEANT: &str = "x-amz-";
+const AMZ_PREFIX: &str = "x-amz-";
 /// The digest of the body: one that is wrong is found, and links are made before there is a body.
-const DIGEST: &str = "x-amz-content-sha256";
+const CONTENT_SHA256: &str = "x-amz-content-sha256";
 
 /// What a request says behind the question mark: taken apart once, for the desk and for the gate.
 #[derive(Debug, Clone)]
 pub(super) struct QueryPairs(Vec<(String, String)>);
 
 impl QueryPairs {
-    pub(super) fn of(uri: &Uri) -> Self {
+    pub(super) fn from_uri(uri: &Uri) -> Self {
         Self(Query::try_from_uri(uri).map(|query| query.0).unwrap_or_default())
     }
 
@@ -37,16 +37,16 @@ impl QueryPairs {
 }
 
 /// Why a request is refused whoever signed it, before its signature and its body are looked at: code and text.
-pub(super) fn refused(method: &Method, headers: &HeaderMap) -> Option<(&'static str, &'static str)> {
-    let begins = |name, beginning: &str| {
+pub(super) fn precheck(method: &Method, headers: &HeaderMap) -> Option<(&'static str, &'static str)> {
+    let starts_with = |name, prefix: &str| {
         let value = headers.get(name).map(axum::http::HeaderValue::as_bytes).unwrap_or_default();
-        value.get(..beginning.len()).is_some_and(|found| found.eq_ignore_ascii_case(beginning.as_bytes()))
+        value.get(..prefix.len()).is_some_and(|found| found.eq_ignore_ascii_case(prefix.as_bytes()))
     };
-    if *method == Method::POST && begins(header::CONTENT_TYPE, "multipart/form-data") {
+    if *method == Method::POST && starts_with(header::CONTENT_TYPE, "multipart/form-data") {
         return Some(("NotImplemented", "uploads by forms of web pages are not there; use a presigned link and PUT"));
     }
-    let is_old = begins(AUTHORIZATION, "AWS ");
-    is_old.then_some(("InvalidRequest", "requests are signed with AWS4-HMAC-SHA256 (signature version 4) here"))
+    let is_v2 = starts_with(AUTHORIZATION, "AWS ");
+    is_v2.then_some(("InvalidRequest", "requests are signed with AWS4-HMAC-SHA256 (signature version 4) here"))
 }
 
 /// Refuses what was added to a request after it was signed, and links that live too long. The signature is right.
@@ -55,9 +55,12 @@ pub(super) fn check(query: &QueryPairs, headers: &HeaderMap) -> S3Result<()> {
         return Ok(());
     }
     let signed = if query.get("X-Amz-Signature").is_some() {
-        let life = query.get("X-Amz-Expires").and_then(|seconds| seconds.parse::<u32>().ok());
-        if life.is_none_or(|seconds| seconds > LINK_SECONDS_MAX) {
-            return Err(s3_error!(InvalidRequest, "X-Amz-Expires: a link lives {LINK_SECONDS_MAX} seconds at most"));
+        let expires = query.get("X-Amz-Expires").and_then(|seconds| seconds.parse::<u32>().ok());
+        if expires.is_none_or(|seconds| seconds > PRESIGNED_SECONDS_MAX) {
+            return Err(s3_error!(
+                InvalidRequest,
+                "X-Amz-Expires: a link lives {PRESIGNED_SECONDS_MAX} seconds at most"
+            ));
         }
         query.get("X-Amz-SignedHeaders")
     } else {
@@ -65,8 +68,8 @@ pub(super) fn check(query: &QueryPairs, headers: &HeaderMap) -> S3Result<()> {
         authorization.split([',', ' ']).find_map(|part| part.trim().strip_prefix("SignedHeaders="))
     };
     let signed: Vec<&str> = signed.unwrap_or_default().split(';').collect();
-    let is_added = |name: &&str| name.starts_with(MEANT) && *name != DIGEST && !signed.contains(name);
-    match headers.keys().map(header::HeaderName::as_str).find(is_added) {
+    let is_unsigned = |name: &&str| name.starts_with(AMZ_PREFIX) && *name != CONTENT_SHA256 && !signed.contains(name);
+    match headers.keys().map(header::HeaderName::as_str).find(is_unsigned) {
         Some(name) => Err(s3_error!(AccessDenied, "{name} is no part of what was signed")),
         None => Ok(()),
     }
@@ -80,31 +83,31 @@ mod tests {
         headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
     }
 
-    fn judged(uri: &str, found: &[(&'static str, &'static str)]) -> Result<(), String> {
-        check(&QueryPairs::of(&uri.parse().unwrap()), &headers(found))
+    fn verify(uri: &str, found: &[(&'static str, &'static str)]) -> Result<(), String> {
+        check(&QueryPairs::from_uri(&uri.parse().unwrap()), &headers(found))
             .map_err(|error| error.message().unwrap().to_owned())
     }
 
     #[test]
     fn header_that_was_not_signed_makes_no_copy_of_an_upload() {
-        let link = "/a/b?X-Amz-Signature=x&X-Amz-SignedHeaders=host%3Bx-amz-meta-a&X-Amz-Expires=604800";
-        assert_eq!(judged(link, &[("host", "h"), ("x-amz-meta-a", "1"), ("x-amz-content-sha256", "x")]), Ok(()));
-        assert!(judged(link, &[("x-amz-copy-source", "/secret/key")]).unwrap_err().contains("x-amz-copy-source"));
-        assert!(judged(&link.replace("604800", "604801"), &[]).unwrap_err().contains("604800 seconds"));
+        let url = "/a/b?X-Amz-Signature=x&X-Amz-SignedHeaders=host%3Bx-amz-meta-a&X-Amz-Expires=604800";
+        assert_eq!(verify(url, &[("host", "h"), ("x-amz-meta-a", "1"), ("x-amz-content-sha256", "x")]), Ok(()));
+        assert!(verify(url, &[("x-amz-copy-source", "/secret/key")]).unwrap_err().contains("x-amz-copy-source"));
+        assert!(verify(&url.replace("604800", "604801"), &[]).unwrap_err().contains("604800 seconds"));
         let signed = "AWS4-HMAC-SHA256 Credential=k/d/r/s3/aws4_request, SignedHeaders=host;x-amz-date, Signature=0";
-        assert_eq!(judged("/a/b", &[("authorization", signed), ("x-amz-date", "d")]), Ok(()));
-        assert!(judged("/a/b", &[("authorization", signed), ("x-amz-copy-source", "/secret/key")]).is_err());
+        assert_eq!(verify("/a/b", &[("authorization", signed), ("x-amz-date", "d")]), Ok(()));
+        assert!(verify("/a/b", &[("authorization", signed), ("x-amz-copy-source", "/secret/key")]).is_err());
     }
 
     #[test]
     fn forms_and_requests_that_are_good_for_ever_are_refused_unread() {
         let form = headers(&[("content-type", "Multipart/Form-Data; boundary=x")]);
-        assert_eq!(refused(&Method::POST, &form).unwrap().0, "NotImplemented");
-        assert_eq!(refused(&Method::PUT, &form), None);
+        assert_eq!(precheck(&Method::POST, &form).unwrap().0, "NotImplemented");
+        assert_eq!(precheck(&Method::PUT, &form), None);
         assert_eq!(
-            refused(&Method::GET, &headers(&[("authorization", "AWS key:signature")])).unwrap().0,
+            precheck(&Method::GET, &headers(&[("authorization", "AWS key:signature")])).unwrap().0,
             "InvalidRequest"
         );
-        assert_eq!(refused(&Method::GET, &headers(&[("authorization", "AWS4-HMAC-SHA256 ..")])), None);
+        assert_eq!(precheck(&Method::GET, &headers(&[("authorization", "AWS4-HMAC-SHA256 ..")])), None);
     }
 }

@@ -2,29 +2,29 @@
 
 use bytes::Bytes;
 use quorate_protocol::wire::{Frame, Header, Kind, MergeReplies, MergeReply};
-use quorate_transport::LaneSender;
+use quorate_transport::FrameSender;
 
 /// What is gathered until the turn has said everything.
 #[derive(Debug, Default)]
-pub(crate) struct Receipts(Vec<(LaneSender, Header, MergeReplies)>);
+pub(crate) struct AckBatch(Vec<(FrameSender, Header, MergeReplies)>);
 
-impl Receipts {
+impl AckBatch {
     /// Takes the answer to one who reads shared ones. Hands back what says anything else than that a merge is done.
-    pub(crate) fn take(&mut self, lane: &LaneSender, answer: Bytes) -> Option<Bytes> {
-        let frame = Frame::from_own(answer.clone());
+    pub(crate) fn push(&mut self, sender: &FrameSender, encoded: Bytes) -> Option<Bytes> {
+        let frame = Frame::from_trusted(encoded.clone());
         let reply = (frame.kind() == Some(Kind::MergeReply)).then(|| MergeReply::decode(frame.body));
-        let Some(Ok(reply)) = reply else { return Some(answer) };
+        let Some(Ok(reply)) = reply else { return Some(encoded) };
         // A peer's merges come one after the other.
-        match self.0.iter_mut().rfind(|(to, _, replies)| to.is_same(lane) && replies.reply == reply) {
-            Some((_, _, replies)) => replies.further.push(frame.header.correlation),
-            None => self.0.push((lane.clone(), frame.header, MergeReplies { reply, further: Vec::new() })),
+        match self.0.iter_mut().rfind(|(to, _, replies)| to.same_stream(sender) && replies.reply == reply) {
+            Some((_, _, replies)) => replies.other_correlations.push(frame.header.correlation),
+            None => self.0.push((sender.clone(), frame.header, MergeReplies { reply, other_correlations: Vec::new() })),
         }
         None
     }
 
     /// The frames, and where they go.
-    pub(crate) fn drain(&mut self) -> impl Iterator<Item = (LaneSender, Bytes)> {
-        self.0.drain(..).map(|(lane, header, replies)| (lane, Frame::of(header, &replies)))
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = (FrameSender, Bytes)> {
+        self.0.drain(..).map(|(sender, header, replies)| (sender, Frame::encode(header, &replies)))
     }
 }
 
@@ -38,23 +38,23 @@ mod tests {
 
     #[test]
     fn merges_share_an_answer_only_with_those_of_their_lane_that_ended_alike() {
-        let lanes = [LaneSender::unconnected(), LaneSender::unconnected()];
+        let senders = [FrameSender::unconnected(), FrameSender::unconnected()];
         let stored = MergeReply { fsynced: true, refused: Refused::default() };
         let refused = MergeReply { refused: Refused { any: true, value: true, all: true }, ..stored };
-        let mut receipts = Receipts::default();
-        for (correlation, (lane, reply)) in (1..).zip([(0, stored), (1, stored), (0, refused), (0, stored)]) {
-            let answer = Frame::of(Header::new(Kind::MergeReply, correlation, 0, LayoutId::default()), &reply);
-            assert_eq!(receipts.take(&lanes[lane], answer), None);
+        let mut acks = AckBatch::default();
+        for (correlation, (sender, reply)) in (1..).zip([(0, stored), (1, stored), (0, refused), (0, stored)]) {
+            let encoded = Frame::encode(Header::new(Kind::MergeReply, correlation, 0, LayoutId::default()), &reply);
+            assert_eq!(acks.push(&senders[sender], encoded), None);
         }
         let failed = failure_frame(5, &Failure::new(FailureCode::Unreadable, "rot"));
-        assert_eq!(receipts.take(&lanes[0], failed.clone()), Some(failed));
+        assert_eq!(acks.push(&senders[0], failed.clone()), Some(failed));
 
-        let told = |(lane, bytes): (LaneSender, Bytes)| {
-            let Frame { header, body } = Frame::from_own(bytes);
-            let MergeReplies { reply, further } = MergeReplies::decode(body).unwrap();
-            (usize::from(lane.is_same(&lanes[1])), reply, [vec![header.correlation], further].concat())
+        let sent = |(sender, bytes): (FrameSender, Bytes)| {
+            let Frame { header, body } = Frame::from_trusted(bytes);
+            let MergeReplies { reply, other_correlations: further } = MergeReplies::decode(body).unwrap();
+            (usize::from(sender.same_stream(&senders[1])), reply, [vec![header.correlation], further].concat())
         };
-        let told: Vec<_> = receipts.drain().map(told).collect();
-        assert_eq!(told, [(0, stored, vec![1, 4]), (1, stored, vec![2]), (0, refused, vec![3])]);
+        let sent: Vec<_> = acks.drain().map(sent).collect();
+        assert_eq!(sent, [(0, stored, vec![1, 4]), (1, stored, vec![2]), (0, refused, vec![3])]);
     }
 }

@@ -3,36 +3,36 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_protocol::membership::WallBounds;
+use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ProcessId};
-use quorate_shard::{Room, Space};
+use quorate_shard::{DiskLevel, DiskSpace};
 use quorate_storage::ReadCompletion;
-use quorate_transport::{Gate, LaneSender};
+use quorate_transport::{FrameSender, ReadGate};
 use tokio::sync::{Notify, oneshot};
 
-use super::status::{Pinboard, ShardReport};
+use super::status::{ShardReport, StatusCache};
 use crate::limits::admission::Ticket;
 
 /// Bytes that may wait before the readers of lanes stand still. Eight times what one lane may queue.
 const INBOX_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// What an input costs beside its frame.
-const INPUT_BYTES: usize = 256;
+const INPUT_OVERHEAD_BYTES: usize = 256;
 
 /// Where an answer goes, and what the request is counted by until then.
 #[derive(Debug)]
 pub(crate) enum ReplyTo {
     /// The lane that the request came by.
-    Lane(LaneSender, Ticket),
+    Stream(FrameSender, Ticket),
     /// The HTTP door, which waits.
-    Door(oneshot::Sender<Frame>, Ticket),
+    Local(oneshot::Sender<Frame>, Ticket),
 }
 
 /// One thing for a shard to take in.
 #[derive(Debug)]
-pub(crate) enum Input {
+pub(crate) enum ShardInput {
     /// A request, from wherever an answer can go.
     Request {
         /// Who gets the answer.
@@ -43,7 +43,7 @@ pub(crate) enum Input {
         arrived: Instant,
     },
     /// A peer answers.
-    Answer { peer: PeerIndex, frame: Frame },
+    Reply { peer: PeerIndex, frame: Frame },
     /// A link to one shard of a peer came up or went down.
     Link {
         peer: PeerIndex,
@@ -69,13 +69,13 @@ pub(crate) enum Input {
     /// The disk failed.
     Failed(String),
     /// How much room there is on the disk.
-    Room(Room, Space),
+    DiskLevel(DiskLevel, DiskSpace),
     /// This node's answers count toward R, or do not.
     Unverified(bool),
     /// Where this node's wall clock has to be to agree with most members'.
-    Walls(WallBounds),
+    ClockBounds(ClockBounds),
     /// From here on requests that take this long are accounted for.
-    SlowRequests(Option<Duration>),
+    SlowLogThreshold(Option<Duration>),
     /// What to go by from here on.
     View(Arc<View>),
     /// Somebody wants the counts.
@@ -86,8 +86,8 @@ pub(crate) enum Input {
 
 /// What waits.
 #[derive(Debug, Default)]
-struct Pile {
-    inputs: Vec<Input>,
+struct InputQueue {
+    inputs: Vec<ShardInput>,
     bytes: usize,
 }
 
@@ -96,73 +96,73 @@ struct Pile {
 pub(crate) struct Inbox {
     /// The gate is shut and opened under its lock: shut by a sender whose input was taken a moment before, it would
     /// stay so, and nobody who feeds this shard would be read again.
-    pile: Mutex<Pile>,
-    filled: Notify,
-    gate: Gate,
-    pinboard: Pinboard,
+    queue: Mutex<InputQueue>,
+    notify: Notify,
+    gate: ReadGate,
+    status_cache: StatusCache,
 }
 
 impl Inbox {
     /// The gate of the lanes that feed this inbox.
-    pub(crate) fn gate(&self) -> Gate {
+    pub(crate) fn gate(&self) -> ReadGate {
         self.gate.clone()
     }
 
     /// What the shard says about itself.
-    pub(crate) fn pinboard(&self) -> &Pinboard {
-        &self.pinboard
+    pub(crate) fn status_cache(&self) -> &StatusCache {
+        &self.status_cache
     }
 
-    pub(crate) fn push(&self, input: Input) {
-        let bytes = bytes_of(&input);
-        let mut pile = self.pile();
-        let first = pile.inputs.is_empty();
-        pile.inputs.push(input);
-        pile.bytes += bytes;
-        if bytes > 0 && pile.bytes > INBOX_BYTES_MAX {
-            self.gate.shut();
+    pub(crate) fn push(&self, input: ShardInput) {
+        let bytes = input_bytes(&input);
+        let mut queue = self.lock();
+        let was_empty = queue.inputs.is_empty();
+        queue.inputs.push(input);
+        queue.bytes += bytes;
+        if bytes > 0 && queue.bytes > INBOX_BYTES_MAX {
+            self.gate.close();
         }
-        drop(pile);
-        if first {
-            self.filled.notify_one();
+        drop(queue);
+        if was_empty {
+            self.notify.notify_one();
         }
     }
 
     /// Takes everything, in order, into an empty vector.
-    pub(crate) fn take(&self, into: &mut Vec<Input>) {
-        let mut pile = self.pile();
-        std::mem::swap(&mut pile.inputs, into);
-        if std::mem::take(&mut pile.bytes) > INBOX_BYTES_MAX {
+    pub(crate) fn drain_into(&self, into: &mut Vec<ShardInput>) {
+        let mut queue = self.lock();
+        std::mem::swap(&mut queue.inputs, into);
+        if std::mem::take(&mut queue.bytes) > INBOX_BYTES_MAX {
             self.gate.open();
         }
     }
 
-    fn pile(&self) -> MutexGuard<'_, Pile> {
+    fn lock(&self) -> MutexGuard<'_, InputQueue> {
         // Nothing that can panic is done with it but to grow.
-        self.pile.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) async fn filled(&self) {
-        self.filled.notified().await;
+    pub(crate) async fn notified(&self) {
+        self.notify.notified().await;
     }
 }
 
-fn bytes_of(input: &Input) -> usize {
+fn input_bytes(input: &ShardInput) -> usize {
     match input {
-        Input::Request { frame, .. } | Input::Answer { frame, .. } => frame.body.len() + INPUT_BYTES,
-        Input::Link { .. }
-        | Input::Reachable { .. }
-        | Input::Ports { .. }
-        | Input::Completed(_)
-        | Input::Durable(_)
-        | Input::Failed(_)
-        | Input::Unverified(_)
-        | Input::Room(..)
-        | Input::Walls(_)
-        | Input::SlowRequests(_)
-        | Input::View(_)
-        | Input::Report(_)
-        | Input::Stop(_) => 0,
+        ShardInput::Request { frame, .. } | ShardInput::Reply { frame, .. } => frame.body.len() + INPUT_OVERHEAD_BYTES,
+        ShardInput::Link { .. }
+        | ShardInput::Reachable { .. }
+        | ShardInput::Ports { .. }
+        | ShardInput::Completed(_)
+        | ShardInput::Durable(_)
+        | ShardInput::Failed(_)
+        | ShardInput::Unverified(_)
+        | ShardInput::DiskLevel(..)
+        | ShardInput::ClockBounds(_)
+        | ShardInput::SlowLogThreshold(_)
+        | ShardInput::View(_)
+        | ShardInput::Report(_)
+        | ShardInput::Stop(_) => 0,
     }
 }
 
@@ -183,12 +183,12 @@ mod tests {
             std::thread::scope(|scope| {
                 scope.spawn(|| {
                     let header = Header::new(Kind::GetReply, 1, 0, LayoutId::default());
-                    inbox.push(Input::Answer { peer: PeerIndex::new(0), frame: Frame::new(header, body.clone()) });
+                    inbox.push(ShardInput::Reply { peer: PeerIndex::new(0), frame: Frame::new(header, body.clone()) });
                 });
                 let mut taken = Vec::new();
                 while taken.is_empty() {
                     std::thread::yield_now();
-                    inbox.take(&mut taken);
+                    inbox.drain_into(&mut taken);
                 }
             });
             assert!(inbox.gate().is_open(), "nothing waits, and nobody is read");

@@ -1,21 +1,21 @@
 //! A line in the log for each hint that did not go home. The machine bounds them.
 
 use quorate_protocol::view::View;
-use quorate_shard::{StrayHint, Why};
+use quorate_shard::{OrphanHint, OrphanReason};
 
 /// Says whose it was, where its item is, and what became of it. The key itself stays out of the log.
-pub(crate) fn tell(view: &View, stray: &StrayHint) {
-    let StrayHint { home, partition, hash, why } = stray;
+pub(crate) fn log(view: &View, orphan: &OrphanHint) {
+    let OrphanHint { target: home, partition, hash, reason } = orphan;
     let home = view.roster.name_of(*home);
     let hash = format!("{:016x}", hash.to_bits());
-    match why {
-        Why::Damaged => tracing::error!(
+    match reason {
+        OrphanReason::Corrupt => tracing::error!(
             home,
             %partition,
             hash,
             "a hint is damaged: it is kept aside, and its home gets the write from the other owners"
         ),
-        Why::Homeless => {
+        OrphanReason::TargetNotOwner => {
             tracing::warn!(home, %partition, hash, "a hint's home is no member: the owners of its partition get it");
         }
     }

@@ -10,9 +10,9 @@ use quorate_protocol::types::NodeId;
 
 /// Pairs of a member and a shard of this node whose links to all of the member's shards are up.
 #[derive(Debug, Default)]
-pub(crate) struct Reach(Mutex<BTreeSet<(NodeId, usize)>>);
+pub(crate) struct Reachability(Mutex<BTreeSet<(NodeId, usize)>>);
 
-impl Reach {
+impl Reachability {
     /// A shard of this node reaches all shards of a member, or does not any more.
     pub(crate) fn set(&self, member: NodeId, shard: usize, up: bool) {
         if up {
@@ -23,7 +23,7 @@ impl Reach {
     }
 
     /// Whether all of this many shards reach the member.
-    pub(crate) fn is_whole(&self, member: NodeId, shards: usize) -> bool {
+    pub(crate) fn is_fully_connected(&self, member: NodeId, shards: usize) -> bool {
         let pairs = self.lock();
         (0..shards).all(|shard| pairs.contains(&(member, shard)))
     }
@@ -40,14 +40,14 @@ mod tests {
 
     #[test]
     fn member_is_reached_when_every_shard_reaches_it() {
-        let (reach, member) = (Reach::default(), NodeId::new(1));
-        reach.set(member, 0, true);
-        assert!(reach.is_whole(member, 1));
-        assert!(!reach.is_whole(member, 2));
-        reach.set(member, 1, true);
-        assert!(reach.is_whole(member, 2));
-        reach.set(member, 0, false);
-        assert!(!reach.is_whole(member, 2));
-        assert!(!reach.is_whole(NodeId::new(2), 1));
+        let (reachability, member) = (Reachability::default(), NodeId::new(1));
+        reachability.set(member, 0, true);
+        assert!(reachability.is_fully_connected(member, 1));
+        assert!(!reachability.is_fully_connected(member, 2));
+        reachability.set(member, 1, true);
+        assert!(reachability.is_fully_connected(member, 2));
+        reachability.set(member, 0, false);
+        assert!(!reachability.is_fully_connected(member, 2));
+        assert!(!reachability.is_fully_connected(NodeId::new(2), 1));
     }
 }

@@ -4,26 +4,28 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use quorate_protocol::view::View;
-use quorate_shard::{SlowPeer, SlowRequest};
+use quorate_shard::{PeerTiming, SlowRequest};
 
 /// Writes the account of a slow request. The key itself stays out of the log: its hash leads to its partition, and
 /// whoever knows the key finds it with `quorate key inspect`.
-pub(crate) fn tell(view: &View, slow: &SlowRequest) {
-    let SlowRequest { verb, table, hash, partition, request, write_id, failure, left_out, .. } = slow;
+pub(crate) fn log(view: &View, slow: &SlowRequest) {
+    let SlowRequest {
+        verb, table, hash, partition, correlation: request, write_id, failure, suppressed: left_out, ..
+    } = slow;
     let outcome = failure.map_or("ok", |code| code.as_str());
     let write_id = write_id.map(|id| id.to_string());
     let left_out = Some(*left_out).filter(|count| *count > 0);
     // The HTTP door has no names for its requests.
     let request = (*request != 0).then(|| format!("{request:016x}"));
-    let peers = peers_text(view, &slow.peers);
+    let peers = format_peers(view, &slow.peers);
     tracing::warn!(
         kind = verb.as_str(),
         outcome,
-        took_ms = millis(slow.took),
-        inbox_ms = millis(slow.inbox),
-        own_copy_ms = slow.own_copy.map(millis),
+        took_ms = millis(slow.elapsed),
+        inbox_ms = millis(slow.queued),
+        own_copy_ms = slow.local_read.map(millis),
         peers = peers.as_deref(),
-        stored_ms = slow.stored.map(millis),
+        stored_ms = slow.local_write.map(millis),
         table = table.as_str(),
         hash = %format_args!("{:016x}", hash.to_bits()),
         %partition,
@@ -35,16 +37,16 @@ pub(crate) fn tell(view: &View, slow: &SlowRequest) {
 }
 
 /// `n2 asked at 0.2 answered at 410.3, n3 asked at 0.2 silent, n4 not asked`, in milliseconds after the request came.
-fn peers_text(view: &View, peers: &[SlowPeer]) -> Option<String> {
+fn format_peers(view: &View, peers: &[PeerTiming]) -> Option<String> {
     let mut text = String::new();
-    for SlowPeer { peer, asked, answered } in peers {
+    for PeerTiming { peer, sent, replied } in peers {
         let comma = if text.is_empty() { "" } else { ", " };
         let name = view.name_of(*peer);
-        match (asked, answered) {
+        match (sent, replied) {
             (None, _) => write!(text, "{comma}{name} not asked"),
-            (Some(asked), None) => write!(text, "{comma}{name} asked at {} silent", millis(*asked)),
-            (Some(asked), Some(answered)) => {
-                write!(text, "{comma}{name} asked at {} answered at {}", millis(*asked), millis(*answered))
+            (Some(sent), None) => write!(text, "{comma}{name} asked at {} silent", millis(*sent)),
+            (Some(sent), Some(replied)) => {
+                write!(text, "{comma}{name} asked at {} answered at {}", millis(*sent), millis(*replied))
             }
         }
         .expect("a String takes all that is written to it");

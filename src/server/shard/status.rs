@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::types::{Instant, PartitionId};
-use quorate_protocol::wire::{ShardCounts, VerbCounts, buckets_of};
-use quorate_shard::{Counters, Measures, Move, VerbMeasures};
-use quorate_storage::ItemCacheNumbers;
+use quorate_protocol::wire::{OperationCounts, ShardStatsReply, buckets_of};
+use quorate_shard::{Counters, MoveStatus, RequestStats, VerbStats};
+use quorate_storage::ItemCacheStats;
 
-use crate::metrics::{ShardNumbers, TurnNumbers};
+use crate::metrics::{ShardStats, TurnStats};
 
 /// How often a shard that does something pins up a new report: a copy of a few kilobytes.
-pub(crate) const PIN_EVERY: Duration = Duration::from_millis(250);
+pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A shard's account of itself.
 #[derive(Debug, Clone)]
@@ -24,11 +24,11 @@ pub(crate) struct ShardReport {
     /// The machine's counts.
     pub(crate) counters: Counters,
     /// What the machine has measured.
-    pub(crate) measures: Measures,
+    pub(crate) request_stats: RequestStats,
     /// What the driver has.
-    pub(crate) turns: TurnNumbers,
+    pub(crate) turns: TurnStats,
     /// What the storage keeps in memory for it.
-    pub(crate) items: ItemCacheNumbers,
+    pub(crate) item_cache: ItemCacheStats,
     /// Some partition's answers do not count toward R yet.
     pub(crate) unverified: bool,
     /// By partition, since when it is known to agree with the other owners' copies; none while that is not known.
@@ -44,46 +44,46 @@ pub(crate) struct ShardReport {
     /// Items with values that will be over some time.
     pub(crate) expiring: usize,
     /// Partitions on the move.
-    pub(crate) moves: Vec<Move>,
+    pub(crate) moves: Vec<MoveStatus>,
     /// The node is to leave, and has nothing left here.
     pub(crate) has_left: bool,
 }
 
 impl ShardReport {
     /// The report as numbers of now: what it says is as old as it was, ages are as old as they are.
-    pub(crate) fn numbers(&self, now: Instant) -> ShardNumbers {
+    pub(crate) fn stats(&self, now: Instant) -> ShardStats {
         let (hints, hint_bytes) = self.hints;
-        let waited = if hints == 0 { Duration::ZERO } else { now.since(self.at) };
+        let elapsed = if hints == 0 { Duration::ZERO } else { now.since(self.at) };
         let age =
             |(partition, since): &(PartitionId, Option<Instant>)| (*partition, since.map(|since| now.since(since)));
-        ShardNumbers {
+        ShardStats {
             counters: self.counters.clone(),
-            measures: self.measures.clone(),
+            request_stats: self.request_stats.clone(),
             turns: self.turns,
-            items: self.items,
+            item_cache: self.item_cache,
             in_flight: self.in_flight as u64,
             background_share: self.background_share,
             hints,
             hint_bytes,
-            oldest_hint: self.oldest_hint + waited,
+            oldest_hint: self.oldest_hint + elapsed,
             expiring: self.expiring as u64,
             in_sync_ages: self.in_sync.iter().map(age).collect(),
         }
     }
 
     /// The report for whoever watches the node live.
-    pub(crate) fn counts(&self, shard: u16) -> ShardCounts {
-        let verb = |begun: u64, measures: &VerbMeasures| VerbCounts {
-            begun,
-            succeeded: measures.succeeded,
-            failed: measures.failed.values().sum(),
-            times: buckets_of(&measures.request),
+    pub(crate) fn counts(&self, shard: u16) -> ShardStatsReply {
+        let verb = |started: u64, request_stats: &VerbStats| OperationCounts {
+            started,
+            succeeded: request_stats.succeeded,
+            failed: request_stats.failed.values().sum(),
+            times: buckets_of(&request_stats.latency),
         };
-        ShardCounts {
+        ShardStatsReply {
             shard,
             at_ns: self.at.as_nanos(),
-            gets: verb(self.counters.gets, &self.measures.gets),
-            puts: verb(self.counters.puts, &self.measures.puts),
+            gets: verb(self.counters.gets, &self.request_stats.gets),
+            puts: verb(self.counters.puts, &self.request_stats.puts),
             in_flight: self.in_flight as u64,
             queued: buckets_of(&self.turns.queued),
         }
@@ -92,16 +92,16 @@ impl ShardReport {
 
 /// Where a shard pins up its newest report.
 #[derive(Debug, Default)]
-pub(crate) struct Pinboard(Mutex<Option<Arc<ShardReport>>>);
+pub(crate) struct StatusCache(Mutex<Option<Arc<ShardReport>>>);
 
-impl Pinboard {
+impl StatusCache {
     /// Replaces the report.
-    pub(crate) fn pin(&self, report: ShardReport) {
+    pub(crate) fn publish(&self, report: ShardReport) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(report));
     }
 
     /// The newest report; none before the first.
-    pub(crate) fn newest(&self) -> Option<Arc<ShardReport>> {
+    pub(crate) fn latest(&self) -> Option<Arc<ShardReport>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -10,25 +10,25 @@ const TICKS_MIN: u64 = 2;
 
 /// The CPU time at the last look.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct CpuProgress {
     ticks: u64,
 }
 
-impl Progress {
+impl CpuProgress {
     /// Looks again. Without `/proc` nothing is seen to move.
-    pub(crate) fn has_moved(&mut self) -> bool {
+    pub(crate) fn has_advanced(&mut self) -> bool {
         match Process::myself().and_then(|process| process.stat()) {
-            Ok(stat) => self.note(stat.utime + stat.stime),
+            Ok(stat) => self.record(stat.utime + stat.stime),
             Err(_) => false,
         }
     }
 
-    fn note(&mut self, ticks: u64) -> bool {
-        let moved = ticks >= self.ticks + TICKS_MIN;
-        if moved {
+    fn record(&mut self, ticks: u64) -> bool {
+        let advanced = ticks >= self.ticks + TICKS_MIN;
+        if advanced {
             self.ticks = ticks;
         }
-        moved
+        advanced
     }
 }
 
@@ -38,10 +38,10 @@ mod tests {
 
     #[test]
     fn only_more_cpu_than_the_look_takes_is_progress() {
-        let mut progress = Progress::default();
-        assert!(progress.note(5));
-        assert!(!progress.note(5));
-        assert!(!progress.note(6), "one tick may be the look's own");
-        assert!(progress.note(7), "and slow work adds up");
+        let mut progress = CpuProgress::default();
+        assert!(progress.record(5));
+        assert!(!progress.record(5));
+        assert!(!progress.record(6), "one tick may be the look's own");
+        assert!(progress.record(7), "and slow work adds up");
     }
 }

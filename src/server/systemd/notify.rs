@@ -85,13 +85,13 @@ impl Notification {
     }
 
     /// A word for `systemctl status`.
-    pub(crate) fn status(words: &dyn Display) -> Self {
-        Self(String::new()).with_status(words)
+    pub(crate) fn status(message: &dyn Display) -> Self {
+        Self(String::new()).with_status(message)
     }
 
     /// The same with a word for `systemctl status`, on one line.
-    pub(crate) fn with_status(self, words: &dyn Display) -> Self {
-        let line: String = words
+    pub(crate) fn with_status(self, message: &dyn Display) -> Self {
+        let line: String = message
             .to_string()
             .chars()
             .map(|c| if c.is_control() { ' ' } else { c })
@@ -101,7 +101,7 @@ impl Notification {
     }
 
     /// The same, asking for more time to start or to stop.
-    pub(crate) fn with_more_time(self, time: Duration) -> Self {
+    pub(crate) fn with_extended_timeout(self, time: Duration) -> Self {
         self.with("EXTEND_TIMEOUT_USEC", &time.as_micros())
     }
 
@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn notifications_are_lines_and_a_status_is_one() {
-        let notification = Notification::ready().with_status(&"two\nlines").with_more_time(Duration::from_secs(2));
+        let notification =
+            Notification::ready().with_status(&"two\nlines").with_extended_timeout(Duration::from_secs(2));
         assert_eq!(notification.0, "READY=1\nSTATUS=two lines\nEXTEND_TIMEOUT_USEC=2000000");
         let long = Notification::status(&"x".repeat(1000)).0;
         assert_eq!(long.len(), "STATUS=".len() + STATUS_CHARACTERS_MAX);

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// What has to answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Part {
+pub(crate) enum Component {
     /// The control thread.
     Control,
     /// A shard's thread.
@@ -26,7 +26,7 @@ pub(crate) enum Part {
     Disk,
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for Component {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Control => f.write_str("the control thread"),
@@ -38,20 +38,20 @@ impl fmt::Display for Part {
 
 /// What a round has shown.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum WatchdogVerdict {
     /// All parts have answered.
-    Ping,
+    Healthy,
     /// These have not, for this long.
-    Silent(Vec<(Part, Duration)>),
+    Unresponsive(Vec<(Component, Duration)>),
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for WatchdogVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self::Silent(parts) = self else { return f.write_str("everything answers") };
+        let Self::Unresponsive(components) = self else { return f.write_str("everything answers") };
         f.write_str("no answer from ")?;
-        for (at, (part, time)) in parts.iter().enumerate() {
+        for (at, (component, time)) in components.iter().enumerate() {
             let comma = if at == 0 { "" } else { ", " };
-            write!(f, "{comma}{part} for {:.1} s", time.as_secs_f64())?;
+            write!(f, "{comma}{component} for {:.1} s", time.as_secs_f64())?;
         }
         Ok(())
     }
@@ -61,33 +61,40 @@ impl fmt::Display for Verdict {
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
     /// Parts with an open question, and the time at which it was asked.
-    open: BTreeMap<Part, Duration>,
+    pending: BTreeMap<Component, Duration>,
 }
 
 impl Watchdog {
-    /// A round begins. `parts` is what the node consists of now; the answer is whom to ask.
-    pub(crate) fn begin_round(&mut self, now: Duration, parts: impl IntoIterator<Item = Part>) -> Vec<Part> {
-        let ask: Vec<Part> = parts.into_iter().filter(|part| !self.open.contains_key(part)).collect();
-        self.open.extend(ask.iter().map(|part| (*part, now)));
-        ask
+    /// A round begins. `components` is what the node consists of now; the answer is whom to ask.
+    pub(crate) fn start_round(
+        &mut self,
+        now: Duration,
+        components: impl IntoIterator<Item = Component>,
+    ) -> Vec<Component> {
+        let to_probe: Vec<Component> =
+            components.into_iter().filter(|component| !self.pending.contains_key(component)).collect();
+        self.pending.extend(to_probe.iter().map(|component| (*component, now)));
+        to_probe
     }
 
     /// A part has answered.
-    pub(crate) fn answered(&mut self, part: Part) {
-        self.open.remove(&part);
+    pub(crate) fn record_response(&mut self, component: Component) {
+        self.pending.remove(&component);
     }
 
     /// Whom nobody has heard of yet.
-    pub(crate) fn open(&self) -> Vec<Part> {
-        self.open.keys().copied().collect()
+    pub(crate) fn pending(&self) -> Vec<Component> {
+        self.pending.keys().copied().collect()
     }
 
     /// A round ends.
-    pub(crate) fn end_round(&self, now: Duration) -> Verdict {
-        if self.open.is_empty() {
-            return Verdict::Ping;
+    pub(crate) fn finish_round(&self, now: Duration) -> WatchdogVerdict {
+        if self.pending.is_empty() {
+            return WatchdogVerdict::Healthy;
         }
-        Verdict::Silent(self.open.iter().map(|(part, asked)| (*part, now.saturating_sub(*asked))).collect())
+        WatchdogVerdict::Unresponsive(
+            self.pending.iter().map(|(component, probed)| (*component, now.saturating_sub(*probed))).collect(),
+        )
     }
 }
 
@@ -95,7 +102,7 @@ impl Watchdog {
 mod tests {
     use super::*;
 
-    const PARTS: [Part; 4] = [Part::Control, Part::Shard(0), Part::Shard(1), Part::Disk];
+    const COMPONENTS: [Component; 4] = [Component::Control, Component::Shard(0), Component::Shard(1), Component::Disk];
 
     fn at(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
@@ -105,44 +112,47 @@ mod tests {
     fn round_in_which_all_answer_pings() {
         let mut watchdog = Watchdog::default();
         for round in 0..3 {
-            assert_eq!(watchdog.begin_round(at(round), PARTS), PARTS);
-            for part in PARTS {
-                watchdog.answered(part);
+            assert_eq!(watchdog.start_round(at(round), COMPONENTS), COMPONENTS);
+            for component in COMPONENTS {
+                watchdog.record_response(component);
             }
-            assert_eq!(watchdog.end_round(at(round)), Verdict::Ping);
+            assert_eq!(watchdog.finish_round(at(round)), WatchdogVerdict::Healthy);
         }
     }
 
     #[test]
     fn one_stalled_part_stops_the_pings_whichever_it_is() {
-        for stalled in PARTS {
+        for stalled in COMPONENTS {
             let mut watchdog = Watchdog::default();
-            assert_eq!(watchdog.begin_round(at(0), PARTS), PARTS);
-            PARTS.iter().filter(|part| **part != stalled).for_each(|part| watchdog.answered(*part));
-            assert_eq!(watchdog.end_round(at(5)), Verdict::Silent(vec![(stalled, at(5))]));
+            assert_eq!(watchdog.start_round(at(0), COMPONENTS), COMPONENTS);
+            COMPONENTS
+                .iter()
+                .filter(|component| **component != stalled)
+                .for_each(|component| watchdog.record_response(*component));
+            assert_eq!(watchdog.finish_round(at(5)), WatchdogVerdict::Unresponsive(vec![(stalled, at(5))]));
             // The others are asked again and answer, which helps nothing; the stalled one gathers no questions.
-            let asked = watchdog.begin_round(at(5), PARTS);
-            assert!(asked.len() == 3 && !asked.contains(&stalled), "{asked:?}");
-            for part in asked {
-                watchdog.answered(part);
+            let probed = watchdog.start_round(at(5), COMPONENTS);
+            assert!(probed.len() == 3 && !probed.contains(&stalled), "{probed:?}");
+            for component in probed {
+                watchdog.record_response(component);
             }
-            assert_eq!(watchdog.end_round(at(10)), Verdict::Silent(vec![(stalled, at(10))]));
-            assert_eq!(watchdog.open(), [stalled]);
+            assert_eq!(watchdog.finish_round(at(10)), WatchdogVerdict::Unresponsive(vec![(stalled, at(10))]));
+            assert_eq!(watchdog.pending(), [stalled]);
             // It answers late: alive again.
-            watchdog.begin_round(at(10), PARTS);
-            for part in PARTS {
-                watchdog.answered(part);
+            watchdog.start_round(at(10), COMPONENTS);
+            for component in COMPONENTS {
+                watchdog.record_response(component);
             }
-            assert_eq!(watchdog.end_round(at(11)), Verdict::Ping);
+            assert_eq!(watchdog.finish_round(at(11)), WatchdogVerdict::Healthy);
         }
     }
 
     #[test]
     fn silence_is_told_with_names_and_times() {
         let mut watchdog = Watchdog::default();
-        watchdog.begin_round(at(0), [Part::Shard(3)]);
-        watchdog.begin_round(at(2), [Part::Shard(3), Part::Disk]);
-        let text = watchdog.end_round(at(4)).to_string();
+        watchdog.start_round(at(0), [Component::Shard(3)]);
+        watchdog.start_round(at(2), [Component::Shard(3), Component::Disk]);
+        let text = watchdog.finish_round(at(4)).to_string();
         assert_eq!(text, "no answer from shard 3 for 4.0 s, the disk for 2.0 s");
     }
 }

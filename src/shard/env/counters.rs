@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::wire::FailureCode;
 
 /// The name of a metric, its sentence, and where its value is.
-pub type PlainCount = (&'static str, &'static str, fn(&Counters) -> u64);
+pub type CounterMetric = (&'static str, &'static str, fn(&Counters) -> u64);
 
 macro_rules! counters {
     ($(#[doc = $help:literal] $field:ident: $kind:ty $(=> $name:literal)?,)*) => {
@@ -18,7 +18,7 @@ macro_rules! counters {
 
         impl Counters {
             /// Those that have a name.
-            pub const PLAIN: &[PlainCount] = &[$($(($name, $help, |counters| counters.$field),)?)*];
+            pub const METRICS: &[CounterMetric] = &[$($(($name, $help, |counters| counters.$field),)?)*];
         }
     };
 }
@@ -35,13 +35,13 @@ counters! {
     /// Reads whose answers differed and were stored first.
     write_backs: u64 => "quorate_write_backs_total",
     /// Writes without a context for which no quorum said what they replace.
-    unread_replaces: u64 => "quorate_unread_replaces_total",
+    overwrites_without_read_quorum: u64 => "quorate_unread_replaces_total",
     /// Values written that are over some time.
     expiring_writes: u64 => "quorate_expiring_writes_total",
     /// Values that were over and became tombstones.
-    swept: u64 => "quorate_swept_total",
+    values_expired: u64 => "quorate_swept_total",
     /// Ranges whose owners had the same.
-    ranges_alike: u64,
+    ranges_matching: u64,
     /// Ranges with items that owners differ in, or that are not safe yet: those are read by themselves.
     ranges_differing: u64,
     /// Ranges for which too few owners answered.
@@ -49,11 +49,11 @@ counters! {
     /// Rows looked at for the ranges coordinated here.
     range_rows: u64 => "quorate_range_rows_total",
     /// Rows looked at to tell peers whether they are alike.
-    stretch_rows: u64 => "quorate_range_peer_rows_total",
+    range_peer_rows: u64 => "quorate_range_peer_rows_total",
     /// Items that ranges showed, or had asked for.
     range_items: u64 => "quorate_range_items_total",
     /// Items of ranges that had to be read by themselves.
-    range_asks: u64 => "quorate_range_asks_total",
+    range_point_reads: u64 => "quorate_range_asks_total",
     /// Reads that asked one more replica because one was slow.
     hedges: u64 => "quorate_hedges_total",
     /// Writes that fetched what their context had seen.
@@ -61,27 +61,27 @@ counters! {
     /// Replicas that a read found behind and sent the merge.
     read_repairs: u64 => "quorate_read_repairs_total",
     /// Heads sent to other coordinators in place of large copies.
-    heads_sent: u64 => "quorate_heads_sent_total",
+    header_replies: u64 => "quorate_heads_sent_total",
     /// Values fetched by the dots that heads named.
     values_fetched: u64 => "quorate_values_fetched_total",
     /// Hints that other nodes asked this one to keep.
-    hints_asked: u64 => "quorate_hints_asked_total",
+    hint_requests: u64 => "quorate_hints_asked_total",
     /// Hints taken in for other nodes.
     hints_stored: u64 => "quorate_hints_stored_total",
     /// Hints not taken in for want of room; one that was taken in is never dropped.
-    hints_refused: u64 => "quorate_hints_refused_total",
+    hints_rejected: u64 => "quorate_hints_refused_total",
     /// Hints that their home nodes have fsynced.
     hints_delivered: u64 => "quorate_hints_delivered_total",
     /// Hints whose records were damaged, kept aside here.
-    hints_damaged: u64,
+    hints_corrupt: u64,
     /// Hints whose home is no member, joined into what owners have or get.
-    hints_adopted: u64,
+    hints_redirected: u64,
     /// Fallbacks asked to stand in for an owner.
-    stand_ins: u64 => "quorate_stand_ins_total",
+    fallback_requests: u64 => "quorate_stand_ins_total",
     /// Requests coordinated without owning the item.
-    stood_in: u64 => "quorate_stood_in_total",
+    fallback_coordinations: u64 => "quorate_stood_in_total",
     /// Exchanges begun here.
-    exchanges_begun: u64 => "quorate_exchanges_begun_total",
+    exchanges_started: u64 => "quorate_exchanges_begun_total",
     /// Exchanges that left both sides equal.
     exchanges_completed: u64 => "quorate_exchanges_completed_total",
     /// Exchanges that were broken off.
@@ -91,51 +91,51 @@ counters! {
     /// Pages of items that were the same on both sides.
     pages_matched: u64 => "quorate_exchange_pages_matched_total",
     /// Items fetched by exchanges.
-    items_fetched: u64 => "quorate_exchange_items_fetched_total",
+    exchange_items_fetched: u64 => "quorate_exchange_items_fetched_total",
     /// Items that came in pages, for partitions of which nothing was here.
-    items_filled: u64,
+    transfer_received_items: u64,
     /// Bytes of items that came in pages, for partitions of which nothing was here: they move, or a disk was lost.
-    bytes_filled: u64 => "quorate_filled_bytes_total",
+    transfer_received_bytes: u64 => "quorate_filled_bytes_total",
     /// Items given by exchanges.
-    items_given: u64 => "quorate_exchange_items_given_total",
+    exchange_items_sent: u64 => "quorate_exchange_items_given_total",
     /// Bytes sent by exchanges begun here.
     exchange_bytes: u64 => "quorate_exchange_bytes_total",
     /// Partition clocks that learnt from another owner's.
     clocks_joined: u64 => "quorate_clocks_joined_total",
     /// Hash trees left by the process before.
-    trees_taken: u64 => "quorate_trees_taken_total",
+    merkle_trees_loaded: u64 => "quorate_trees_taken_total",
     /// Hash trees built because there was none.
-    trees_built: u64 => "quorate_trees_built_total",
+    merkle_trees_built: u64 => "quorate_trees_built_total",
     /// Hash trees found to be those of the disk.
-    trees_verified: u64 => "quorate_trees_verified_total",
+    merkle_trees_scrubbed: u64 => "quorate_trees_verified_total",
     /// Partitions found to have changed without a write.
-    rot_found: u64 => "quorate_rot_found_total",
+    corruptions_detected: u64 => "quorate_rot_found_total",
     /// Clocks of partitions forgotten, because a record was damaged or lost: exchanges bring back what they covered.
-    clocks_forgotten: u64,
+    clocks_reset: u64,
     /// Damaged copies replaced by the other owners'.
-    restored: u64 => "quorate_copies_restored_total",
+    corrupt_items_repaired: u64 => "quorate_copies_restored_total",
     /// Rounds of reaping begun here.
     reaping_rounds: u64 => "quorate_reaping_rounds_total",
     /// Tombstones removed after all owners confirmed them.
     reaped: u64 => "quorate_reaped_total",
     /// Vector entries stripped after all owners confirmed.
-    stripped: u64 => "quorate_stripped_total",
+    vector_entries_pruned: u64 => "quorate_stripped_total",
     /// Items dropped because all other owners had reaped them.
     dropped_obsolete: u64 => "quorate_dropped_obsolete_total",
     /// Versions refused as deleted long ago.
     refused_as_obsolete: u64 => "quorate_refused_obsolete_total",
     /// Items sent back to an owner that had lost them.
-    contested: u64 => "quorate_contested_total",
+    reap_repairs_sent: u64 => "quorate_contested_total",
     /// Items taken back from other owners.
-    taken_back: u64 => "quorate_taken_back_total",
+    reap_repairs_received: u64 => "quorate_taken_back_total",
     /// Items that a round of reaping had to leave for later, by what was in the way.
     reaping_blocked: BTreeMap<&'static str, u64>,
     /// Writes whose id was known already.
-    retries_recognised: u64 => "quorate_retries_recognised_total",
+    retries_recognized: u64 => "quorate_retries_recognised_total",
     /// Peers that were told who owns a partition, because they went by others.
-    holdings_told: u64,
+    replica_configs_sent: u64,
     /// Requests passed on to an owner.
-    relayed: u64 => "quorate_relayed_total",
+    forwarded_to_owner: u64 => "quorate_relayed_total",
     /// Requests passed on to another shard.
     forwarded_to_shard: u64 => "quorate_forwarded_total",
     /// Lookups of own copies that memory answered: the turn's own writes, RocksDB's memtables or its block cache.
@@ -149,7 +149,7 @@ counters! {
     /// Items whose vector reached 64 entries.
     vector_warned: u64 => "quorate_vector_warned_total",
     /// Late, duplicated or unasked answers.
-    answers_ignored: u64 => "quorate_answers_ignored_total",
+    responses_ignored: u64 => "quorate_answers_ignored_total",
     /// Requests whose time was over before this shard got to them, by kind: not served, and answered so.
     expired: BTreeMap<&'static str, u64>,
     /// Failures told to clients and peers, by code.
@@ -157,7 +157,7 @@ counters! {
 }
 
 impl Counters {
-    pub(crate) fn failed(&mut self, code: FailureCode) {
+    pub(crate) fn record_failure(&mut self, code: FailureCode) {
         *self.failures.entry(code.as_str()).or_default() += 1;
     }
 }

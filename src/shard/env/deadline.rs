@@ -32,10 +32,10 @@ pub(crate) const BUDGET_MS_DEFAULT: u32 = 2_000;
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Every kind of request that can come too late, as metrics name it.
-pub const EXPIRING: [&str; 9] = ["get", "put", "scan", "read", "merge", "hint", "exchange", "reap", "other"];
+pub const REQUEST_KIND_LABELS: [&str; 9] = ["get", "put", "scan", "read", "merge", "hint", "exchange", "reap", "other"];
 
 /// A kind of request, for a metric's label.
-pub(crate) const fn name_of(kind: Kind) -> &'static str {
+pub(crate) const fn kind_label(kind: Kind) -> &'static str {
     match kind {
         Kind::Get => "get",
         Kind::Put => "put",

@@ -4,7 +4,7 @@
 
 /// A deliberate violation of one invariant (`src/docs/invariants.md`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Broken {
+pub enum InjectedBug {
     /// What there is of an item is joined as its table would have it now, as far as the joining node has heard.
     JoinByNewPolicy,
     /// Rule 1: a stand-in goes on minting with an actor whose hint was delivered and removed.
@@ -99,7 +99,7 @@ pub enum Broken {
     TakeLateSettle,
 }
 
-impl Broken {
+impl InjectedBug {
     /// Every one of them.
     pub const ALL: [Self; 46] = [
         Self::JoinByNewPolicy,

@@ -12,14 +12,14 @@ pub struct Now {
     /// The stopwatch: deadlines and hedges.
     pub instant: Instant,
     /// The wall: stamps.
-    pub wall: WallTime,
+    pub wall_time: WallTime,
 }
 
 impl Now {
     /// What the wall said at an earlier moment of the stopwatch, if it has not jumped since.
-    pub(crate) fn wall_at(self, earlier: Instant) -> WallTime {
+    pub(crate) fn wall_time_at(self, earlier: Instant) -> WallTime {
         let ago = u64::try_from(self.instant.since(earlier).as_millis()).unwrap_or(u64::MAX);
-        WallTime::from_millis(self.wall.as_millis().saturating_sub(ago))
+        WallTime::from_millis(self.wall_time.as_millis().saturating_sub(ago))
     }
 }
 
@@ -88,15 +88,15 @@ pub enum Output {
 
 /// The bytes of a turn, added up as they come.
 #[derive(Debug, Default)]
-pub(crate) struct Weight {
+pub(crate) struct TurnSize {
     mutations: usize,
     outputs: usize,
     bytes: usize,
 }
 
-impl Weight {
+impl TurnSize {
     /// What is written and said so far.
-    pub(crate) fn of(&mut self, mutations: &[Mutation], outputs: &[Output]) -> usize {
+    pub(crate) fn update(&mut self, mutations: &[Mutation], outputs: &[Output]) -> usize {
         let value = |mutation: &Mutation| mutation.value.as_ref().map_or(0, Bytes::len) + mutation.key.len();
         self.bytes += mutations.get(self.mutations..).unwrap_or_default().iter().map(value).sum::<usize>();
         let frame = |output: &Output| match output {

@@ -23,21 +23,21 @@ use core::time::Duration;
 
 use quorate_protocol::types::Instant;
 
-use super::transfer_rate::Flow;
+use super::transfer_rate::TransferRate;
 
 /// Background work gives way when the slowest hundredth of client requests takes longer than this. Dynamo's example is
 /// 50 ms for disks that turn.
-const TARGET: Duration = Duration::from_millis(20);
+const TARGET_P99: Duration = Duration::from_millis(20);
 /// How often the share is judged.
 const WINDOW: Duration = Duration::from_secs(1);
 /// Requests without which a second says nothing: with fewer, one slow one would be the percentile.
 const SAMPLES_MIN: u32 = 50;
 /// The share in sixteenths: whole ..
-const WHOLE: u32 = 16;
+const SHARE_MAX: u32 = 16;
 /// .. what it rises by ..
-const STEP: u32 = 2;
+const SHARE_STEP: u32 = 2;
 /// .. and the least.
-const LEAST: u32 = 1;
+const SHARE_MIN: u32 = 1;
 /// From the least share to the whole, without a foreground that suffers.
 #[cfg(test)]
 const RECOVERY: Duration = Duration::from_secs(8);
@@ -51,32 +51,32 @@ pub(crate) struct Throttle {
     share: u32,
     /// The foreground's usual 99th percentile. At first what the target asks for: a node that starts in the middle of a
     /// storm is not to take that for the weather.
-    usual: Duration,
-    ends: Instant,
+    baseline_p99: Duration,
+    window_end: Instant,
     counts: [u32; BUCKETS],
     samples: u32,
     /// The pace of pages, judged by the same seconds.
-    pub(crate) flow: Flow,
+    pub(crate) transfer_rate: TransferRate,
 }
 
 impl Default for Throttle {
     fn default() -> Self {
         Self {
-            share: WHOLE,
-            usual: TARGET / 2,
-            ends: Instant::from_nanos(0),
+            share: SHARE_MAX,
+            baseline_p99: TARGET_P99 / 2,
+            window_end: Instant::from_nanos(0),
             counts: [0; BUCKETS],
             samples: 0,
-            flow: Flow::default(),
+            transfer_rate: TransferRate::default(),
         }
     }
 }
 
 impl Throttle {
-    /// A client request that arrived at `began` has ended.
-    pub(crate) fn observe(&mut self, now: Instant, began: Instant) {
+    /// A client request that arrived at `started_at` has ended.
+    pub(crate) fn observe(&mut self, now: Instant, started_at: Instant) {
         self.advance(now);
-        let bucket = bucket_of(now.since(began));
+        let bucket = bucket_of(now.since(started_at));
         if let Some(count) = self.counts.get_mut(bucket) {
             *count = count.saturating_add(1);
             self.samples = self.samples.saturating_add(1);
@@ -85,53 +85,57 @@ impl Throttle {
 
     /// Judges the seconds that are over.
     pub(crate) fn advance(&mut self, now: Instant) {
-        if now < self.ends {
+        if now < self.window_end {
             return;
         }
-        let p99 = self.percentile();
+        let p99 = self.p99();
         match self.samples {
-            0 => self.flow.release(),
-            _ => self.flow.judge(p99),
+            0 => self.transfer_rate.remove_limit(),
+            _ => self.transfer_rate.adjust(p99),
         }
-        let limit = TARGET.max(self.usual * 2);
+        let limit = TARGET_P99.max(self.baseline_p99 * 2);
         self.share = match p99 {
-            Some(p99) if p99 > limit => (self.share / 2).max(LEAST),
-            _ => (self.share + STEP).min(WHOLE),
+            Some(p99) if p99 > limit => (self.share / 2).max(SHARE_MIN),
+            _ => (self.share + SHARE_STEP).min(SHARE_MAX),
         };
         if let Some(p99) = p99 {
             // Halfway up in three quarters of a minute, and twice that is the limit.
-            self.usual = if p99 < self.usual { p99 } else { self.usual + p99.saturating_sub(self.usual) / 64 };
+            self.baseline_p99 = if p99 < self.baseline_p99 {
+                p99
+            } else {
+                self.baseline_p99 + p99.saturating_sub(self.baseline_p99) / 64
+            };
         }
         // Seconds in which nothing ended are good ones.
-        let idle = now.since(self.ends).as_secs().min(u64::from(WHOLE));
-        self.share = (self.share + STEP * u32::try_from(idle).unwrap_or(WHOLE)).min(WHOLE);
-        self.ends = now.after(WINDOW);
+        let idle = now.since(self.window_end).as_secs().min(u64::from(SHARE_MAX));
+        self.share = (self.share + SHARE_STEP * u32::try_from(idle).unwrap_or(SHARE_MAX)).min(SHARE_MAX);
+        self.window_end = now.after(WINDOW);
         (self.counts, self.samples) = ([0; BUCKETS], 0);
     }
 
     /// The share of background work, in thousandths: 62 to 1,000.
     pub(crate) fn share_permille(&self) -> u32 {
-        self.share * 1_000 / WHOLE
+        self.share * 1_000 / SHARE_MAX
     }
 
-    /// The pause after a piece of work, whose usual pace is `pace`.
-    pub(crate) fn pause(&self, pace: Duration) -> Duration {
-        pace * WHOLE / self.share
+    /// The pause after a piece of work, whose usual pace is `interval`.
+    pub(crate) fn pause(&self, interval: Duration) -> Duration {
+        interval * SHARE_MAX / self.share
     }
 
-    /// How many of `most` may be under way at once; at least one.
-    pub(crate) fn of(&self, most: usize) -> usize {
-        let (share, whole) = (usize::try_from(self.share).unwrap_or(1), usize::try_from(WHOLE).unwrap_or(1));
-        (most * share / whole).max(1)
+    /// How many of `max` may be under way at once; at least one.
+    pub(crate) fn concurrency(&self, max: usize) -> usize {
+        let (share, share_max) = (usize::try_from(self.share).unwrap_or(1), usize::try_from(SHARE_MAX).unwrap_or(1));
+        (max * share / share_max).max(1)
     }
 
     /// Whether background work gets less than the whole.
-    pub(crate) fn is_narrow(&self) -> bool {
-        self.share < WHOLE
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.share < SHARE_MAX
     }
 
     /// The upper edge of the bucket that has the slowest hundredth.
-    fn percentile(&self) -> Option<Duration> {
+    fn p99(&self) -> Option<Duration> {
         if self.samples < SAMPLES_MIN {
             return None;
         }
@@ -141,22 +145,22 @@ impl Throttle {
             above += **count;
             above > beyond
         };
-        self.counts.iter().enumerate().rev().find(slow).map(|(bucket, _)| edge_of(bucket))
+        self.counts.iter().enumerate().rev().find(slow).map(|(bucket, _)| upper_bound(bucket))
     }
 }
 
 /// The longest latency of a bucket.
-fn edge_of(bucket: usize) -> Duration {
-    EDGES.get(bucket).copied().unwrap_or(Duration::MAX)
+fn upper_bound(bucket: usize) -> Duration {
+    BUCKET_BOUNDS.get(bucket).copied().unwrap_or(Duration::MAX)
 }
 
 /// Which bucket a latency is counted in.
 fn bucket_of(latency: Duration) -> usize {
-    EDGES.partition_point(|edge| latency > *edge).min(BUCKETS - 1)
+    BUCKET_BOUNDS.partition_point(|edge| latency > *edge).min(BUCKETS - 1)
 }
 
 /// The longest latency of each bucket: 64 us, then a quarter of a power of two more each.
-static EDGES: [Duration; BUCKETS] = {
+static BUCKET_BOUNDS: [Duration; BUCKETS] = {
     let mut edges = [Duration::ZERO; BUCKETS];
     let mut bucket = 0;
     while bucket < BUCKETS {
@@ -166,8 +170,8 @@ static EDGES: [Duration; BUCKETS] = {
     edges
 };
 
-const _: () = assert!(LEAST > 0, "progress is guaranteed");
-const _: () = assert!(WHOLE.is_multiple_of(STEP));
+const _: () = assert!(SHARE_MIN > 0, "progress is guaranteed");
+const _: () = assert!(SHARE_MAX.is_multiple_of(SHARE_STEP));
 
 #[cfg(test)]
 mod tests {
@@ -176,13 +180,13 @@ mod tests {
     use super::*;
 
     /// Seconds of a foreground with this latency; the share after each.
-    fn seconds(throttle: &mut Throttle, from: u64, latencies: &[u64], count: u32) -> Vec<u32> {
+    fn run_seconds(throttle: &mut Throttle, from: u64, latencies: &[u64], count: u32) -> Vec<u32> {
         let mut shares = Vec::new();
         for (second, millis) in (from..).zip(latencies) {
             let now = Instant::from_nanos(second * 1_000_000_000 + 500_000_000);
-            let began = Instant::from_nanos(now.as_nanos() - millis * 1_000_000);
+            let started_at = Instant::from_nanos(now.as_nanos() - millis * 1_000_000);
             for _ in 0..count {
-                throttle.observe(now, began);
+                throttle.observe(now, started_at);
             }
             throttle.advance(Instant::from_nanos(now.as_nanos() + 1_000_000_000));
             shares.push(throttle.share);
@@ -193,13 +197,13 @@ mod tests {
     #[test]
     fn share_halves_while_the_foreground_suffers_and_comes_back_step_by_step() {
         let mut throttle = Throttle::default();
-        assert_eq!(seconds(&mut throttle, 1, &[2, 2], 100), [16, 16]);
-        assert_eq!(seconds(&mut throttle, 10, &[100; 6], 100), [8, 4, 2, 1, 1, 1], "never to zero");
-        assert_eq!(seconds(&mut throttle, 26, &[2; 3], 100), [16; 3], "and back after idle seconds");
-        assert_eq!(seconds(&mut throttle, 30, &[100; 4], 100), [8, 4, 2, 1]);
+        assert_eq!(run_seconds(&mut throttle, 1, &[2, 2], 100), [16, 16]);
+        assert_eq!(run_seconds(&mut throttle, 10, &[100; 6], 100), [8, 4, 2, 1, 1, 1], "never to zero");
+        assert_eq!(run_seconds(&mut throttle, 26, &[2; 3], 100), [16; 3], "and back after idle seconds");
+        assert_eq!(run_seconds(&mut throttle, 30, &[100; 4], 100), [8, 4, 2, 1]);
         let mut now = Instant::from_nanos(34 * 1_000_000_000 + 600_000_000);
         let mut steps = Vec::new();
-        while throttle.is_narrow() {
+        while throttle.is_throttled() {
             now = now.after(Duration::from_millis(999));
             throttle.advance(now);
             now = now.after(Duration::from_millis(1));
@@ -211,13 +215,13 @@ mod tests {
 
     #[test]
     fn one_slow_request_of_a_hundred_is_no_suffering_and_two_are() {
-        for (slow, share) in [(1, WHOLE), (2, WHOLE / 2)] {
+        for (slow, share) in [(1, SHARE_MAX), (2, SHARE_MAX / 2)] {
             let mut throttle = Throttle::default();
             throttle.advance(Instant::from_nanos(1));
             let now = Instant::from_nanos(900_000_000);
             for at in 0..100 {
-                let took = if at < slow { 500_000_000 } else { 1_000_000 };
-                throttle.observe(now, Instant::from_nanos(now.as_nanos() - took));
+                let latency = if at < slow { 500_000_000 } else { 1_000_000 };
+                throttle.observe(now, Instant::from_nanos(now.as_nanos() - latency));
             }
             throttle.advance(Instant::from_nanos(1_000_000_002));
             assert_eq!(throttle.share, share, "{slow} slow ones");
@@ -227,35 +231,35 @@ mod tests {
     #[test]
     fn slowness_that_lasts_becomes_usual() {
         let mut throttle = Throttle::default();
-        seconds(&mut throttle, 1, &[5, 5], 100);
-        let shares = seconds(&mut throttle, 3, &[300; 60], 100);
-        assert!(shares.contains(&LEAST), "at first background work gives way: {shares:?}");
-        assert_eq!(shares.last(), Some(&WHOLE), "it is not to blame: {shares:?}");
-        let shares = seconds(&mut throttle, 63, &[5, 5, 5, 100], 100);
-        assert_eq!(shares.last(), Some(&(WHOLE / 2)), "a better second is usual at once: {shares:?}");
+        run_seconds(&mut throttle, 1, &[5, 5], 100);
+        let shares = run_seconds(&mut throttle, 3, &[300; 60], 100);
+        assert!(shares.contains(&SHARE_MIN), "at first background work gives way: {shares:?}");
+        assert_eq!(shares.last(), Some(&SHARE_MAX), "it is not to blame: {shares:?}");
+        let shares = run_seconds(&mut throttle, 63, &[5, 5, 5, 100], 100);
+        assert_eq!(shares.last(), Some(&(SHARE_MAX / 2)), "a better second is usual at once: {shares:?}");
     }
 
     /// A lost disk was filled at 15 MiB/s by idle nodes, because their clients had been there a moment before.
     #[test]
     fn pages_wait_for_nobody_once_the_clients_are_gone() {
         let mut throttle = Throttle::default();
-        seconds(&mut throttle, 1, &[2], 100);
-        assert!(throttle.flow.give(1 << 20) > Duration::ZERO);
+        run_seconds(&mut throttle, 1, &[2], 100);
+        assert!(throttle.transfer_rate.record_sent(1 << 20) > Duration::ZERO);
         throttle.advance(Instant::from_nanos(4_000_000_000));
-        assert!(!throttle.flow.is_limited());
+        assert!(!throttle.transfer_rate.is_limited());
     }
 
     #[test]
     fn few_requests_say_nothing() {
         let mut throttle = Throttle::default();
-        assert_eq!(seconds(&mut throttle, 1, &[900; 5], SAMPLES_MIN - 1), [WHOLE; 5]);
+        assert_eq!(run_seconds(&mut throttle, 1, &[900; 5], SAMPLES_MIN - 1), [SHARE_MAX; 5]);
     }
 
     #[test]
     fn every_latency_has_a_bucket_that_is_a_quarter_wide_at_most() {
-        assert!(edge_of(BUCKETS - 1) > Duration::from_mins(1));
+        assert!(upper_bound(BUCKETS - 1) > Duration::from_mins(1));
         for bucket in 1..BUCKETS {
-            let (below, edge) = (edge_of(bucket - 1), edge_of(bucket));
+            let (below, edge) = (upper_bound(bucket - 1), upper_bound(bucket));
             assert!(below < edge && edge <= below * 5 / 4, "{below:?} {edge:?}");
             assert_eq!(bucket_of(edge), bucket);
             assert_eq!(bucket_of(below + Duration::from_nanos(1)), bucket);
@@ -269,18 +273,18 @@ mod tests {
         fn progress_is_guaranteed(events in prop::collection::vec((0_u64..3_000, 0_u64..70_000, 1_u32..200), 0..100)) {
             let mut throttle = Throttle::default();
             let mut now = Instant::from_nanos(100_000_000_000);
-            for (passed, took, count) in events {
+            for (passed, latency, count) in events {
                 now = now.after(Duration::from_millis(passed));
                 for _ in 0..count {
-                    throttle.observe(now, Instant::from_nanos(now.as_nanos().saturating_sub(took * 1_000_000)));
+                    throttle.observe(now, Instant::from_nanos(now.as_nanos().saturating_sub(latency * 1_000_000)));
                 }
-                prop_assert!((LEAST..=WHOLE).contains(&throttle.share));
-                prop_assert!(throttle.of(16) >= 1 && throttle.of(64) <= 64);
+                prop_assert!((SHARE_MIN..=SHARE_MAX).contains(&throttle.share));
+                prop_assert!(throttle.concurrency(16) >= 1 && throttle.concurrency(64) <= 64);
                 prop_assert!(throttle.pause(Duration::from_millis(10)) <= Duration::from_millis(160));
             }
             throttle.advance(now.after(WINDOW));
             throttle.advance(now.after(WINDOW + RECOVERY));
-            prop_assert!(!throttle.is_narrow());
+            prop_assert!(!throttle.is_throttled());
         }
     }
 }

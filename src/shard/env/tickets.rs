@@ -16,9 +16,9 @@ pub(crate) enum Ticket {
     /// A question of an operation.
     Request(u64),
     /// A peer's or a person's, who are served.
-    Serving(u64),
+    ReplicaRead(u64),
     /// Of a peer's item that is to be joined into the copy.
-    Merging(u64),
+    ReplicaWrite(u64),
     /// An exchange's.
     Exchange(u64),
     /// A round of reaping's.
@@ -26,48 +26,48 @@ pub(crate) enum Ticket {
     /// Of another owner's round.
     Confirming(u64),
     /// Of a hint that needs another home.
-    Adoption(u64),
+    OrphanHint(u64),
     /// Of an item with something that is over.
-    Sweeping,
+    Expiry,
     /// Of the item that is being restored.
-    Restoring,
+    Repair,
     /// One of the hints that are read together for who is served.
-    ServingHint(u64),
+    ReplicaHint(u64),
     /// The same, for an operation.
     RequestHint(u64),
     /// Of an item that came in a page.
-    Filling(u64),
+    Transfer(u64),
     /// Of who owns a partition, that is being written down.
-    Moving(u64),
+    Rebalance(u64),
 }
 
 /// Questions that are open, each with what belongs to it. One that is answered at once never comes here.
 #[derive(Debug)]
-pub(crate) struct Questions<T> {
-    open: BTreeMap<u64, T>,
-    last: u64,
+pub(crate) struct TicketTable<T> {
+    pending: BTreeMap<u64, T>,
+    last_id: u64,
 }
 
-impl<T> Default for Questions<T> {
+impl<T> Default for TicketTable<T> {
     fn default() -> Self {
-        Self { open: BTreeMap::new(), last: 0 }
+        Self { pending: BTreeMap::new(), last_id: 0 }
     }
 }
 
-impl<T> Questions<T> {
+impl<T> TicketTable<T> {
     /// The number of the next question that is kept.
-    pub(crate) fn next(&self) -> u64 {
-        self.last + 1
+    pub(crate) fn next_id(&self) -> u64 {
+        self.last_id + 1
     }
 
     /// Keeps a question under that number.
-    pub(crate) fn keep(&mut self, question: T) {
-        self.last += 1;
-        self.open.insert(self.last, question);
+    pub(crate) fn insert(&mut self, value: T) {
+        self.last_id += 1;
+        self.pending.insert(self.last_id, value);
     }
 
     /// Takes a question whose answer has come.
-    pub(crate) fn take(&mut self, number: u64) -> Option<T> {
-        self.open.remove(&number)
+    pub(crate) fn remove(&mut self, id: u64) -> Option<T> {
+        self.pending.remove(&id)
     }
 }

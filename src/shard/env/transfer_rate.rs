@@ -20,39 +20,39 @@ const RATE_MIN: u64 = 2 * 1024 * 1024;
 
 /// The controller.
 #[derive(Debug, Default)]
-pub(crate) struct Flow {
+pub(crate) struct TransferRate {
     /// Bytes a second; none without clients.
     rate: Option<u64>,
     /// Bytes of pages in this second.
-    given: u64,
+    bytes_sent: u64,
     /// The clients' 99th percentile when pages are not to blame for it, a moving average.
-    calm: Option<Duration>,
+    baseline_p99: Option<Duration>,
 }
 
-impl Flow {
+impl TransferRate {
     /// A second is over in which no request has ended.
-    pub(super) fn release(&mut self) {
-        (self.rate, self.given) = (None, 0);
+    pub(super) fn remove_limit(&mut self) {
+        (self.rate, self.bytes_sent) = (None, 0);
     }
 
     /// A second is over, with this 99th percentile if there were enough requests to have one.
-    pub(super) fn judge(&mut self, p99: Option<Duration>) {
-        let given = std::mem::take(&mut self.given);
+    pub(super) fn adjust(&mut self, p99: Option<Duration>) {
+        let bytes_sent = std::mem::take(&mut self.bytes_sent);
         let Some(p99) = p99 else {
             // Pages may be why so few requests have ended.
-            return self.rate = self.rate.filter(|_| given > 0).map(|rate| rate.saturating_add(rate / 4));
+            return self.rate = self.rate.filter(|_| bytes_sent > 0).map(|rate| rate.saturating_add(rate / 4));
         };
         // Clients that come in the middle of a move have not shown yet what they are used to.
         let Some(rate) = self.rate else { return self.rate = Some(RATE_MIN) };
-        let calm = self.calm.get_or_insert(p99);
-        let next = match p99 > *calm * 2 {
-            true => given / 2,
-            false => given.saturating_mul(4).clamp(rate / 2, rate.saturating_add(rate / 4)),
+        let baseline = self.baseline_p99.get_or_insert(p99);
+        let next = match p99 > *baseline * 2 {
+            true => bytes_sent / 2,
+            false => bytes_sent.saturating_mul(4).clamp(rate / 2, rate.saturating_add(rate / 4)),
         };
         // Slowly while the least is given: clients that suffer all the same do so of something else.
-        let weight = if given == 0 { Some(8) } else { (rate == RATE_MIN).then_some(64) };
+        let weight = if bytes_sent == 0 { Some(8) } else { (rate == RATE_MIN).then_some(64) };
         if let Some(weight) = weight {
-            *calm = (*calm * (weight - 1) + p99) / weight;
+            *baseline = (*baseline * (weight - 1) + p99) / weight;
         }
         self.rate = Some(next.max(RATE_MIN));
     }
@@ -63,8 +63,8 @@ impl Flow {
     }
 
     /// A page was given: the time that it may take, from when it was begun to when the next one is.
-    pub(crate) fn give(&mut self, bytes: usize) -> Duration {
-        self.given += bytes as u64;
+    pub(crate) fn record_sent(&mut self, bytes: usize) -> Duration {
+        self.bytes_sent += bytes as u64;
         self.rate.map_or(Duration::ZERO, |rate| Duration::from_micros(bytes as u64 * 1_000_000 / rate))
     }
 }
@@ -74,45 +74,45 @@ mod tests {
     use super::*;
 
     /// Seconds in which all is given that may be, with these percentiles in milliseconds; MiB a second after each.
-    fn seconds(flow: &mut Flow, percentiles: &[u64]) -> Vec<u64> {
+    fn run_seconds(limiter: &mut TransferRate, percentiles: &[u64]) -> Vec<u64> {
         let second = |p99: &u64| {
-            flow.give(usize::try_from(flow.rate.unwrap()).unwrap());
-            flow.judge(Some(Duration::from_millis(*p99)));
-            flow.rate.unwrap() >> 20
+            limiter.record_sent(usize::try_from(limiter.rate.unwrap()).unwrap());
+            limiter.adjust(Some(Duration::from_millis(*p99)));
+            limiter.rate.unwrap() >> 20
         };
         percentiles.iter().map(second).collect()
     }
 
-    fn calm_at(millis: u64) -> Flow {
-        let mut flow = Flow::default();
-        (0..10).for_each(|_| flow.judge(Some(Duration::from_millis(millis))));
-        flow
+    fn with_baseline(millis: u64) -> TransferRate {
+        let mut limiter = TransferRate::default();
+        (0..10).for_each(|_| limiter.adjust(Some(Duration::from_millis(millis))));
+        limiter
     }
 
     #[test]
     fn pages_begin_slowly_speed_up_and_give_way() {
-        let mut flow = calm_at(2);
-        assert_eq!(seconds(&mut flow, &[3; 14]), [2, 3, 3, 4, 6, 7, 9, 11, 14, 18, 23, 29, 36, 45]);
-        assert_eq!(seconds(&mut flow, &[5; 6]), [22, 11, 5, 2, 2, 2], "never to nothing");
-        flow.judge(None);
-        assert_eq!(flow.give(1 << 30), Duration::ZERO, "nobody is left who could notice");
+        let mut limiter = with_baseline(2);
+        assert_eq!(run_seconds(&mut limiter, &[3; 14]), [2, 3, 3, 4, 6, 7, 9, 11, 14, 18, 23, 29, 36, 45]);
+        assert_eq!(run_seconds(&mut limiter, &[5; 6]), [22, 11, 5, 2, 2, 2], "never to nothing");
+        limiter.adjust(None);
+        assert_eq!(limiter.record_sent(1 << 30), Duration::ZERO, "nobody is left who could notice");
     }
 
     #[test]
     fn owner_that_is_asked_for_a_part_of_each_second_speeds_up_too() {
-        let mut flow = calm_at(2);
+        let mut limiter = with_baseline(2);
         for _ in 0..14 {
-            flow.give(usize::try_from(flow.rate.unwrap() / 2).unwrap());
-            flow.judge(Some(Duration::from_millis(3)));
+            limiter.record_sent(usize::try_from(limiter.rate.unwrap() / 2).unwrap());
+            limiter.adjust(Some(Duration::from_millis(3)));
         }
-        assert_eq!(flow.rate.unwrap() >> 20, 45);
+        assert_eq!(limiter.rate.unwrap() >> 20, 45);
     }
 
     #[test]
     fn what_pages_do_to_clients_never_becomes_calm_and_what_else_does_will() {
-        let mut flow = calm_at(10);
-        seconds(&mut flow, &[19; 30]);
-        assert!(flow.calm < Some(Duration::from_millis(11)), "{flow:?}");
-        assert!(seconds(&mut flow, &[30; 50]).last() > Some(&2), "{flow:?}");
+        let mut limiter = with_baseline(10);
+        run_seconds(&mut limiter, &[19; 30]);
+        assert!(limiter.baseline_p99 < Some(Duration::from_millis(11)), "{limiter:?}");
+        assert!(run_seconds(&mut limiter, &[30; 50]).last() > Some(&2), "{limiter:?}");
     }
 }

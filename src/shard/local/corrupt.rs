@@ -9,24 +9,24 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::Pair;
+use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Kind, ReadRequest};
 
-use crate::env::{Ground, Now};
+use crate::env::{Now, ShardEnv};
 
 /// Items being restored at once. What is found beyond them is found again.
-const RESTORING_MAX: usize = 64;
+const REPAIRS_MAX: usize = 64;
 
 /// An owner that has not answered by then is not going to.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An item on its way to being restored.
 #[derive(Debug)]
-pub(crate) struct Damaged {
+pub(crate) struct CorruptItem {
     pub(crate) partition: PartitionId,
     pub(crate) address: Address,
     /// The record as it was read.
@@ -44,41 +44,41 @@ pub(crate) struct Damaged {
 
 /// All of them.
 #[derive(Debug, Default)]
-pub(crate) struct Damages {
-    pub(crate) items: BTreeMap<ItemKey, Damaged>,
+pub(crate) struct CorruptItems {
+    pub(crate) items: BTreeMap<ItemKey, CorruptItem>,
     /// Of which item each question to an owner is.
-    asked: BTreeMap<u64, ItemKey>,
+    rpcs: BTreeMap<u64, ItemKey>,
 }
 
-impl Damages {
+impl CorruptItems {
     /// Whether an owner was asked this.
-    pub(crate) fn has_asked(&self, question: u64) -> bool {
-        self.asked.contains_key(&question)
+    pub(crate) fn has_rpc(&self, rpc_id: u64) -> bool {
+        self.rpcs.contains_key(&rpc_id)
     }
 
     /// The item of which an owner was asked this; once.
-    pub(crate) fn take_asked(&mut self, question: u64) -> Option<ItemKey> {
-        self.asked.remove(&question)
+    pub(crate) fn take_rpc(&mut self, rpc_id: u64) -> Option<ItemKey> {
+        self.rpcs.remove(&rpc_id)
     }
 
     /// A stored record is damaged: the other owners are asked for the item, unless one of them is away.
-    pub(super) fn meet(
+    pub(super) fn start_repair(
         &mut self,
         now: Now,
-        ground: &mut Ground,
+        env: &mut ShardEnv,
         (partition, key, address): (PartitionId, &ItemKey, &Address),
         record: Bytes,
     ) {
-        if let Some(damaged) = self.items.get_mut(key) {
-            damaged.confirmed = damaged.waiting.is_empty();
+        if let Some(corrupt) = self.items.get_mut(key) {
+            corrupt.confirmed = corrupt.waiting.is_empty();
             return;
         }
-        let others: BTreeSet<u16> = ground.witnesses(partition).collect();
-        let all_up = others.iter().all(|peer| ground.peers.is_up(PeerIndex::new(*peer)));
-        if self.items.len() >= RESTORING_MAX || others.is_empty() || !all_up {
+        let others: BTreeSet<u16> = env.remaining_owners(partition).collect();
+        let all_up = others.iter().all(|peer| env.peers.is_up(PeerIndex::new(*peer)));
+        if self.items.len() >= REPAIRS_MAX || others.is_empty() || !all_up {
             return;
         }
-        let damaged = Damaged {
+        let corrupt = CorruptItem {
             partition,
             address: address.clone(),
             record,
@@ -86,21 +86,21 @@ impl Damages {
             unreadable: 0,
             merged: Siblings::default(),
             confirmed: false,
-            deadline: now.instant.after(PATIENCE),
+            deadline: now.instant.after(REPAIR_TIMEOUT),
         };
-        for peer in &damaged.waiting {
-            let request = ReadRequest { address: address.clone(), wanted: Vec::new() };
-            let pair = Pair { partition, peer: *peer };
-            let question = ground.ask(now, pair, Kind::Read, &request);
-            self.asked.insert(question, key.clone());
+        for peer in &corrupt.waiting {
+            let request = ReadRequest { address: address.clone(), dots: Vec::new() };
+            let pair = ExchangePair { partition, peer: *peer };
+            let rpc_id = env.send_rpc(now, pair, Kind::Read, &request);
+            self.rpcs.insert(rpc_id, key.clone());
         }
-        self.items.insert(key.clone(), damaged);
+        self.items.insert(key.clone(), corrupt);
     }
 
     /// Gives up on what nobody answered.
     pub(crate) fn expire(&mut self, now: Now) {
-        let Self { items, asked } = self;
-        items.retain(|_, damaged| damaged.deadline > now.instant);
-        asked.retain(|_, key| items.contains_key(key));
+        let Self { items, rpcs } = self;
+        items.retain(|_, corrupt| corrupt.deadline > now.instant);
+        rpcs.retain(|_, key| items.contains_key(key));
     }
 }

@@ -17,7 +17,7 @@
 
 /// How much room there is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum Room {
+pub enum DiskLevel {
     /// Everything is taken.
     #[default]
     Plenty,
@@ -29,25 +29,25 @@ pub enum Room {
 
 /// A disk's free space, and how much of it is kept for making room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Space {
+pub struct DiskSpace {
     /// Bytes that this process can still use.
     pub free: u64,
     /// The reserve, bytes.
     pub reserve: u64,
 }
 
-impl Room {
+impl DiskLevel {
     /// The level that follows this one at a measurement.
     #[must_use]
-    pub fn after(self, space: Space) -> Self {
-        let Space { free, reserve } = space;
+    pub fn next(self, space: DiskSpace) -> Self {
+        let DiskSpace { free, reserve } = space;
         let margin = reserve / 8;
-        let level = |from: Self, below: u64| {
+        let is_in_level = |from: Self, below: u64| {
             // In this level, or a deeper one, it takes more to get out than it took to get in.
-            let edge = if self >= from { below.saturating_add(margin) } else { below };
-            free < edge
+            let threshold = if self >= from { below.saturating_add(margin) } else { below };
+            free < threshold
         };
-        match (level(Self::Reserve, reserve), level(Self::Emergency, reserve / 2)) {
+        match (is_in_level(Self::Reserve, reserve), is_in_level(Self::Emergency, reserve / 2)) {
             (_, true) => Self::Emergency,
             (true, false) => Self::Reserve,
             (false, false) => Self::Plenty,
@@ -74,28 +74,28 @@ mod tests {
 
     use super::*;
 
-    fn space(free: u64) -> Space {
-        Space { free, reserve: 800 }
+    fn space(free: u64) -> DiskSpace {
+        DiskSpace { free, reserve: 800 }
     }
 
     #[test]
     fn levels_are_entered_at_their_edge_and_left_with_an_eighth_to_spare() {
         let steps = [
-            (800, Room::Plenty),
-            (799, Room::Reserve),
-            (899, Room::Reserve),
-            (900, Room::Plenty),
-            (399, Room::Emergency),
-            (499, Room::Emergency),
-            (500, Room::Reserve),
-            (850, Room::Reserve),
-            (0, Room::Emergency),
-            (u64::MAX, Room::Plenty),
+            (800, DiskLevel::Plenty),
+            (799, DiskLevel::Reserve),
+            (899, DiskLevel::Reserve),
+            (900, DiskLevel::Plenty),
+            (399, DiskLevel::Emergency),
+            (499, DiskLevel::Emergency),
+            (500, DiskLevel::Reserve),
+            (850, DiskLevel::Reserve),
+            (0, DiskLevel::Emergency),
+            (u64::MAX, DiskLevel::Plenty),
         ];
-        let mut room = Room::Plenty;
+        let mut level = DiskLevel::Plenty;
         for (free, expected) in steps {
-            room = room.after(space(free));
-            assert_eq!(room, expected, "at {free} bytes");
+            level = level.next(space(free));
+            assert_eq!(level, expected, "at {free} bytes");
         }
     }
 
@@ -103,14 +103,14 @@ mod tests {
         /// However it came to be, a level says the truth about what is free, within the spare part.
         #[test]
         fn level_is_what_is_free(frees in prop::collection::vec(0_u64..2_000, 1..50), reserve in 0_u64..1_500) {
-            let mut room = Room::Plenty;
+            let mut level = DiskLevel::Plenty;
             for free in frees {
-                room = room.after(Space { free, reserve });
-                prop_assert!(free >= reserve || room > Room::Plenty);
-                prop_assert!(free >= reserve / 2 || room == Room::Emergency);
-                prop_assert!(free < reserve + reserve / 8 || room == Room::Plenty);
-                prop_assert!(free < reserve / 2 + reserve / 8 || room < Room::Emergency);
-                prop_assert_eq!(room.after(Space { free, reserve }), room, "the same again changes nothing");
+                level = level.next(DiskSpace { free, reserve });
+                prop_assert!(free >= reserve || level > DiskLevel::Plenty);
+                prop_assert!(free >= reserve / 2 || level == DiskLevel::Emergency);
+                prop_assert!(free < reserve + reserve / 8 || level == DiskLevel::Plenty);
+                prop_assert!(free < reserve / 2 + reserve / 8 || level < DiskLevel::Emergency);
+                prop_assert_eq!(level.next(DiskSpace { free, reserve }), level, "the same again changes nothing");
             }
         }
     }

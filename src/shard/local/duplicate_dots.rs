@@ -23,7 +23,7 @@
 //! twin that lost to the other one, and it proves nothing.
 
 use quorate_protocol::replica::{ItemKey, Partition};
-use quorate_protocol::version::{ConflictPolicy, Context, Dot, Mark, Siblings, Version};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, RequestFingerprint, Siblings, Version};
 
 /// The versions of an item whose write this replica stored under another dot, which the item knows to be replaced, or
 /// the client of a write has seen. To let them enter the past is safe for the reason that `Siblings::put` has for its
@@ -32,27 +32,29 @@ use quorate_protocol::version::{ConflictPolicy, Context, Dot, Mark, Siblings, Ve
 /// What replaced a write is another write. Where an item holds nothing else, its past covers the other dot because the
 /// one that is held came of a coordinator that had seen it: a write that was made twice, one after the other, and must
 /// not replace itself.
-pub(crate) fn twins_of_replaced(
+pub(crate) fn duplicates_of_replaced(
     (state, key): (&Partition, &ItemKey),
-    first: ConflictPolicy,
+    initial_policy: ConflictPolicy,
     item: &Siblings,
-    seen: &Context,
+    context: &CausalContext,
 ) -> Vec<Dot> {
     // As after nearly every merge: one version, which is beside no other. The log is not searched for it.
-    let has_none = seen.is_empty() && (item.vector().is_empty() || item.versions().len() < 2);
-    let is_sibling = |version: &Version| version.policy(first) == ConflictPolicy::Siblings;
+    let has_none = context.is_empty() && (item.vector().is_empty() || item.versions().len() < 2);
+    let is_sibling = |version: &Version| version.policy(initial_policy) == ConflictPolicy::Siblings;
     if has_none || !item.versions().iter().any(is_sibling) {
         return Vec::new();
     }
-    let is_twin = |version: &&Version| {
-        let beside_another = || item.versions().iter().any(|other| !other.is_twin(version));
-        let replaced = |dot: Dot| seen.covers(dot) || item.has_replaced(dot) && beside_another();
+    let is_duplicate = |version: &&Version| {
+        let has_other_write = || item.versions().iter().any(|other| !other.is_duplicate_of(version));
+        let replaced = |dot: Dot| context.covers(dot) || item.has_replaced(dot) && has_other_write();
         // An id that was used again, over what its first write had become, names no twin of that one.
-        let same = |(dot, mark): &(Dot, Mark)| *dot != version.dot && mark.is_same_request(version.mark());
+        let same = |(dot, mark): &(Dot, RequestFingerprint)| {
+            *dot != version.dot && mark.is_same_request(version.fingerprint())
+        };
         state.uses_of(version.write_id, key).filter(same).any(|(dot, _)| replaced(dot))
     };
     // What the client has seen it replaces anyhow, and by that its other twins are known: also a last write, which a
     // table had for a while.
-    let is_beside = |version: &&Version| is_sibling(version) && !seen.covers(version.dot);
-    item.versions().iter().filter(is_beside).filter(is_twin).map(|version| version.dot).collect()
+    let is_concurrent = |version: &&Version| is_sibling(version) && !context.covers(version.dot);
+    item.versions().iter().filter(is_concurrent).filter(is_duplicate).map(|version| version.dot).collect()
 }

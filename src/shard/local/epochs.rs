@@ -18,38 +18,38 @@ use quorate_protocol::types::PartitionId;
 use quorate_protocol::version::{ConflictPolicy, Siblings, Version};
 use quorate_protocol::wire::CompareReply;
 
-use crate::env::{Broken, Ground};
+use crate::env::{InjectedBug, ShardEnv};
 
 /// The lives of this process, by partition.
 #[derive(Debug, Default)]
-pub(crate) struct PartitionLives {
-    first: u64,
-    later: BTreeMap<PartitionId, u64>,
+pub(crate) struct PartitionEpochs {
+    initial: u64,
+    renewed: BTreeMap<PartitionId, u64>,
 }
 
 /// What both sides of an exchange covered before it.
 #[derive(Debug)]
 pub(crate) struct Clocks {
-    pub(crate) our_life: u64,
+    pub(crate) our_epoch: u64,
     pub(crate) ours: PartitionClock,
     pub(crate) fingerprint: u64,
     pub(crate) theirs: Option<(u64, PartitionClock)>,
 }
 
-impl PartitionLives {
+impl PartitionEpochs {
     /// A process begins, with a number that no other has.
-    pub(crate) fn begin(&mut self, life: u64) {
-        self.first = life;
+    pub(crate) fn init(&mut self, epoch: u64) {
+        self.initial = epoch;
     }
 
     /// A record of the partition was lost.
     pub(crate) fn renew(&mut self, partition: PartitionId) {
-        let next = self.of(partition).wrapping_add(1);
-        self.later.insert(partition, next);
+        let next = self.get(partition).wrapping_add(1);
+        self.renewed.insert(partition, next);
     }
 
-    pub(crate) fn of(&self, partition: PartitionId) -> u64 {
-        self.later.get(&partition).copied().unwrap_or(self.first)
+    pub(crate) fn get(&self, partition: PartitionId) -> u64 {
+        self.renewed.get(&partition).copied().unwrap_or(self.initial)
     }
 }
 
@@ -61,20 +61,20 @@ impl Clocks {
     /// Whether the other side, which has that copy, is going to call a version of ours obsolete.
     pub(crate) fn is_refused(&self, ours: &Siblings, theirs: &Siblings) -> bool {
         let Some((_, clock)) = &self.theirs else { return false };
-        ours.versions().iter().any(|held| clock.covers_up_to(held.dot) && !theirs.knows(held.dot))
+        ours.versions().iter().any(|stored| clock.covers_up_to(stored.dot) && !theirs.knows(stored.dot))
     }
 
     /// Takes what the answer to the first question says of the other side's clock. False when it makes no sense, or is
     /// of another life than an earlier answer.
-    pub(crate) fn hear(&mut self, reply: &CompareReply) -> bool {
-        if let Some((life, _)) = &self.theirs {
-            return *life == reply.life;
+    pub(crate) fn handle_reply(&mut self, reply: &CompareReply) -> bool {
+        if let Some((epoch, _)) = &self.theirs {
+            return *epoch == reply.epoch;
         }
         let clock = match reply.clock.is_empty() {
             true => Some(self.ours.clone()),
             false => PartitionClock::from_record(&reply.clock).ok().map(|(clock, _)| clock),
         };
-        self.theirs = clock.map(|clock| (reply.life, clock));
+        self.theirs = clock.map(|clock| (reply.epoch, clock));
         self.theirs.is_some()
     }
 }
@@ -89,9 +89,11 @@ impl Clocks {
 /// delete that is lost needs none of this: the past that it left is joined, and deletes.
 pub(crate) fn has_lost_a_write(clock: &PartitionClock, ours: &Siblings, theirs: &Siblings) -> bool {
     let missed = || theirs.versions().iter().filter(|version| !ours.knows(version.dot));
-    let may_be_reaped = |held: &Version| held.tombstone && missed().count() < theirs.versions().len();
-    let is_replaced = |held: &Version| {
-        theirs.has_replaced(held.dot) && !may_be_reaped(held) && missed().any(|by| !by.tombstone && by.hlc >= held.hlc)
+    let may_be_reaped = |stored: &Version| stored.tombstone && missed().count() < theirs.versions().len();
+    let is_replaced = |stored: &Version| {
+        theirs.has_replaced(stored.dot)
+            && !may_be_reaped(stored)
+            && missed().any(|by| !by.tombstone && by.hlc >= stored.hlc)
     };
     ours.versions().iter().any(is_replaced) && missed().all(|version| clock.covers_up_to(version.dot))
 }
@@ -99,9 +101,11 @@ pub(crate) fn has_lost_a_write(clock: &PartitionClock, ours: &Siblings, theirs: 
 /// Whether their tombstone deletes a last write that is still here, as on an old disk. It is let in then, obsolete or
 /// not: such a value gives way to a version only. A past alone would leave it standing, and it would then take the
 /// tombstone's place at an owner that has not reaped that yet.
-pub(super) fn deletes_last_write(ground: &Ground, key: &ItemKey, ours: &Siblings, theirs: &Siblings) -> bool {
-    let Some((_, address)) = key.parts().filter(|_| !ground.breaks(Broken::KeepLastWrite)) else { return false };
-    let first = ground.first_policy(address.table());
-    let is_last = |version: &Version| version.policy(first) == ConflictPolicy::LastWriterWins;
-    theirs.is_dead() && !ours.is_dead() && ours.versions().iter().all(|it| is_last(it) && theirs.has_replaced(it.dot))
+pub(super) fn deletes_last_write(env: &ShardEnv, key: &ItemKey, ours: &Siblings, theirs: &Siblings) -> bool {
+    let Some((_, address)) = key.parts().filter(|_| !env.has_bug(InjectedBug::KeepLastWrite)) else { return false };
+    let initial_policy = env.initial_policy(address.table());
+    let is_lww = |version: &Version| version.policy(initial_policy) == ConflictPolicy::LastWriterWins;
+    theirs.is_deleted()
+        && !ours.is_deleted()
+        && ours.versions().iter().all(|it| is_lww(it) && theirs.has_replaced(it.dot))
 }

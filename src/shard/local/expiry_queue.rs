@@ -18,7 +18,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(60);
 
 /// All of them.
 #[derive(Debug, Default)]
-pub(crate) struct Lifetimes {
+pub(crate) struct ExpiryQueue {
     items: BTreeMap<(PartitionId, ItemKey), WallTime>,
     due: BTreeSet<(WallTime, PartitionId, ItemKey)>,
     /// Partitions of which some did not fit, and when the first of those is due.
@@ -27,7 +27,7 @@ pub(crate) struct Lifetimes {
     wake: Option<Instant>,
 }
 
-impl Lifetimes {
+impl ExpiryQueue {
     /// An item is to be looked at from then on, or has nothing any more that ends.
     pub(crate) fn note(&mut self, now: Now, partition: PartitionId, key: &ItemKey, due: Option<WallTime>) {
         let at = (partition, key.clone());
@@ -87,7 +87,7 @@ impl Lifetimes {
 
 /// When a wall clock gets there, if it goes on as it does; or earlier.
 fn instant_of(now: Now, due: WallTime) -> Instant {
-    let left = Duration::from_millis(due.as_millis().saturating_sub(now.wall.as_millis()));
+    let left = Duration::from_millis(due.as_millis().saturating_sub(now.wall_time.as_millis()));
     now.instant.after(left.min(LOOK_EVERY))
 }
 
@@ -98,7 +98,7 @@ mod tests {
 
     use super::*;
 
-    const START: Now = Now { instant: Instant::from_nanos(0), wall: WallTime::from_millis(1_000_000) };
+    const START: Now = Now { instant: Instant::from_nanos(0), wall_time: WallTime::from_millis(1_000_000) };
     const HERE: PartitionId = PartitionId::new(3);
 
     fn key(at: usize) -> ItemKey {
@@ -107,40 +107,40 @@ mod tests {
     }
 
     fn after(ms: u64) -> WallTime {
-        WallTime::from_millis(START.wall.as_millis() + ms)
+        WallTime::from_millis(START.wall_time.as_millis() + ms)
     }
 
     #[test]
     fn item_is_due_once_by_what_it_has_last() {
-        let mut lifetimes = Lifetimes::default();
-        lifetimes.note(START, HERE, &key(1), Some(after(10)));
-        lifetimes.note(START, HERE, &key(1), Some(after(500)));
-        lifetimes.note(START, HERE, &key(2), Some(after(20)));
-        lifetimes.note(START, HERE, &key(2), None);
-        assert_eq!(lifetimes.take(after(499), 9), []);
-        lifetimes.rest(START, Duration::ZERO);
-        assert_eq!(lifetimes.next_wake(), Some(START.instant.after(Duration::from_millis(500))));
-        assert_eq!(lifetimes.take(after(500), 9), [(HERE, key(1))]);
-        lifetimes.rest(START, Duration::ZERO);
-        assert_eq!((lifetimes.len(), lifetimes.next_wake()), (0, None));
+        let mut queue = ExpiryQueue::default();
+        queue.note(START, HERE, &key(1), Some(after(10)));
+        queue.note(START, HERE, &key(1), Some(after(500)));
+        queue.note(START, HERE, &key(2), Some(after(20)));
+        queue.note(START, HERE, &key(2), None);
+        assert_eq!(queue.take(after(499), 9), []);
+        queue.rest(START, Duration::ZERO);
+        assert_eq!(queue.next_wake(), Some(START.instant.after(Duration::from_millis(500))));
+        assert_eq!(queue.take(after(500), 9), [(HERE, key(1))]);
+        queue.rest(START, Duration::ZERO);
+        assert_eq!((queue.len(), queue.next_wake()), (0, None));
     }
 
     #[test]
     fn what_does_not_fit_has_its_partition_scanned_when_it_is_due() {
-        let (mut lifetimes, last) = (Lifetimes::default(), LIFETIMES_MAX as u64);
+        let (mut queue, last) = (ExpiryQueue::default(), LIFETIMES_MAX as u64);
         for at in 0..=LIFETIMES_MAX {
-            lifetimes.note(START, HERE, &key(at), Some(after(at as u64)));
+            queue.note(START, HERE, &key(at), Some(after(at as u64)));
         }
-        assert_eq!(lifetimes.len(), LIFETIMES_MAX);
-        assert_eq!(lifetimes.take_missed(after(last - 1)), None);
-        assert_eq!(lifetimes.take_missed(after(last)), Some(HERE));
-        assert_eq!(lifetimes.take_missed(after(last)), None, "once");
+        assert_eq!(queue.len(), LIFETIMES_MAX);
+        assert_eq!(queue.take_missed(after(last - 1)), None);
+        assert_eq!(queue.take_missed(after(last)), Some(HERE));
+        assert_eq!(queue.take_missed(after(last)), None, "once");
     }
 
     #[test]
     fn clock_that_jumps_is_noticed_within_a_minute() {
-        let mut lifetimes = Lifetimes::default();
-        lifetimes.note(START, HERE, &key(1), Some(after(u64::MAX / 2)));
-        assert_eq!(lifetimes.next_wake(), Some(START.instant.after(LOOK_EVERY)));
+        let mut queue = ExpiryQueue::default();
+        queue.note(START, HERE, &key(1), Some(after(u64::MAX / 2)));
+        assert_eq!(queue.next_wake(), Some(START.instant.after(LOOK_EVERY)));
     }
 }

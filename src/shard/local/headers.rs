@@ -5,7 +5,7 @@
 //! that sends a head has verified the values behind it when it stored or read them last (rule 4). Once it has met
 //! damage it says "unreadable" here too; and asked for values that have rotted since, it takes its head back.
 //!
-//! A node's own copy may be a head as well, which the storage has in memory (`Storage::head`). That is all that a write
+//! A node's own copy may be a head as well, which the storage has in memory (`Storage::cached_header`). That is all that a write
 //! needs which replaces every value, and all that a peer needs who asked for a head. Whatever keeps or shows a value
 //! reads the copy.
 //!
@@ -13,55 +13,61 @@
 //! another hash than older programs have, so that their trees would never agree with ours; and it would not tell a
 //! value that has rotted.
 
-use quorate_protocol::coordinator::Replied;
+use quorate_protocol::coordinator::ReplicaRead;
 use quorate_protocol::replica::PartitionClock;
 use quorate_protocol::types::{Address, WriteId};
-use quorate_protocol::version::{ConflictPolicy, Dot, Head, Siblings, Version};
+use quorate_protocol::version::{ConflictPolicy, Dot, ItemHeader, Siblings, Version};
 use quorate_protocol::wire::Header;
 
 /// How much of its copy a replica is to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Extent {
+pub(crate) enum ReadDetail {
     /// All of it.
-    Whole,
+    Full,
     /// All of it, or the head when it is large.
-    HeadIfLarge,
+    HeaderIfLarge,
     /// These versions.
-    Only(Vec<Dot>),
+    Versions(Vec<Dot>),
     /// All of it or the head, with what is known of a write that is to replace it.
-    For {
+    PreRead {
         /// That write.
         write_id: WriteId,
         /// The head will do where it is large.
-        may_be_head: bool,
+        allows_header: bool,
     },
 }
 
-impl Extent {
+impl ReadDetail {
     /// Whether the head of a large item is answer enough.
-    pub(crate) const fn may_be_head(&self) -> bool {
-        matches!(self, Self::HeadIfLarge | Self::For { may_be_head: true, .. })
+    pub(crate) const fn allows_header(&self) -> bool {
+        matches!(self, Self::HeaderIfLarge | Self::PreRead { allows_header: true, .. })
     }
 
     /// What a request asks for.
-    pub(crate) fn of(header: &Header, wanted: Vec<Dot>) -> Self {
-        match (wanted.is_empty(), header.wants_head()) {
-            (false, _) => Self::Only(wanted),
-            (true, true) => Self::HeadIfLarge,
-            (true, false) => Self::Whole,
+    pub(crate) fn from_request(header: &Header, wanted: Vec<Dot>) -> Self {
+        match (wanted.is_empty(), header.wants_header_only()) {
+            (false, _) => Self::Versions(wanted),
+            (true, true) => Self::HeaderIfLarge,
+            (true, false) => Self::Full,
         }
     }
 }
 
 /// Takes a head. One that does not decode, or whose empty values do not match their checksums, is no answer (rule 5).
-pub(crate) fn head_of(address: &Address, head: &bytes::Bytes, unverified: bool, trusted: bool) -> Replied {
-    let Ok(head) = Head::decode(head) else { return Replied::Unknown };
-    let (item, lacking) = head.into_parts();
+pub(crate) fn decode_header_reply(
+    address: &Address,
+    item_header: &bytes::Bytes,
+    unverified: bool,
+    trusted: bool,
+) -> ReplicaRead {
+    let Ok(item_header) = ItemHeader::decode(item_header) else { return ReplicaRead::Unknown };
+    let (item, missing) = item_header.into_parts();
     if trusted {
-        return Replied::Copy { item, unverified };
+        return ReplicaRead::Full { item, unverified };
     }
-    let intact = item.versions().iter().all(|version| lacking.contains(&version.dot) || version.is_intact(address));
-    if intact { Replied::Head { item, lacking, unverified } } else { Replied::Unknown }
+    let intact =
+        item.versions().iter().all(|version| missing.contains(&version.dot) || version.has_valid_checksum(address));
+    if intact { ReplicaRead::Header { item, missing_values: missing, unverified } } else { ReplicaRead::Unknown }
 }
 
 /// Whether no value of `ours` is left when `theirs` is joined to it.
@@ -69,12 +75,13 @@ pub(crate) fn replaces_values(
     theirs: &Siblings,
     ours: &Siblings,
     clock: &PartitionClock,
-    first: ConflictPolicy,
+    initial_policy: ConflictPolicy,
 ) -> bool {
     // Between last writes the stamps decide, whatever the past says; and one that is obsolete is not joined.
-    let is_last = |version: &Version| version.policy(first) == ConflictPolicy::LastWriterWins;
+    let is_lww = |version: &Version| version.policy(initial_policy) == ConflictPolicy::LastWriterWins;
     let is_new = |version: &Version| !clock.covers(version.dot) && !ours.knows(version.dot);
-    let news = || theirs.versions().iter().filter(|version| is_last(version) && is_new(version));
-    let loses = |version: &Version| !is_last(version) || news().any(|new| new.precedence() > version.precedence());
+    let new_versions = || theirs.versions().iter().filter(|version| is_lww(version) && is_new(version));
+    let loses =
+        |version: &Version| !is_lww(version) || new_versions().any(|new| new.precedence() > version.precedence());
     ours.versions().iter().all(|version| version.tombstone || theirs.has_replaced(version.dot) && loses(version))
 }

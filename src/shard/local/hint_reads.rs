@@ -7,17 +7,17 @@ use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, PartitionId};
 use quorate_protocol::version::Siblings;
 
-use super::Copies;
-use super::pending::{LocalCopy, Looked, too_many};
+use super::ShardContext;
+use super::pending::{LocalCopy, LocalRead, latch_full_error};
 use crate::env::Ticket;
 
 /// The hints for one item, joined.
 #[derive(Debug)]
-pub(crate) struct Gather<A> {
+pub(crate) struct HintRead<A> {
     /// On whose behalf they are read.
-    pub(crate) asker: A,
+    pub(crate) requester: A,
     address: Address,
-    waiting: usize,
+    remaining: usize,
     /// One of them cannot be read.
     pub(crate) unreadable: bool,
     pub(crate) item: Siblings,
@@ -26,69 +26,68 @@ pub(crate) struct Gather<A> {
 
 /// Those that are being read.
 #[derive(Debug)]
-pub(crate) struct Gathers<A> {
-    open: BTreeMap<u64, Gather<A>>,
-    last: u64,
+pub(crate) struct HintReads<A> {
+    pending: BTreeMap<u64, HintRead<A>>,
+    last_id: u64,
 }
 
-impl<A> Default for Gathers<A> {
+impl<A> Default for HintReads<A> {
     fn default() -> Self {
-        Self { open: BTreeMap::new(), last: 0 }
+        Self { pending: BTreeMap::new(), last_id: 0 }
     }
 }
 
-impl<A> Gathers<A> {
+impl<A> HintReads<A> {
     /// How many are being read.
     pub(crate) fn len(&self) -> usize {
-        self.open.len()
+        self.pending.len()
     }
 
     /// Looks at the hints for an item. What is at hand at once is returned; otherwise each of them comes with a ticket.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         &mut self,
-        copies: &mut Copies<'_>,
-        asker: A,
+        cx: &mut ShardContext<'_>,
+        requester: A,
         (partition, hash, address): (PartitionId, KeyHash, &Address),
         ticket: fn(u64) -> Ticket,
-    ) -> Option<Gather<A>> {
+    ) -> Option<HintRead<A>> {
         let key = ItemKey::new(address, hash);
-        let keys: Vec<ItemKey> =
-            copies.ground.owning_nodes(partition).map(|home| key.hinted(home, partition)).collect();
-        self.last += 1;
-        let id = self.last;
-        let gather = Gather {
-            asker,
+        let keys: Vec<ItemKey> = cx.env.owner_nodes(partition).map(|target| key.hint_key(target, partition)).collect();
+        self.last_id += 1;
+        let id = self.last_id;
+        let read = HintRead {
+            requester,
             address: address.clone(),
-            waiting: keys.len(),
+            remaining: keys.len(),
             unreadable: false,
             item: Siblings::default(),
             keys: keys.clone(),
         };
-        self.open.insert(id, gather);
-        let mut whole = None;
+        self.pending.insert(id, read);
+        let mut completed = None;
         for key in keys {
-            whole = match copies.look((partition, &key, address), ticket(id)) {
-                Looked::Now(copy) => self.add(copies, id, copy),
-                Looked::Later => None,
-                Looked::Full => self.add(copies, id, Err(too_many())),
+            completed = match cx.read_local((partition, &key, address), ticket(id)) {
+                LocalRead::Ready(copy) => self.handle_read(cx, id, copy),
+                LocalRead::Pending => None,
+                LocalRead::QueueFull => self.handle_read(cx, id, Err(latch_full_error())),
             };
         }
-        whole
+        completed
     }
 
     /// One of the hints was read. Returns all of them when it was the last.
-    pub(crate) fn add(&mut self, copies: &Copies<'_>, id: u64, copy: LocalCopy) -> Option<Gather<A>> {
-        let gather = self.open.get_mut(&id)?;
-        let first = copies.ground.first_policy(gather.address.table());
-        gather.waiting = gather.waiting.saturating_sub(1);
+    pub(crate) fn handle_read(&mut self, cx: &ShardContext<'_>, id: u64, copy: LocalCopy) -> Option<HintRead<A>> {
+        let read = self.pending.get_mut(&id)?;
+        let initial_policy = cx.env.initial_policy(read.address.table());
+        read.remaining = read.remaining.saturating_sub(1);
         match copy {
             Ok(None) => {}
-            Ok(Some(held)) => drop(gather.item.join(&held.item, first)),
-            Err(_) => gather.unreadable = true,
+            Ok(Some(stored)) => drop(read.item.join(&stored.item, initial_policy)),
+            Err(_) => read.unreadable = true,
         }
-        if gather.waiting > 0 {
+        if read.remaining > 0 {
             return None;
         }
-        self.open.remove(&id)
+        self.pending.remove(&id)
     }
 }

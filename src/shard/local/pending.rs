@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use quorate_protocol::merkle::item_hash;
-use quorate_protocol::replica::{Digest, ItemKey, ReadId, Unreadable};
+use quorate_protocol::replica::{ItemKey, ReadId, RecordDigest, UnreadableCopy};
 use quorate_protocol::ring::partition_of;
 use quorate_protocol::types::{Address, PartitionId};
-use quorate_protocol::version::{Head, Siblings, Version};
+use quorate_protocol::version::{ItemHeader, Siblings, Version};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::Failure;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -20,80 +20,80 @@ use crate::env::{RETRY_AFTER, Ticket};
 pub(super) const LATCH_QUEUE_MAX: usize = 1_024;
 
 /// Items of a turn for which room is kept: to empty a table takes as long as it is large.
-const WRITTEN_USUAL: usize = 100;
+const WRITTEN_CAPACITY: usize = 100;
 
 /// An item and its record.
 #[derive(Debug, Clone)]
-pub(crate) struct Held {
+pub(crate) struct StoredItem {
     pub(crate) item: Siblings,
     pub(crate) record: Bytes,
     /// Where these are only the head, with empty values: of the whole record.
-    whole: Option<Digest>,
+    full_digest: Option<RecordDigest>,
 }
 
-impl Held {
+impl StoredItem {
     pub(crate) const fn new(item: Siblings, record: Bytes) -> Self {
-        Self { item, record, whole: None }
+        Self { item, record, full_digest: None }
     }
 
     /// A head that was in memory; none when that has rotted.
-    pub(super) fn of_head(head: Bytes, whole: Digest) -> Option<Self> {
-        let (item, _) = Head::decode(&head).ok()?.into_parts();
-        Some(Self { item, record: head, whole: Some(whole) })
+    pub(super) fn from_header(header: Bytes, digest: RecordDigest) -> Option<Self> {
+        let (item, _) = ItemHeader::decode(&header).ok()?.into_parts();
+        Some(Self { item, record: header, full_digest: Some(digest) })
     }
 
     /// Whether its values are missing.
-    pub(crate) const fn is_head(&self) -> bool {
-        self.whole.is_some()
+    pub(crate) const fn is_header_only(&self) -> bool {
+        self.full_digest.is_some()
     }
 
     /// Bytes of what is stored.
     pub(crate) fn stored_bytes(&self) -> usize {
-        self.whole.map_or(self.record.len(), |whole| whole.bytes)
+        self.full_digest.map_or(self.record.len(), |digest| digest.bytes)
     }
 
     /// The hash of what is stored.
     pub(super) fn stored_hash(&self, key: &ItemKey) -> u64 {
-        self.whole.map_or_else(|| item_hash(key.as_bytes(), &self.record), |whole| whole.hash)
+        self.full_digest.map_or_else(|| item_hash(key.as_bytes(), &self.record), |digest| digest.hash)
     }
 
     /// Whether an item has a version whose value is missing here.
     pub(super) fn lacks_value_of(&self, item: &Siblings) -> bool {
         let is_kept = |ours: &Version| !ours.tombstone && item.versions().iter().any(|kept| kept.dot == ours.dot);
-        self.is_head() && self.item.versions().iter().any(is_kept)
+        self.is_header_only() && self.item.versions().iter().any(is_kept)
     }
 }
 
 /// This node's copy of an item.
-pub(crate) type LocalCopy = Result<Option<Held>, Unreadable>;
+pub(crate) type LocalCopy = Result<Option<StoredItem>, UnreadableCopy>;
 
 /// What became of a look at an item.
 #[derive(Debug)]
-pub(crate) enum Looked {
+pub(crate) enum LocalRead {
     /// This node's copy is at hand.
-    Now(LocalCopy),
+    Ready(LocalCopy),
     /// It is being read: it comes with the ticket.
-    Later,
+    Pending,
     /// Too many wait for this item; the ticket was not taken.
-    Full,
+    QueueFull,
 }
 
 /// The items that a shard holds in memory between a read and a commit.
 #[derive(Debug, Default)]
-pub(crate) struct Items {
+pub(crate) struct PendingItems {
     /// Written in this turn: reads of the turn see them. Every look asks here, and its memory serves the next turn.
-    pub(super) written: HashMap<ItemKey, Held, BuildHasherDefault<KeyHasher>>,
+    pub(super) written: HashMap<ItemKey, StoredItem, BuildHasherDefault<KeyHasher>>,
     /// Hints and items removed in this turn: reads of the turn do not see them.
     pub(crate) removed: BTreeSet<ItemKey>,
     /// Items of which this turn logs a write that is in no record: what is said of them waits as if it were.
     logged: BTreeSet<ItemKey>,
     /// Partitions whose state has something to log.
-    pub(crate) touched: BTreeSet<PartitionId>,
+    pub(crate) dirty_partitions: BTreeSet<PartitionId>,
     /// Operations behind a read that is under way, in order.
     pub(super) latches: BTreeMap<ItemKey, VecDeque<Ticket>>,
     /// Reads under way.
     pub(crate) reads: BTreeMap<ReadId, (PartitionId, ItemKey, Address)>,
-    next_read: u64,
+    last_read_id: u64,
 }
 
 /// Without a secret: a turn is too short for keys that collide to matter.
@@ -113,10 +113,10 @@ impl Hasher for KeyHasher {
     }
 }
 
-impl Items {
-    pub(crate) fn next_read(&mut self) -> ReadId {
-        self.next_read += 1;
-        ReadId::new(self.next_read)
+impl PendingItems {
+    pub(crate) fn next_read_id(&mut self) -> ReadId {
+        self.last_read_id += 1;
+        ReadId::new(self.last_read_id)
     }
 
     pub(crate) fn is_written(&self, key: &ItemKey) -> bool {
@@ -125,20 +125,20 @@ impl Items {
 
     /// Items of a partition that this turn writes, with the hashes of what is written, 0 for what it removes: a listing
     /// may not see that yet.
-    pub(crate) fn unsettled_items(&self, partition: PartitionId, view: &View) -> BTreeMap<Bytes, u64> {
+    pub(crate) fn uncommitted_items(&self, partition: PartitionId, view: &View) -> BTreeMap<Bytes, u64> {
         let bits = view.layout.partition_bits();
-        let of = |key: &&ItemKey| {
+        let in_partition = |key: &&ItemKey| {
             !key.is_hint() && key.parts().is_some_and(|(hash, _)| partition_of(hash, bits) == partition)
         };
-        let removed = self.removed.iter().filter(of).map(|key| (key.as_bytes().clone(), 0));
-        let written = self.written.iter().filter(|(key, _)| of(key));
-        let written = written.map(|(key, held)| (key.as_bytes().clone(), held.stored_hash(key)));
+        let removed = self.removed.iter().filter(in_partition).map(|key| (key.as_bytes().clone(), 0));
+        let written = self.written.iter().filter(|(key, _)| in_partition(key));
+        let written = written.map(|(key, stored)| (key.as_bytes().clone(), stored.stored_hash(key)));
         removed.chain(written).collect()
     }
 
     /// Whether somebody waits for an item of a partition that is being read.
-    pub(crate) fn is_busy(&self, partition: PartitionId) -> bool {
-        self.reads.values().any(|(of, key, _)| *of == partition && !key.is_hint())
+    pub(crate) fn has_pending_reads(&self, partition: PartitionId) -> bool {
+        self.reads.values().any(|(read_partition, key, _)| *read_partition == partition && !key.is_hint())
     }
 
     /// Whether operations wait for the item's read.
@@ -147,44 +147,44 @@ impl Items {
     }
 
     /// An item is in this turn's batch.
-    pub(super) fn note_written(&mut self, key: &ItemKey, held: Held) {
+    pub(super) fn record_write(&mut self, key: &ItemKey, stored: StoredItem) {
         self.removed.remove(key);
-        self.written.insert(key.clone(), held);
+        self.written.insert(key.clone(), stored);
     }
 
     /// A write of an item is in this turn's entry of the change log, and nowhere else.
-    pub(super) fn note_logged(&mut self, partition: PartitionId, key: &ItemKey) {
-        self.touched.insert(partition);
+    pub(super) fn record_log_entry(&mut self, partition: PartitionId, key: &ItemKey) {
+        self.dirty_partitions.insert(partition);
         self.logged.insert(key.clone());
     }
 
     /// The end of a hint or an item is in this turn's batch.
-    pub(crate) fn note_removed(&mut self, key: &ItemKey) {
+    pub(crate) fn record_removal(&mut self, key: &ItemKey) {
         self.written.remove(key);
         self.removed.insert(key.clone());
     }
 
     /// Hints that this turn writes or removes: the storage does not know yet.
-    pub(crate) fn unsettled_hints(&self) -> BTreeSet<ItemKey> {
+    pub(crate) fn uncommitted_hints(&self) -> BTreeSet<ItemKey> {
         self.written.keys().chain(&self.removed).filter(|key| key.is_hint()).cloned().collect()
     }
 
     /// The turn's writes are in the storage now. Which, in no order.
-    pub(crate) fn committed(&mut self) -> Vec<ItemKey> {
+    pub(crate) fn finish_commit(&mut self) -> Vec<ItemKey> {
         self.removed.clear();
         let written = self.written.drain().map(|(key, _)| key).chain(std::mem::take(&mut self.logged)).collect();
-        self.written.shrink_to(WRITTEN_USUAL);
+        self.written.shrink_to(WRITTEN_CAPACITY);
         written
     }
 }
 
 /// A copy that cannot be waited for.
-pub(crate) fn too_many() -> Unreadable {
-    Unreadable(format!("{LATCH_QUEUE_MAX} requests wait for this item already"))
+pub(crate) fn latch_full_error() -> UnreadableCopy {
+    UnreadableCopy(format!("{LATCH_QUEUE_MAX} requests wait for this item already"))
 }
 
 /// What those are told who cannot wait for an item.
-pub(crate) fn overloaded() -> Failure {
+pub(crate) fn latch_full_failure() -> Failure {
     let text = format!("{LATCH_QUEUE_MAX} requests wait for this item already; ask again, slower");
     Failure::overloaded(text, RETRY_AFTER)
 }

@@ -11,7 +11,7 @@ use quorate_protocol::types::{Instant, PartitionId, backoff};
 const CANDIDATES_MAX: usize = 16_384;
 /// An item is left alone for so long after a write, so that what is under way is not in the way of the round. Nothing
 /// rests on it: the simulated world goes on with other times, and with none.
-pub const SETTLING: Duration = Duration::from_secs(4);
+pub const REAP_DELAY: Duration = Duration::from_secs(4);
 /// The later an owner is in its partition's list, the later it begins: one of them is enough.
 const BY_RANK: Duration = Duration::from_secs(3);
 /// After a round that was blocked, doubled up to the second.
@@ -48,7 +48,7 @@ pub(crate) struct Candidates {
 
 impl Default for Candidates {
     fn default() -> Self {
-        Self::new(SETTLING)
+        Self::new(REAP_DELAY)
     }
 }
 
@@ -206,7 +206,7 @@ mod tests {
         }
         assert_eq!(candidates.len(), CANDIDATES_MAX);
         assert_eq!(candidates.take_missed(), None, "there is no room yet");
-        let later = now.after(SETTLING);
+        let later = now.after(REAP_DELAY);
         while candidates.len() > CANDIDATES_MAX / 2 {
             candidates.take(later, 1_000).expect("some are due");
         }
@@ -234,9 +234,9 @@ mod tests {
         let (mut candidates, now) = (Candidates::default(), Instant::from_nanos(0));
         let partition = PartitionId::new(3);
         candidates.note(now, partition, &key(1), 0);
-        let written = now.after(SETTLING / 2);
+        let written = now.after(REAP_DELAY / 2);
         candidates.note(written, partition, &key(1), 0);
-        assert!(candidates.take(now.after(SETTLING), 9).is_none(), "it was written since");
+        assert!(candidates.take(now.after(REAP_DELAY), 9).is_none(), "it was written since");
         candidates.note_refused(written, partition, &key(1));
         assert!(candidates.has_refused(partition));
         let (_, taken) = candidates.take(written, 9).expect("it is due at once");

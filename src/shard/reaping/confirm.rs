@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_protocol::merkle::item_hash;
 use quorate_protocol::replica::{ItemKey, Partition};
-use quorate_protocol::ring::Part;
+use quorate_protocol::ring::ReplicaRole;
 use quorate_protocol::types::{Address, NodeId, PartitionId};
 use quorate_protocol::wire::{
     ConfirmReply, ConfirmRequest, Confirmed, Failure, FailureCode, Frame, Header, Kind, ReapRequest, Reapable,
 };
 
 use super::remove::{End, is_stamp_near};
-use crate::env::{Broken, Questions, RETRY_AFTER, Source, Ticket, refusal};
-use crate::local::{Copies, Held, LocalCopy, Looked, overloaded, too_many};
+use crate::env::{InjectedBug, RETRY_AFTER, Source, Ticket, TicketTable, decode_failure};
+use crate::local::{LocalCopy, LocalRead, ShardContext, StoredItem, latch_full_error, latch_full_failure};
 
 /// Questions that are being answered at once.
 const CONFIRMS_MAX: usize = 64;
@@ -45,7 +45,7 @@ enum Glance {
 /// All of them.
 #[derive(Debug, Default)]
 pub(crate) struct Confirms {
-    looks: Questions<Glance>,
+    looks: TicketTable<Glance>,
     open: BTreeMap<u64, Confirming>,
     next: u64,
 }
@@ -53,22 +53,22 @@ pub(crate) struct Confirms {
 impl Confirms {
     pub(crate) fn accept_confirm(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let request = ConfirmRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
+        let request = ConfirmRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         let partition = request.partition;
-        let Some(frame) = copies.ground.place_here(source, partition, frame)? else { return Ok(()) };
-        if copies.ground.refuse_stale(source, &frame.header, partition) {
+        let Some(frame) = cx.env.route_to_shard(source, partition, frame)? else { return Ok(()) };
+        if cx.env.reject_if_stale(source, &frame.header, partition) {
             return Ok(());
         }
-        self.serve_confirm(copies, source, &frame.header, request)
+        self.serve_confirm(cx, source, &frame.header, request)
     }
 
     fn serve_confirm(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         header: &Header,
         request: ConfirmRequest,
@@ -87,14 +87,14 @@ impl Confirms {
         let Some(places) = places else {
             return Err(Failure::new(FailureCode::BadInput, "what is to be confirmed is no item key"));
         };
-        if !copies.ground.owns(partition) {
-            self.seek_hints(copies, (source, header), partition, &places);
+        if !cx.env.owns(partition) {
+            self.seek_hints(cx, (source, header), partition, &places);
             return Ok(());
         }
         self.next += 1;
         let id = self.next;
         let confirming = Confirming {
-            hints: copies.held.hints.count_of(partition),
+            hints: cx.local.hints.count_of(partition),
             source,
             correlation: header.correlation,
             keys: places.iter().map(|(key, _)| key.clone()).collect(),
@@ -105,14 +105,14 @@ impl Confirms {
         };
         self.open.insert(id, confirming);
         for (at, (key, address)) in places.iter().enumerate() {
-            let ticket = Ticket::Confirming(self.looks.next());
-            match copies.look((partition, key, address), ticket) {
-                Looked::Now(copy) => self.confirm_item(copies, (id, at), partition, key, copy),
-                Looked::Later => self.looks.keep(Glance::Confirm { confirm: id, at }),
-                Looked::Full => self.answer_confirm(copies, id, partition),
+            let ticket = Ticket::Confirming(self.looks.next_id());
+            match cx.read_local((partition, key, address), ticket) {
+                LocalRead::Ready(copy) => self.confirm_item(cx, (id, at), partition, key, copy),
+                LocalRead::Pending => self.looks.insert(Glance::Confirm { confirm: id, at }),
+                LocalRead::QueueFull => self.answer_confirm(cx, id, partition),
             }
         }
-        self.answer_confirm(copies, id, partition);
+        self.answer_confirm(cx, id, partition);
         Ok(())
     }
 
@@ -121,24 +121,24 @@ impl Confirms {
     /// objects: that the record of an upload is reaped tells their collector that no manifest beside it is on its way.
     fn seek_hints(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         (source, header): (Source, &Header),
         partition: PartitionId,
         places: &[(ItemKey, Address)],
     ) {
-        let homes: Vec<NodeId> = copies.ground.owning_nodes(partition).collect();
+        let targets: Vec<NodeId> = cx.env.owner_nodes(partition).collect();
         let hinted = |(key, address): &(ItemKey, Address)| {
-            homes.iter().map(|home| (key.hinted(*home, partition), address.clone())).collect::<Vec<_>>()
+            targets.iter().map(|target| (key.hint_key(*target, partition), address.clone())).collect::<Vec<_>>()
         };
-        let sought: Vec<(ItemKey, Address)> = match copies.held.hints.count_of(partition) {
+        let sought: Vec<(ItemKey, Address)> = match cx.local.hints.count_of(partition) {
             0 => Vec::new(),
             _ => places.iter().flat_map(hinted).collect(),
         };
         self.next += 1;
         let id = self.next;
-        let of_others = match places.iter().any(|(_, address)| address.table().is_of_model()) {
-            true => copies.held.hints.count_of(partition),
-            false => copies.held.hints.strays.count_of(partition),
+        let of_others = match places.iter().any(|(_, address)| address.table().is_model_table()) {
+            true => cx.local.hints.count_of(partition),
+            false => cx.local.hints.orphans.count_of(partition),
         };
         let confirming = Confirming {
             source,
@@ -147,77 +147,77 @@ impl Confirms {
             keys: Vec::new(),
             answers: Vec::new(),
             // What it has of a partition that it does not own any more has yet to be given to those who do.
-            hints: of_others + u64::from(copies.ground.part(partition) == Part::Leaving),
+            hints: of_others + u64::from(cx.env.role(partition) == ReplicaRole::Leaving),
             waiting: sought.len() + 1,
         };
         self.open.insert(id, confirming);
         for (key, address) in &sought {
-            let ticket = Ticket::Confirming(self.looks.next());
-            match copies.look((partition, key, address), ticket) {
-                Looked::Now(copy) => self.hint_sought(copies, id, partition, &copy),
-                Looked::Later => self.looks.keep(Glance::Seek { confirm: id }),
-                Looked::Full => self.hint_sought(copies, id, partition, &Err(too_many())),
+            let ticket = Ticket::Confirming(self.looks.next_id());
+            match cx.read_local((partition, key, address), ticket) {
+                LocalRead::Ready(copy) => self.hint_sought(cx, id, partition, &copy),
+                LocalRead::Pending => self.looks.insert(Glance::Seek { confirm: id }),
+                LocalRead::QueueFull => self.hint_sought(cx, id, partition, &Err(latch_full_error())),
             }
         }
-        self.answer_confirm(copies, id, partition);
+        self.answer_confirm(cx, id, partition);
     }
 
     /// This node's copy was read later than somebody asked about it.
-    pub(crate) fn handle_copy(
+    pub(crate) fn handle_local_read(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         (partition, key): (PartitionId, &ItemKey),
         number: u64,
         copy: LocalCopy,
     ) {
-        match self.looks.take(number) {
-            Some(Glance::Confirm { confirm, at }) => self.confirm_item(copies, (confirm, at), partition, key, copy),
-            Some(Glance::Seek { confirm }) => self.hint_sought(copies, confirm, partition, &copy),
-            Some(Glance::End { hash, end }) => end.carry_out(copies, (partition, key), hash, copy),
+        match self.looks.remove(number) {
+            Some(Glance::Confirm { confirm, at }) => self.confirm_item(cx, (confirm, at), partition, key, copy),
+            Some(Glance::Seek { confirm }) => self.hint_sought(cx, confirm, partition, &copy),
+            Some(Glance::End { hash, end }) => end.carry_out(cx, (partition, key), hash, copy),
             None => {}
         }
     }
 
     /// Whether there is one of the hints is known; one that cannot be read may be there.
-    fn hint_sought(&mut self, copies: &mut Copies<'_>, id: u64, partition: PartitionId, copy: &LocalCopy) {
+    fn hint_sought(&mut self, cx: &mut ShardContext<'_>, id: u64, partition: PartitionId, copy: &LocalCopy) {
         if let Some(confirming) = self.open.get_mut(&id) {
             confirming.hints += u64::from(!matches!(copy, Ok(None)));
         }
-        self.answer_confirm(copies, id, partition);
+        self.answer_confirm(cx, id, partition);
     }
 
     /// This node's copy of one of the items is at hand.
     fn confirm_item(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         (id, at): (u64, usize),
         partition: PartitionId,
         key: &ItemKey,
         copy: LocalCopy,
     ) {
-        let near = copy.as_ref().is_ok_and(|copy| is_stamp_near(copies, key, copy.as_ref()));
-        let joins = copies.ground.has_to_catch_up(partition);
-        let doubts = copies.doubts(partition) && !copies.ground.breaks(Broken::ConfirmUnverified);
-        let clock = copies.held.partitions.get(&partition).map(Partition::clock);
+        let near = copy.as_ref().is_ok_and(|copy| is_stamp_near(cx, key, copy.as_ref()));
+        let joins = cx.env.is_catching_up(partition);
+        let is_unverified = cx.is_unverified(partition) && !cx.env.has_bug(InjectedBug::ConfirmUnverified);
+        let clock = cx.local.partitions.get(&partition).map(Partition::clock);
         if let (Some(confirming), Some(clock)) = (self.open.get_mut(&id), clock)
             && let (Some(item), Some(answer)) = (confirming.items.get(at), confirming.answers.get_mut(at))
         {
             let covered = clock.covers_past(&item.past);
-            let same = |held: &Held| item_hash(key.as_bytes(), &held.record) == item.hash;
+            let same = |stored: &StoredItem| item_hash(key.as_bytes(), &stored.record) == item.hash;
             *answer = match copy {
-                _ if doubts || near || joins => Confirmed::Unsure,
+                _ if is_unverified || near || joins => Confirmed::Unsure,
                 Err(_) => Confirmed::Unsure,
                 Ok(None) if covered => Confirmed::Obsolete,
                 Ok(None) => Confirmed::AbsentUncovered,
-                Ok(Some(held)) if same(&held) && covered => Confirmed::Same,
-                Ok(Some(held)) if same(&held) => Confirmed::SameUncovered,
+                Ok(Some(stored)) if same(&stored) && covered => Confirmed::Same,
+                Ok(Some(stored)) if same(&stored) => Confirmed::SameUncovered,
                 Ok(Some(_)) => Confirmed::Different,
             };
         }
-        self.answer_confirm(copies, id, partition);
+        self.answer_confirm(cx, id, partition);
     }
 
-    fn answer_confirm(&mut self, copies: &mut Copies<'_>, id: u64, partition: PartitionId) {
+    fn answer_confirm(&mut self, cx: &mut ShardContext<'_>, id: u64, partition: PartitionId) {
         let Some(confirming) = self.open.get_mut(&id) else { return };
         confirming.waiting -= 1;
         if confirming.waiting > 0 {
@@ -226,35 +226,40 @@ impl Confirms {
         let Some(Confirming { source, correlation, keys, answers, hints, .. }) = self.open.remove(&id) else {
             return;
         };
-        let state = copies.held.partitions.get(&partition).or_else(|| copies.held.stand_ins.get(&partition));
+        let state = cx.local.partitions.get(&partition).or_else(|| cx.local.fallback_partitions.get(&partition));
         let reply = ConfirmReply { hints, actor: state.and_then(Partition::actor), answers };
-        let header = copies.ground.answer(Kind::ConfirmReply, correlation);
-        let bytes = Frame::of(header, &reply);
+        let header = cx.env.response_header(Kind::ConfirmReply, correlation);
+        let bytes = Frame::encode(header, &reply);
         // What is said of the items must survive a power loss here before anybody acts on it.
-        match (keys.first(), copies.newest_unsafe(&keys)) {
-            (None, _) => copies.ground.reply(source, bytes),
-            (Some(key), None) => copies.reply_when_fsynced(source, key, bytes),
-            (_, Some(key)) => copies.reply_when_fsynced(source, &key, bytes),
+        match (keys.first(), cx.newest_unsynced(&keys)) {
+            (None, _) => cx.env.reply(source, bytes),
+            (Some(key), None) => cx.reply_when_fsynced(source, key, bytes),
+            (_, Some(key)) => cx.reply_when_fsynced(source, &key, bytes),
         }
     }
 
-    pub(crate) fn accept_reap(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let request = ReapRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        let header = copies.ground.place_partition_question(source, request.partition, frame)?;
+    pub(crate) fn accept_reap(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        frame: Frame,
+    ) -> Result<(), Failure> {
+        let request = ReapRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        let header = cx.env.route_peer_partition(source, request.partition, frame)?;
         let Some(header) = header else { return Ok(()) };
         for item in request.items {
             let Some(key) = ItemKey::from_bytes(item.key) else { continue };
             let Some((_, address)) = key.parts() else { continue };
             let end = if item.stripped.is_empty() { End::Reap } else { End::Strip(item.stripped) };
-            let ticket = Ticket::Confirming(self.looks.next());
-            match copies.look((request.partition, &key, &address), ticket) {
-                Looked::Now(copy) => end.carry_out(copies, (request.partition, &key), item.hash, copy),
-                Looked::Later => self.looks.keep(Glance::End { hash: item.hash, end }),
-                Looked::Full => return Err(overloaded()),
+            let ticket = Ticket::Confirming(self.looks.next_id());
+            match cx.read_local((request.partition, &key, &address), ticket) {
+                LocalRead::Ready(copy) => end.carry_out(cx, (request.partition, &key), item.hash, copy),
+                LocalRead::Pending => self.looks.insert(Glance::End { hash: item.hash, end }),
+                LocalRead::QueueFull => return Err(latch_full_failure()),
             }
         }
-        let header = copies.ground.answer(Kind::Reaped, header.correlation);
-        copies.ground.reply(source, Frame::new(header, Bytes::new()).to_bytes());
+        let header = cx.env.response_header(Kind::Reaped, header.correlation);
+        cx.env.reply(source, Frame::new(header, Bytes::new()).to_bytes());
         Ok(())
     }
 }

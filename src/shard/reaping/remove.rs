@@ -8,8 +8,8 @@ use quorate_protocol::version::{ConflictPolicy, VersionVector};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, MergeRequest};
 
-use crate::env::{Broken, Correlation, Output};
-use crate::local::{Copies, Held, LocalCopy};
+use crate::env::{Correlation, InjectedBug, Output};
+use crate::local::{LocalCopy, ShardContext, StoredItem};
 
 /// How long an owner has to take back what it called obsolete, milliseconds.
 const CONTESTED_BUDGET_MS: u32 = 5_000;
@@ -18,17 +18,17 @@ const CONTESTED_BUDGET_MS: u32 = 5_000;
 ///
 /// Or of a delete that was written as a sibling, in a table that may have been another kind and may be so again: it is
 /// above the last writes that it replaced (`stamping`), which a guest or an old disk may still have.
-pub(super) fn is_stamp_near(copies: &Copies<'_>, key: &ItemKey, held: Option<&Held>) -> bool {
-    let Some(Held { item, .. }) = held else { return false };
-    let skew = copies.ground.config.skew_max + copies.ground.config.waited_max();
+pub(super) fn is_stamp_near(cx: &ShardContext<'_>, key: &ItemKey, stored: Option<&StoredItem>) -> bool {
+    let Some(StoredItem { item, .. }) = stored else { return false };
+    let skew = cx.env.config.skew_max + cx.env.config.stamp_lag_max();
     let skew = u64::try_from(skew.as_millis()).unwrap_or(u64::MAX);
-    let sure = WallTime::from_millis(copies.now.wall.as_millis().saturating_sub(skew));
+    let sure = WallTime::from_millis(cx.now.wall_time.as_millis().saturating_sub(skew));
     let counts = |(_, address): (_, Address)| {
-        let first = copies.ground.first_policy(address.table());
-        copies.ground.view.may_have_last_writes(address.table())
+        let first = cx.env.initial_policy(address.table());
+        cx.env.view.may_have_lww_versions(address.table())
             || item.versions().iter().any(|version| version.policy(first) == ConflictPolicy::LastWriterWins)
     };
-    item.is_dead() && !item.hlc().ahead_of(sure).is_zero() && key.parts().is_some_and(counts)
+    item.is_deleted() && !item.hlc().ahead_of(sure).is_zero() && key.parts().is_some_and(counts)
 }
 
 /// What becomes of an item.
@@ -50,66 +50,66 @@ impl End {
     /// others call obsolete, and nothing that this replica's clock would not keep out afterwards.
     pub(crate) fn carry_out(
         &self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         (partition, key): (PartitionId, &ItemKey),
         hash: u64,
         copy: LocalCopy,
     ) {
-        let held = match copy {
-            Ok(Some(held)) => held,
+        let stored = match copy {
+            Ok(Some(stored)) => stored,
             Ok(None) => return,
             // Nothing else would bring it back into the queue.
-            Err(_) => return copies.note_reapable(partition, key),
+            Err(_) => return cx.schedule_reap(partition, key),
         };
-        let unproven = copies.ground.breaks(Broken::StripUnproven);
-        let Some(state) = copies.held.partitions.get_mut(&partition) else { return };
-        let past = held.item.context();
-        let covered = state.clock().covers_past(&past) || unproven;
-        if item_hash(key.as_bytes(), &held.record) != hash {
+        let unproven = cx.env.has_bug(InjectedBug::StripUnproven);
+        let Some(state) = cx.local.partitions.get_mut(&partition) else { return };
+        let vector = stored.item.context();
+        let covered = state.clock().covers_past(&vector) || unproven;
+        if item_hash(key.as_bytes(), &stored.record) != hash {
             return;
         }
         match self {
-            End::Reap if covered && held.item.is_dead() => {}
+            End::Reap if covered && stored.item.is_deleted() => {}
             End::Drop => {}
             End::Contest(peers) => {
                 for peer in peers {
-                    send_contested(copies, partition, *peer, key, &held.record);
+                    send_contested(cx, partition, *peer, key, &stored.record);
                 }
                 return;
             }
             End::Strip(entries) if covered => {
                 state.bury(entries);
                 let dots: Vec<_> =
-                    entries.iter().filter(|dot| held.item.vector().counter(dot.actor()) == dot.counter()).collect();
-                let item = held.item.without_entries(&dots);
-                if item != held.item {
-                    copies.ground.counters.stripped += dots.len() as u64;
+                    entries.iter().filter(|dot| stored.item.vector().counter(dot.actor()) == dot.counter()).collect();
+                let item = stored.item.without_entries(&dots);
+                if item != stored.item {
+                    cx.env.counters.vector_entries_pruned += dots.len() as u64;
                     let record = item.to_record();
-                    copies.store(partition, key, Some(&held), Held::new(item, record));
+                    cx.store(partition, key, Some(&stored), StoredItem::new(item, record));
                 }
                 return;
             }
             End::Reap | End::Strip(_) => return,
         }
-        state.bury(&past);
-        copies.held.items.touched.insert(partition);
-        copies.ground.counters.reaped += u64::from(*self == End::Reap);
-        copies.ground.counters.dropped_obsolete += u64::from(*self == End::Drop);
-        let bits = copies.ground.view.layout.partition_bits();
-        copies.held.trees.update(partition, key.as_bytes(), bits, Some(hash), 0);
-        copies.held.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
-        copies.held.items.note_removed(key);
+        state.bury(&vector);
+        cx.local.items.dirty_partitions.insert(partition);
+        cx.env.counters.reaped += u64::from(*self == End::Reap);
+        cx.env.counters.dropped_obsolete += u64::from(*self == End::Drop);
+        let bits = cx.env.view.layout.partition_bits();
+        cx.local.trees.update(partition, key.as_bytes(), bits, Some(hash), 0);
+        cx.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
+        cx.local.items.record_removal(key);
     }
 }
 
-fn send_contested(copies: &mut Copies<'_>, partition: PartitionId, peer: u16, key: &ItemKey, record: &Bytes) {
+fn send_contested(cx: &mut ShardContext<'_>, partition: PartitionId, peer: u16, key: &ItemKey, record: &Bytes) {
     let Some((_, address)) = key.parts() else { return };
-    copies.ground.counters.contested += 1;
+    cx.env.counters.reap_repairs_sent += 1;
     let request = MergeRequest { address, record: record.clone() };
-    let correlation = Correlation::errand(0);
-    let header = copies.ground.question(Kind::Merge, correlation, CONTESTED_BUDGET_MS, partition).as_contested();
-    let bytes = Frame::of(header, &request);
+    let correlation = Correlation::handoff(0);
+    let header = cx.env.request_header(Kind::Merge, correlation, CONTESTED_BUDGET_MS, partition).as_contested();
+    let bytes = Frame::encode(header, &request);
     let peer = PeerIndex::new(peer);
-    copies.ground.peers.asked(peer, copies.now.instant);
-    copies.ground.said.push(Output::Send { peer, partition, correlation, bytes });
+    cx.env.peers.record_request(peer, cx.now.instant);
+    cx.env.outbox.push(Output::Send { peer, partition, correlation, bytes });
 }

@@ -33,22 +33,22 @@ impl Weighed {
         dots
     }
 
-    /// What the answers of the other owners come to, at a settled owner. It `doubts` its own copies; the crews are
-    /// `whole` if nobody in them was given up; the owners that are not `settled` are taking over.
-    pub(super) fn ruling(&self, doubts: bool, is_whole: bool, settled: &[u16]) -> Ruling {
+    /// What the answers of the other owners come to, at a settled owner. It `is_unverified` its own copies; the crews are
+    /// `whole` if nobody in them was given up; the owners that are not `current` are taking over.
+    pub(super) fn ruling(&self, is_unverified: bool, is_whole: bool, current: &[u16]) -> Ruling {
         let all = |fits: &[Confirmed]| self.answers.values().all(|answer| fits.contains(answer));
         let is_obsolete = |answer: &Confirmed| *answer == Confirmed::Obsolete;
-        let (is_dead, is_refused) = (self.item.is_dead(), self.candidate.refused);
+        let (is_dead, is_refused) = (self.item.is_deleted(), self.candidate.refused);
         let witnessed = self.answers.values().any(is_obsolete);
         // An owner in doubt is no witness. What this node has is in doubt too, and all who count call it obsolete.
         let is_uncontested = is_refused && witnessed && all(&[Confirmed::Obsolete, Confirmed::Unsure]);
         // Nor is one that is taking over. It may wait for this very value, so it is for the settled ones to say. It
         // never waits for a delete: that stays until it is sure.
-        let mut by_settled = self.answers.iter().filter(|(peer, _)| settled.contains(peer)).map(|(_, is)| is);
+        let mut by_settled = self.answers.iter().filter(|(peer, _)| current.contains(peer)).map(|(_, is)| is);
         let is_settled = !is_dead && by_settled.next().is_some_and(is_obsolete) && by_settled.all(is_obsolete);
         let is_alone = witnessed && all(&[Confirmed::Obsolete]);
         let minds_hints = self.is_left_over && is_dead;
-        if is_uncontested && (doubts || is_settled) || is_alone && !minds_hints {
+        if is_uncontested && (is_unverified || is_settled) || is_alone && !minds_hints {
             return Ruling::Drop;
         }
         // Of what is left over `Same` does not speak for the past: that is enough only where it was reaped before.
@@ -57,7 +57,11 @@ impl Weighed {
             true => is_alone || !self.is_near && is_proven && all(&[Confirmed::Same, Confirmed::Obsolete]),
             false => !is_refused && all(&[Confirmed::Same]),
         };
-        if confirmed && !doubts && (is_whole || is_refused && witnessed) { Ruling::AskMembers } else { Ruling::Blocked }
+        if confirmed && !is_unverified && (is_whole || is_refused && witnessed) {
+            Ruling::AskMembers
+        } else {
+            Ruling::Blocked
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_protocol::replica::{ItemKey, ItemPage, ItemRange, KeyKind, ReadId};
 use quorate_protocol::types::{Expiry, Instant, PartitionId};
 
-use crate::local::{Copies, Holdings, PAGE_ITEMS};
+use crate::local::{LocalState, PAGE_ITEMS, ShardContext};
 
 /// Between two pages of the scan: 5,000 items a second at most.
 const SCAN_EVERY: Duration = Duration::from_millis(200);
@@ -38,54 +38,55 @@ impl Scan {
     }
 
     /// When to read the next page, or to begin with all of them again.
-    pub(super) fn next_wake(&self, held: &Holdings) -> Option<Instant> {
+    pub(super) fn next_wake(&self, local: &LocalState) -> Option<Instant> {
         let at_once = Instant::from_nanos(0);
-        let wants = self.page.is_none() && (self.at.is_some() || held.reapable.wants_scan());
+        let wants = self.page.is_none() && (self.at.is_some() || local.reapable.wants_scan());
         let page = wants.then(|| self.not_before.unwrap_or(at_once));
         page.into_iter().chain(Some(self.all_at.unwrap_or(at_once))).min()
     }
 
     /// Reads the next page of the scan, a bounded piece of work at a time.
-    pub(super) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
+    pub(super) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         match self.all_at {
             None => {
-                self.all_at = Some(copies.now.instant.after(SCAN_ALL_EVERY));
-                self.not_before = Some(copies.now.instant.after(SCAN_AFTER));
-                copies.held.partitions.keys().for_each(|partition| copies.held.reapable.miss(*partition));
+                self.all_at = Some(cx.now.instant.after(SCAN_ALL_EVERY));
+                self.not_before = Some(cx.now.instant.after(SCAN_AFTER));
+                cx.local.partitions.keys().for_each(|partition| cx.local.reapable.miss(*partition));
             }
-            Some(at) if at <= copies.now.instant => {
-                self.all_at = Some(copies.now.instant.after(SCAN_ALL_EVERY));
-                copies.held.partitions.keys().for_each(|partition| copies.held.reapable.miss(*partition));
+            Some(at) if at <= cx.now.instant => {
+                self.all_at = Some(cx.now.instant.after(SCAN_ALL_EVERY));
+                cx.local.partitions.keys().for_each(|partition| cx.local.reapable.miss(*partition));
             }
             Some(_) => {}
         }
-        if self.page.is_some() || self.not_before.is_some_and(|at| at > copies.now.instant) {
+        if self.page.is_some() || self.not_before.is_some_and(|at| at > cx.now.instant) {
             return;
         }
         let at = self.at.take();
         let Some((partition, after)) =
-            at.or_else(|| copies.held.reapable.take_missed().map(|partition| (partition, Bytes::new())))
+            at.or_else(|| cx.local.reapable.take_missed().map(|partition| (partition, Bytes::new())))
         else {
             return;
         };
-        let id = copies.held.items.next_read();
+        let id = cx.local.items.next_read_id();
         self.page = Some(id);
         self.at = Some((partition, after.clone()));
         let first = Bytes::from_static(&[KeyKind::Item as u8]);
-        copies
-            .storage
-            .items(id, ItemRange { partition, from: first, after, until: None, limit: PAGE_ITEMS, record_bytes: 0 });
+        cx.storage.list_items(
+            id,
+            ItemRange { partition, from: first, after, until: None, limit: PAGE_ITEMS, record_bytes: 0 },
+        );
     }
 
     /// A page of the scan was read.
-    pub(crate) fn handle_page(&mut self, copies: &mut Copies<'_>, page: Option<ItemPage>) {
+    pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, page: Option<ItemPage>) {
         self.page = None;
-        self.not_before = Some(copies.now.instant.after(copies.ground.throttle.pause(SCAN_EVERY)));
+        self.not_before = Some(cx.now.instant.after(cx.env.throttle.pause(SCAN_EVERY)));
         let Some((partition, after)) = self.at.take() else { return };
         // A page that cannot be read for a minute is for those who look after rot; the rest is scanned the next day.
         let Some(page) = page else {
             if self.failures < PAGE_FAILURES_MAX {
-                self.not_before = Some(copies.now.instant.after(PAGE_AGAIN * (1 << self.failures)));
+                self.not_before = Some(cx.now.instant.after(PAGE_AGAIN * (1 << self.failures)));
                 self.failures += 1;
                 self.at = Some((partition, after));
             } else {
@@ -102,10 +103,10 @@ impl Scan {
             let wanted = reapable || ends != Expiry::NEVER;
             let Some(key) = ItemKey::from_bytes(listed.key).filter(|_| wanted) else { continue };
             if reapable {
-                copies.note_reapable(partition, &key);
+                cx.schedule_reap(partition, &key);
             }
             if ends != Expiry::NEVER {
-                copies.note_expiry(partition, &key, ends);
+                cx.schedule_expiry(partition, &key, ends);
             }
         }
     }

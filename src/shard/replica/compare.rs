@@ -4,36 +4,36 @@ use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{FANOUT, LEAVES, Listed, Tree, running_hash};
+use quorate_protocol::merkle::{FANOUT, LEAVES, ListedItem, MerkleTree, running_hash};
 use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, PartitionClock, ReadError, ReadId};
 use quorate_protocol::types::Instant;
 use quorate_protocol::wire::{
     CompareReply, CompareRequest, Failure, FailureCode, Frame, Header, KeysReply, KeysRequest, Kind, PageReply,
-    PageRequest, Reach, SettleRequest,
+    PageRequest, PageStatus, SettleRequest,
 };
 
-use crate::env::{Broken, RETRY_AFTER, Source, refusal};
-use crate::local::{Copies, PAGE_ITEMS};
+use crate::env::{InjectedBug, RETRY_AFTER, Source, decode_failure};
+use crate::local::{PAGE_ITEMS, ShardContext};
 
 /// Pages that peers wait for at once.
-const SERVED_MAX: usize = 64;
+const LISTINGS_MAX: usize = 64;
 
 /// Bytes of records in a page of whole items, about: a shard joins them in a few milliseconds.
-const RECORD_BYTES: usize = 256 * 1024;
+const PAGE_RECORD_BYTES: usize = 256 * 1024;
 /// The pause after such a page is at most this, divided by those who wait: the last of 64 is served after 2.4 s, before
 /// it gives up.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// A peer that waits for a page of items.
 #[derive(Debug)]
-struct Listing {
+struct PendingListing {
     source: Source,
     correlation: u64,
-    wants: Wants,
+    kind: ListingKind,
 }
 
 #[derive(Debug)]
-enum Wants {
+enum ListingKind {
     /// Their keys and hashes, unless this is the running hash of what is here.
     Keys(u64),
     /// All of them, whole.
@@ -42,215 +42,230 @@ enum Wants {
 
 /// Those whose exchanges this node answers.
 #[derive(Debug, Default)]
-pub(crate) struct Comparing {
-    lists: BTreeMap<ReadId, Listing>,
+pub(crate) struct AntiEntropyServer {
+    listings: BTreeMap<ReadId, PendingListing>,
     /// Pages of whole items that are not being read yet, and from when on the next one may be.
-    paced: VecDeque<(ReadId, ItemRange)>,
+    queued_pages: VecDeque<(ReadId, ItemRange)>,
     not_before: Instant,
     /// The one whose size will say when that is, and when it was begun.
-    pacing: Option<(ReadId, Instant)>,
+    metered_page: Option<(ReadId, Instant)>,
 }
 
-impl Comparing {
+impl AntiEntropyServer {
     /// Whether a peer waits for this page.
     pub(crate) fn awaits_page(&self, id: ReadId) -> bool {
-        self.lists.contains_key(&id)
+        self.listings.contains_key(&id)
     }
 
     /// Tells a peer the sums that it asks for.
     fn serve_compare(
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         header: &Header,
         request: &CompareRequest,
     ) -> Result<(), Failure> {
         if let Some(node) = request.inner.iter().find(|node| usize::from(**node) >= FANOUT) {
-            let text = format!("there is no inner node {node}; a hash tree has {FANOUT}");
-            return Err(Failure::new(FailureCode::BadInput, text));
+            let message = format!("there is no inner node {node}; a hash tree has {FANOUT}");
+            return Err(Failure::new(FailureCode::BadInput, message));
         }
-        let unverified = copies.doubts(request.partition);
+        let unverified = cx.is_unverified(request.partition);
         // What is coming in pages is not to be given item by item as well, at many times the price.
-        let is_filling = copies.held.unfilled.contains_key(&request.partition);
-        let is_ready = |tree: &&Tree| tree.is_ready() && (!is_filling || tree.root() == request.root);
-        let reply = match copies.held.trees.get(request.partition).filter(is_ready) {
+        let is_transferring = cx.local.transfer_cursors.contains_key(&request.partition);
+        let is_ready = |tree: &&MerkleTree| tree.is_ready() && (!is_transferring || tree.root() == request.root);
+        let reply = match cx.local.trees.get(request.partition).filter(is_ready) {
             None => {
-                copies.held.trees.want(request.partition);
-                CompareReply { ready: false, unverified, life: 0, clock: Bytes::new(), sums: Vec::new() }
+                cx.local.trees.schedule_build(request.partition);
+                CompareReply { ready: false, unverified, epoch: 0, clock: Bytes::new(), sums: Vec::new() }
             }
             // The clock is as old as the sums: both are of this very moment.
             Some(tree) if request.inner.is_empty() => {
-                let (life, clock) = copies.clock_for(request.partition, request.clock);
+                let (epoch, clock) = cx.clock_for(request.partition, request.clock);
                 let sums = if tree.root() == request.root { Vec::new() } else { tree.inner() };
-                CompareReply { ready: true, unverified, life, clock, sums }
+                CompareReply { ready: true, unverified, epoch, clock, sums }
             }
             Some(tree) => {
-                let (life, clock) = (copies.held.lives.of(request.partition), Bytes::new());
+                let (epoch, clock) = (cx.local.epochs.get(request.partition), Bytes::new());
                 let leaves = |node: &u8| tree.leaves(usize::from(*node)).iter().copied();
                 CompareReply {
                     ready: true,
                     unverified,
-                    life,
+                    epoch,
                     clock,
                     sums: request.inner.iter().flat_map(leaves).collect(),
                 }
             }
         };
-        let header = copies.ground.answer(Kind::CompareReply, header.correlation);
-        let bytes = Frame::of(header, &reply);
-        copies.ground.reply(source, bytes);
+        let header = cx.env.response_header(Kind::CompareReply, header.correlation);
+        let bytes = Frame::encode(header, &reply);
+        cx.env.reply(source, bytes);
         Ok(())
     }
 
     fn admit(&self) -> Result<(), Failure> {
-        if self.lists.len() < SERVED_MAX {
+        if self.listings.len() < LISTINGS_MAX {
             return Ok(());
         }
-        let text = format!("{SERVED_MAX} lists of items are being read in this shard; ask again, slower");
-        Err(Failure::overloaded(text, RETRY_AFTER))
+        let message = format!("{LISTINGS_MAX} lists of items are being read in this shard; ask again, slower");
+        Err(Failure::overloaded(message, RETRY_AFTER))
     }
 
     /// Begins to read items for a peer that has nothing of the partition.
     fn serve_page(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         header: &Header,
         request: PageRequest,
     ) -> Result<(), Failure> {
         self.admit()?;
         let (partition, from) = (request.partition, Bytes::from_static(&[KeyKind::Item as u8]));
-        let (until, limit, record_bytes) = (None, PAGE_ITEMS, RECORD_BYTES);
-        let id = copies.held.items.next_read();
-        self.lists.insert(id, Listing { source, correlation: header.correlation, wants: Wants::Records });
-        self.paced.push_back((id, ItemRange { partition, from, after: request.after, until, limit, record_bytes }));
-        self.handle_tick(copies);
+        let (until, limit, record_bytes) = (None, PAGE_ITEMS, PAGE_RECORD_BYTES);
+        let id = cx.local.items.next_read_id();
+        self.listings
+            .insert(id, PendingListing { source, correlation: header.correlation, kind: ListingKind::Records });
+        self.queued_pages
+            .push_back((id, ItemRange { partition, from, after: request.after, until, limit, record_bytes }));
+        self.handle_tick(cx);
         Ok(())
     }
 
     /// When the next page of whole items is due.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.paced.front().filter(|_| self.pacing.is_none()).map(|_| self.not_before)
+        self.queued_pages.front().filter(|_| self.metered_page.is_none()).map(|_| self.not_before)
     }
 
     /// Has those read that are due.
-    pub(crate) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
-        while self.pacing.is_none()
-            && self.not_before <= copies.now.instant
-            && let Some((id, range)) = self.paced.pop_front()
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        while self.metered_page.is_none()
+            && self.not_before <= cx.now.instant
+            && let Some((id, range)) = self.queued_pages.pop_front()
         {
-            self.pacing = copies.ground.throttle.flow.is_limited().then_some((id, copies.now.instant));
-            copies.storage.items(id, range);
+            self.metered_page = cx.env.throttle.transfer_rate.is_limited().then_some((id, cx.now.instant));
+            cx.storage.list_items(id, range);
         }
     }
 
     /// Begins to list a leaf for a peer.
     fn serve_keys(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         header: &Header,
         request: KeysRequest,
     ) -> Result<(), Failure> {
         self.admit()?;
         if usize::from(request.leaf) >= LEAVES {
-            let text = format!("there is no leaf {}; a hash tree has {}", request.leaf, LEAVES);
-            return Err(Failure::new(FailureCode::BadInput, text));
+            let message = format!("there is no leaf {}; a hash tree has {}", request.leaf, LEAVES);
+            return Err(Failure::new(FailureCode::BadInput, message));
         }
-        let mut range = copies.leaf(request.partition, request.leaf, request.after);
+        let mut range = cx.leaf_item_range(request.partition, request.leaf, request.after);
         if !request.until.is_empty() {
             if request.until <= range.after || request.until < range.from {
-                let text = "the stretch of items ends before it begins";
-                return Err(Failure::new(FailureCode::BadInput, text));
+                let message = "the stretch of items ends before it begins";
+                return Err(Failure::new(FailureCode::BadInput, message));
             }
             // The first key after it.
             let until: Bytes = [request.until.as_ref(), &[0]].concat().into();
             range.until = Some(range.until.map_or_else(|| until.clone(), |end| end.min(until.clone())));
         }
-        let id = copies.held.items.next_read();
-        self.lists.insert(id, Listing { source, correlation: header.correlation, wants: Wants::Keys(request.hash) });
-        copies.storage.items(id, range);
+        let id = cx.local.items.next_read_id();
+        self.listings.insert(
+            id,
+            PendingListing { source, correlation: header.correlation, kind: ListingKind::Keys(request.hash) },
+        );
+        cx.storage.list_items(id, range);
         Ok(())
     }
 
     /// A leaf was listed for a peer.
-    pub(crate) fn handle_page(&mut self, copies: &mut Copies<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
-        let Some(Listing { source, correlation, wants }) = self.lists.remove(&id) else { return };
-        let began = self.pacing.take_if(|(pacing, _)| *pacing == id);
-        match (page, wants) {
+    pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
+        let Some(PendingListing { source, correlation, kind }) = self.listings.remove(&id) else { return };
+        let started_at = self.metered_page.take_if(|(metered_id, _)| *metered_id == id);
+        match (page, kind) {
             (Err(error), _) => {
                 let failure = Failure::new(FailureCode::Unreadable, error.to_string());
-                copies.ground.reply_failure(source, correlation, &failure);
+                cx.env.reply_failure(source, correlation, &failure);
             }
-            (Ok(page), Wants::Records) => {
+            (Ok(page), ListingKind::Records) => {
                 let keys = page.items.into_iter().map(|listed| listed.key);
                 let reply = PageReply { more: page.more, items: keys.zip(page.records).collect() };
-                let header = copies.ground.answer(Kind::PageReply, correlation);
-                let bytes = Frame::of(header, &reply);
-                let takes = copies.ground.throttle.flow.give(bytes.len());
-                if let Some((_, began)) = began {
-                    let waiting = u32::try_from(self.paced.len()).unwrap_or(u32::MAX).max(1);
-                    self.not_before = began.after(takes.min(PAUSE_MAX / waiting));
+                let header = cx.env.response_header(Kind::PageReply, correlation);
+                let bytes = Frame::encode(header, &reply);
+                let delay = cx.env.throttle.transfer_rate.record_sent(bytes.len());
+                if let Some((_, started_at)) = started_at {
+                    let waiting = u32::try_from(self.queued_pages.len()).unwrap_or(u32::MAX).max(1);
+                    self.not_before = started_at.after(delay.min(PAUSE_MAX / waiting));
                 }
-                copies.ground.reply(source, bytes);
+                cx.env.reply(source, bytes);
             }
-            (Ok(page), Wants::Keys(hash)) => {
+            (Ok(page), ListingKind::Keys(hash)) => {
                 let reply = keys_reply(page, hash);
-                copies.ground.counters.pages_matched += u64::from(reply.reach == Reach::Same);
-                let header = copies.ground.answer(Kind::KeysReply, correlation);
-                let bytes = Frame::of(header, &reply);
-                copies.ground.reply(source, bytes);
+                cx.env.counters.pages_matched += u64::from(reply.status == PageStatus::Same);
+                let header = cx.env.response_header(Kind::KeysReply, correlation);
+                let bytes = Frame::encode(header, &reply);
+                cx.env.reply(source, bytes);
             }
         }
     }
 
-    pub(crate) fn accept_compare(copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let request = CompareRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        match copies.ground.place_partition_question(source, request.partition, frame)? {
-            Some(header) => Self::serve_compare(copies, source, &header, &request),
+    pub(crate) fn accept_compare(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
+        let request = CompareRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        match cx.env.route_peer_partition(source, request.partition, frame)? {
+            Some(header) => Self::serve_compare(cx, source, &header, &request),
             None => Ok(()),
         }
     }
 
-    pub(crate) fn accept_keys(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let request = KeysRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        match copies.ground.place_partition_question(source, request.partition, frame)? {
-            Some(header) => self.serve_keys(copies, source, &header, request),
+    pub(crate) fn accept_keys(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        frame: Frame,
+    ) -> Result<(), Failure> {
+        let request = KeysRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        match cx.env.route_peer_partition(source, request.partition, frame)? {
+            Some(header) => self.serve_keys(cx, source, &header, request),
             None => Ok(()),
         }
     }
 
-    pub(crate) fn accept_page(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let request = PageRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        match copies.ground.place_partition_question(source, request.partition, frame)? {
-            Some(header) => self.serve_page(copies, source, &header, request),
+    pub(crate) fn accept_page(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        frame: Frame,
+    ) -> Result<(), Failure> {
+        let request = PageRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        match cx.env.route_peer_partition(source, request.partition, frame)? {
+            Some(header) => self.serve_page(cx, source, &header, request),
             None => Ok(()),
         }
     }
 
-    pub(crate) fn accept_settle(copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let request = SettleRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        match copies.ground.place_partition_question(source, request.partition, frame)? {
-            Some(header) => Self::serve_settle(copies, source, &header, &request),
+    pub(crate) fn accept_settle(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
+        let request = SettleRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        match cx.env.route_peer_partition(source, request.partition, frame)? {
+            Some(header) => Self::serve_settle(cx, source, &header, &request),
             None => Ok(()),
         }
     }
 
     /// A peer compared everything with this replica, and all of it is equal.
     fn serve_settle(
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         header: &Header,
         request: &SettleRequest,
     ) -> Result<(), Failure> {
-        if request.life != copies.held.lives.of(request.partition) && !copies.ground.breaks(Broken::SettleOtherLife) {
-            let text = "this replica was started again, or lost a record, since it was compared; compare again";
-            return Err(Failure::new(FailureCode::Stale, text));
+        if request.epoch != cx.local.epochs.get(request.partition) && !cx.env.has_bug(InjectedBug::SettleOtherLife) {
+            let message = "this replica was started again, or lost a record, since it was compared; compare again";
+            return Err(Failure::new(FailureCode::Stale, message));
         }
         let (clock, _) = PartitionClock::from_record(&request.clock)
             .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
-        copies.join_clock(request.partition, &clock);
-        let header = copies.ground.answer(Kind::Settled, header.correlation);
-        copies.ground.reply(source, Frame::new(header, Bytes::new()).to_bytes());
+        cx.join_clock(request.partition, &clock);
+        let header = cx.env.response_header(Kind::Settled, header.correlation);
+        cx.env.reply(source, Frame::new(header, Bytes::new()).to_bytes());
         Ok(())
     }
 }
@@ -258,8 +273,8 @@ impl Comparing {
 /// What a peer is told of a stretch of which it has this running hash.
 fn keys_reply(page: ItemPage, hash: u64) -> KeysReply {
     if !page.more && running_hash(page.items.iter().map(|listed| (&listed.key, listed.hash))) == hash {
-        return KeysReply { reach: Reach::Same, items: Vec::new() };
+        return KeysReply { status: PageStatus::Same, items: Vec::new() };
     }
-    let reach = if page.more { Reach::More } else { Reach::All };
-    KeysReply { reach, items: page.items.into_iter().map(|Listed { key, hash, .. }| (key, hash)).collect() }
+    let reach = if page.more { PageStatus::More } else { PageStatus::All };
+    KeysReply { status: reach, items: page.items.into_iter().map(|ListedItem { key, hash, .. }| (key, hash)).collect() }
 }

@@ -8,33 +8,33 @@
 mod compare;
 mod merge;
 mod scan;
-pub(super) use compare::Comparing;
-pub(super) use merge::Merging;
+pub(super) use compare::AntiEntropyServer;
+pub(super) use merge::ReplicaWriter;
 pub(super) use scan::Scans;
 
-use quorate_protocol::replica::{HEAD_ABOVE_BYTES, ItemKey};
+use quorate_protocol::replica::{HEADER_THRESHOLD_BYTES, ItemKey};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, PartitionId};
-use quorate_protocol::version::Head;
+use quorate_protocol::version::ItemHeader;
 use quorate_protocol::wire::{
-    ConsultReply, ConsultRequest, Failure, Frame, Header, InspectReply, InspectRequest, Inspected, Kind, ReadReply,
+    Failure, Frame, Header, InspectReply, InspectRequest, InspectResult, Kind, PreReadReply, PreReadRequest, ReadReply,
     ReadRequest, ReadResult,
 };
 
-use crate::env::{Destination, Questions, Source, Ticket, refusal};
-use crate::local::{Copies, Extent, Gather, Gathers, LocalCopy, Looked, overloaded};
+use crate::env::{Destination, Source, Ticket, TicketTable, decode_failure};
+use crate::local::{HintRead, HintReads, LocalCopy, LocalRead, ReadDetail, ShardContext, latch_full_failure};
 
 /// Who waits for this node's copy of an item, and what for.
 #[derive(Debug)]
-enum Served {
+enum PendingRead {
     /// A peer that wants it.
-    Read { source: Source, header: Header, extent: Extent },
+    Read { source: Source, header: Header, detail: ReadDetail },
     /// A person who wants to know what there is of it.
     Inspect { source: Source, header: Header },
 }
 
-impl Served {
-    fn asker(&self) -> (Source, Header) {
+impl PendingRead {
+    fn origin(&self) -> (Source, Header) {
         match self {
             Self::Read { source, header, .. } | Self::Inspect { source, header } => (*source, *header),
         }
@@ -42,297 +42,323 @@ impl Served {
 }
 
 /// Reads of hints on behalf of others at once.
-const GATHERS_MAX: usize = 1_024;
+const HINT_READS_MAX: usize = 1_024;
 
 /// Who wants to know what this node keeps of an item.
 #[derive(Debug, Clone, Copy)]
-enum Asker {
+enum Requester {
     /// A coordinator elsewhere.
     Peer,
     /// A person who inspects it.
-    Person,
+    Operator,
 }
 
 /// All who are served.
 #[derive(Debug, Default)]
-pub(crate) struct Serving {
-    served: Questions<Served>,
-    gathers: Gathers<(Asker, Source, u64)>,
+pub(crate) struct ReplicaReader {
+    pending: TicketTable<PendingRead>,
+    hint_reads: HintReads<(Requester, Source, u64)>,
 }
 
-impl Serving {
+impl ReplicaReader {
     /// What a peer is told of this node's copy. The values were verified when it was opened.
-    fn told(copies: &mut Copies<'_>, copy: LocalCopy, extent: &Extent) -> ReadResult {
-        let held = match copy {
-            Ok(Some(held)) => held,
+    fn read_result(cx: &mut ShardContext<'_>, copy: LocalCopy, detail: &ReadDetail) -> ReadResult {
+        let stored = match copy {
+            Ok(Some(stored)) => stored,
             Ok(None) => return ReadResult::Absent,
             Err(_) => return ReadResult::Unreadable,
         };
-        match extent {
-            _ if held.is_head() || extent.may_be_head() && held.item.value_bytes() > HEAD_ABOVE_BYTES => {
-                match Head::of(&held.record) {
-                    Ok(causal) => {
-                        copies.ground.counters.heads_sent += 1;
-                        ReadResult::Head(causal)
+        match detail {
+            _ if stored.is_header_only()
+                || detail.allows_header() && stored.item.value_bytes() > HEADER_THRESHOLD_BYTES =>
+            {
+                match ItemHeader::extract(&stored.record) {
+                    Ok(item_header) => {
+                        cx.env.counters.header_replies += 1;
+                        ReadResult::Header(item_header)
                     }
                     Err(_) => ReadResult::Unreadable,
                 }
             }
-            Extent::Only(wanted) => {
-                let part = held.item.only(wanted);
+            ReadDetail::Versions(wanted) => {
+                let subset = stored.item.select(wanted);
                 // The whole item says all that there is to say: that a version is gone, too.
-                let has_all = wanted.iter().all(|dot| part.versions().iter().any(|version| version.dot == *dot));
-                match has_all && part.versions().len() < held.item.versions().len() {
-                    true => ReadResult::Part(part.to_record()),
-                    false => ReadResult::Found(held.record),
+                let has_all = wanted.iter().all(|dot| subset.versions().iter().any(|version| version.dot == *dot));
+                match has_all && subset.versions().len() < stored.item.versions().len() {
+                    true => ReadResult::Partial(subset.to_record()),
+                    false => ReadResult::Found(stored.record),
                 }
             }
-            Extent::Whole | Extent::HeadIfLarge | Extent::For { .. } => ReadResult::Found(held.record),
+            ReadDetail::Full | ReadDetail::HeaderIfLarge | ReadDetail::PreRead { .. } => {
+                ReadResult::Found(stored.record)
+            }
         }
     }
 
     /// Reads what this node keeps of an item that it does not own.
     fn serve_hinted_read(
         &mut self,
-        copies: &mut Copies<'_>,
-        (asker, source, correlation): (Asker, Source, u64),
+        cx: &mut ShardContext<'_>,
+        (requester, source, correlation): (Requester, Source, u64),
         address: &Address,
         partition: PartitionId,
     ) {
-        copies.ground.counters.replica_reads += u64::from(matches!(asker, Asker::Peer));
-        if copies.held.hints.count_of(partition) == 0 {
-            return match asker {
-                Asker::Peer => Self::send_read_reply(copies, source, correlation, &[], ReadResult::Absent),
-                Asker::Person => Self::tell_hints(copies, source, correlation, &[], Inspected::Absent),
+        cx.env.counters.replica_reads += u64::from(matches!(requester, Requester::Peer));
+        if cx.local.hints.count_of(partition) == 0 {
+            return match requester {
+                Requester::Peer => Self::send_read_reply(cx, source, correlation, &[], ReadResult::Absent),
+                Requester::Operator => Self::send_inspected_hints(cx, source, correlation, &[], InspectResult::Absent),
             };
         }
-        if self.gathers.len() >= GATHERS_MAX {
-            return copies.ground.reply_failure(source, correlation, &overloaded());
+        if self.hint_reads.len() >= HINT_READS_MAX {
+            return cx.env.reply_failure(source, correlation, &latch_full_failure());
         }
-        let hash = KeyHash::of(address, copies.ground.view.layout.parameters().hash_seed);
-        let of = (partition, hash, address);
-        if let Some(gather) = self.gathers.begin(copies, (asker, source, correlation), of, Ticket::ServingHint) {
-            Self::tell_gathered(copies, &gather);
+        let hash = KeyHash::of(address, cx.env.view.layout.parameters().hash_seed);
+        let item = (partition, hash, address);
+        if let Some(hint_read) = self.hint_reads.start(cx, (requester, source, correlation), item, Ticket::ReplicaHint)
+        {
+            Self::reply_with_hints(cx, &hint_read);
         }
     }
 
     /// One of the hints that are read together was read.
-    pub(crate) fn handle_hint(&mut self, copies: &mut Copies<'_>, number: u64, copy: LocalCopy) {
-        if let Some(gather) = self.gathers.add(copies, number, copy) {
-            Self::tell_gathered(copies, &gather);
+    pub(crate) fn handle_hint_read(&mut self, cx: &mut ShardContext<'_>, id: u64, copy: LocalCopy) {
+        if let Some(hint_read) = self.hint_reads.handle_read(cx, id, copy) {
+            Self::reply_with_hints(cx, &hint_read);
         }
     }
 
-    fn tell_gathered(copies: &mut Copies<'_>, gather: &Gather<(Asker, Source, u64)>) {
-        let (asker, source, correlation) = gather.asker;
-        let result = match (asker, gather.unreadable, gather.item.is_empty()) {
-            (Asker::Person, _, _) => {
-                return Self::tell_hints(copies, source, correlation, &gather.keys, inspected(gather));
+    fn reply_with_hints(cx: &mut ShardContext<'_>, hint_read: &HintRead<(Requester, Source, u64)>) {
+        let (requester, source, correlation) = hint_read.requester;
+        let result = match (requester, hint_read.unreadable, hint_read.item.is_empty()) {
+            (Requester::Operator, _, _) => {
+                return Self::send_inspected_hints(cx, source, correlation, &hint_read.keys, inspect_hints(hint_read));
             }
-            (Asker::Peer, true, _) => ReadResult::Unreadable,
-            (Asker::Peer, false, true) => ReadResult::Absent,
-            (Asker::Peer, false, false) => ReadResult::Found(gather.item.to_record()),
+            (Requester::Peer, true, _) => ReadResult::Unreadable,
+            (Requester::Peer, false, true) => ReadResult::Absent,
+            (Requester::Peer, false, false) => ReadResult::Found(hint_read.item.to_record()),
         };
-        Self::send_read_reply(copies, source, correlation, &gather.keys, result);
+        Self::send_read_reply(cx, source, correlation, &hint_read.keys, result);
     }
 
     fn send_read_reply(
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         correlation: u64,
         keys: &[ItemKey],
         result: ReadResult,
     ) {
         let reply = ReadReply { result, unverified: false };
-        let header = copies.ground.answer(Kind::ReadReply, correlation);
-        let bytes = Frame::of(header, &reply);
-        match copies.newest_unsafe(keys) {
-            Some(key) => copies.reply_when_durable(source, &key, bytes),
-            None => copies.ground.reply(source, bytes),
+        let header = cx.env.response_header(Kind::ReadReply, correlation);
+        let bytes = Frame::encode(header, &reply);
+        match cx.newest_unsynced(keys) {
+            Some(key) => cx.reply_when_durable(source, &key, bytes),
+            None => cx.env.reply(source, bytes),
         }
     }
 
     /// Takes the question in. Not passed on to another node: it is about this one.
     pub(crate) fn accept_inspect(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let InspectRequest { address } = InspectRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        match copies.ground.place(source, &address, frame)? {
-            Destination::Here(partition, hash, header) => {
+        let InspectRequest { address } =
+            InspectRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        match cx.env.route(source, &address, frame)? {
+            Destination::Local(partition, hash, header) => {
                 let key = ItemKey::new(&address, hash);
-                let ticket = Ticket::Serving(self.served.next());
-                match copies.look((partition, &key, &address), ticket) {
-                    Looked::Now(copy) => Self::tell_copy(copies, (source, header.correlation), partition, &key, copy),
-                    Looked::Later => self.served.keep(Served::Inspect { source, header }),
-                    Looked::Full => return Err(overloaded()),
+                let ticket = Ticket::ReplicaRead(self.pending.next_id());
+                match cx.read_local((partition, &key, &address), ticket) {
+                    LocalRead::Ready(copy) => {
+                        Self::send_inspected_copy(cx, (source, header.correlation), partition, &key, copy)
+                    }
+                    LocalRead::Pending => self.pending.insert(PendingRead::Inspect { source, header }),
+                    LocalRead::QueueFull => return Err(latch_full_failure()),
                 }
                 Ok(())
             }
-            Destination::OtherNode(partition, frame) => {
-                let asker = (Asker::Person, source, frame.header.correlation);
-                self.serve_hinted_read(copies, asker, &address, partition);
+            Destination::Remote(partition, frame) => {
+                let requester = (Requester::Operator, source, frame.header.correlation);
+                self.serve_hinted_read(cx, requester, &address, partition);
                 Ok(())
             }
-            Destination::Done => Ok(()),
+            Destination::Handled => Ok(()),
         }
     }
 
     /// Answers with this node's own copy.
-    fn tell_copy(
-        copies: &mut Copies<'_>,
+    fn send_inspected_copy(
+        cx: &mut ShardContext<'_>,
         (source, correlation): (Source, u64),
         partition: PartitionId,
         key: &ItemKey,
         copy: LocalCopy,
     ) {
         let found = match copy {
-            Ok(Some(held)) => match Head::of(&held.record) {
-                Ok(causal) => Inspected::Head(causal),
-                Err(error) => Inspected::Unreadable(error.to_string()),
+            Ok(Some(stored)) => match ItemHeader::extract(&stored.record) {
+                Ok(item_header) => InspectResult::Header(item_header),
+                Err(error) => InspectResult::Unreadable(error.to_string()),
             },
-            Ok(None) => Inspected::Absent,
-            Err(unreadable) => Inspected::Unreadable(unreadable.to_string()),
+            Ok(None) => InspectResult::Absent,
+            Err(unreadable) => InspectResult::Unreadable(unreadable.to_string()),
         };
-        let reply = InspectReply { found, unverified: copies.doubts(partition), hinted: false };
-        let bytes = Self::inspection(copies, correlation, &reply);
-        copies.reply_when_durable(source, key, bytes);
+        let reply = InspectReply { result: found, unverified: cx.is_unverified(partition), hinted: false };
+        let bytes = Self::encode_inspect_reply(cx, correlation, &reply);
+        cx.reply_when_durable(source, key, bytes);
     }
 
     /// Answers with the hints that this node keeps of the item, joined.
-    fn tell_hints(copies: &mut Copies<'_>, source: Source, correlation: u64, keys: &[ItemKey], found: Inspected) {
-        let bytes = Self::inspection(copies, correlation, &InspectReply { found, unverified: false, hinted: true });
-        match copies.newest_unsafe(keys) {
-            Some(key) => copies.reply_when_durable(source, &key, bytes),
-            None => copies.ground.reply(source, bytes),
+    fn send_inspected_hints(
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        correlation: u64,
+        keys: &[ItemKey],
+        found: InspectResult,
+    ) {
+        let bytes = Self::encode_inspect_reply(
+            cx,
+            correlation,
+            &InspectReply { result: found, unverified: false, hinted: true },
+        );
+        match cx.newest_unsynced(keys) {
+            Some(key) => cx.reply_when_durable(source, &key, bytes),
+            None => cx.env.reply(source, bytes),
         }
     }
 
-    fn inspection(copies: &Copies<'_>, correlation: u64, reply: &InspectReply) -> bytes::Bytes {
-        let header = copies.ground.answer(Kind::InspectReply, correlation);
-        Frame::of(header, reply)
+    fn encode_inspect_reply(cx: &ShardContext<'_>, correlation: u64, reply: &InspectReply) -> bytes::Bytes {
+        let header = cx.env.response_header(Kind::InspectReply, correlation);
+        Frame::encode(header, reply)
     }
 
-    pub(crate) fn accept_read(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let request = ReadRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        match copies.ground.place_question(source, &request.address, frame)? {
-            Destination::Here(partition, hash, header) => {
-                let extent = Extent::of(&header, request.wanted);
-                self.serve_read(copies, (source, header), &request.address, extent, (partition, hash));
+    pub(crate) fn accept_read(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        frame: Frame,
+    ) -> Result<(), Failure> {
+        let request = ReadRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        match cx.env.route_peer_request(source, &request.address, frame)? {
+            Destination::Local(partition, hash, header) => {
+                let detail = ReadDetail::from_request(&header, request.dots);
+                self.serve_read(cx, (source, header), &request.address, detail, (partition, hash));
                 Ok(())
             }
             // Of an item that it does not own a node has hints at most.
-            Destination::OtherNode(partition, frame) => {
-                let asker = (Asker::Peer, source, frame.header.correlation);
-                self.serve_hinted_read(copies, asker, &request.address, partition);
+            Destination::Remote(partition, frame) => {
+                let requester = (Requester::Peer, source, frame.header.correlation);
+                self.serve_hinted_read(cx, requester, &request.address, partition);
                 Ok(())
             }
-            Destination::Done => Ok(()),
+            Destination::Handled => Ok(()),
         }
     }
 
     /// Answers a peer that coordinates a write.
-    pub(crate) fn accept_consult(
+    pub(crate) fn accept_pre_read(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let ConsultRequest { write_id, read } =
-            ConsultRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        match copies.ground.place_question(source, &read.address, frame)? {
-            Destination::Here(partition, hash, header) => {
-                let extent = Extent::For { write_id, may_be_head: header.wants_head() };
-                self.serve_read(copies, (source, header), &read.address, extent, (partition, hash));
+        let PreReadRequest { write_id, read } =
+            PreReadRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        match cx.env.route_peer_request(source, &read.address, frame)? {
+            Destination::Local(partition, hash, header) => {
+                let detail = ReadDetail::PreRead { write_id, allows_header: header.wants_header_only() };
+                self.serve_read(cx, (source, header), &read.address, detail, (partition, hash));
                 Ok(())
             }
             // Who asks has an older list of owners, and was refused; hints have no log.
-            Destination::OtherNode(partition, frame) => {
-                let asker = (Asker::Peer, source, frame.header.correlation);
-                self.serve_hinted_read(copies, asker, &read.address, partition);
+            Destination::Remote(partition, frame) => {
+                let requester = (Requester::Peer, source, frame.header.correlation);
+                self.serve_hinted_read(cx, requester, &read.address, partition);
                 Ok(())
             }
-            Destination::Done => Ok(()),
+            Destination::Handled => Ok(()),
         }
     }
 
     fn serve_read(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         (source, header): (Source, Header),
         address: &Address,
-        extent: Extent,
+        detail: ReadDetail,
         (partition, hash): (PartitionId, KeyHash),
     ) {
-        copies.ground.counters.replica_reads += 1;
+        cx.env.counters.replica_reads += 1;
         let key = ItemKey::new(address, hash);
-        let head = extent.may_be_head().then(|| copies.look_at_head((partition, &key), |_, _| true)).flatten();
-        let looked = match head {
-            Some(head) => Looked::Now(Ok(Some(head))),
-            None => copies.look((partition, &key, address), Ticket::Serving(self.served.next())),
+        let item_header =
+            detail.allows_header().then(|| cx.read_cached_header((partition, &key), |_, _| true)).flatten();
+        let local_read = match item_header {
+            Some(item_header) => LocalRead::Ready(Ok(Some(item_header))),
+            None => cx.read_local((partition, &key, address), Ticket::ReplicaRead(self.pending.next_id())),
         };
-        match looked {
-            Looked::Now(copy) => Self::send_copy(copies, (source, header.correlation), partition, &key, copy, &extent),
-            Looked::Later => self.served.keep(Served::Read { source, header, extent }),
-            Looked::Full => copies.ground.reply_failure(source, header.correlation, &overloaded()),
+        match local_read {
+            LocalRead::Ready(copy) => Self::send_copy(cx, (source, header.correlation), partition, &key, copy, &detail),
+            LocalRead::Pending => self.pending.insert(PendingRead::Read { source, header, detail }),
+            LocalRead::QueueFull => cx.env.reply_failure(source, header.correlation, &latch_full_failure()),
         }
     }
 
     /// The copy that one of those who are served waited for was read. That may have taken longer than they wait.
-    pub(crate) fn handle_copy(
+    pub(crate) fn handle_local_read(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         (partition, key): (PartitionId, &ItemKey),
-        number: u64,
+        id: u64,
         copy: LocalCopy,
     ) {
-        let Some(served) = self.served.take(number) else { return };
-        let (source, header) = served.asker();
-        if let Err(failure) = copies.ground.refuse_expired(copies.now, source, &header) {
-            return copies.ground.reply_failure(source, header.correlation, &failure);
+        let Some(pending) = self.pending.remove(id) else { return };
+        let (source, header) = pending.origin();
+        if let Err(failure) = cx.env.check_deadline(cx.now, source, &header) {
+            return cx.env.reply_failure(source, header.correlation, &failure);
         }
-        match served {
-            Served::Read { extent, .. } => {
-                Self::send_copy(copies, (source, header.correlation), partition, key, copy, &extent);
+        match pending {
+            PendingRead::Read { detail, .. } => {
+                Self::send_copy(cx, (source, header.correlation), partition, key, copy, &detail);
             }
-            Served::Inspect { .. } => Self::tell_copy(copies, (source, header.correlation), partition, key, copy),
+            PendingRead::Inspect { .. } => {
+                Self::send_inspected_copy(cx, (source, header.correlation), partition, key, copy)
+            }
         }
     }
 
     /// Answers a peer's read. A record goes out as it lies on the disk; its checksums were verified when it was opened.
     fn send_copy(
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         (source, correlation): (Source, u64),
         partition: PartitionId,
         key: &ItemKey,
         copy: LocalCopy,
-        extent: &Extent,
+        detail: &ReadDetail,
     ) {
-        let uses = match extent {
-            Extent::For { write_id, .. } => Some(copies.uses_of((partition, key), *write_id, &copy)),
+        let uses = match detail {
+            ReadDetail::PreRead { write_id, .. } => Some(cx.write_id_uses((partition, key), *write_id, &copy)),
             _ => None,
         };
-        let result = Self::told(copies, copy, extent);
-        let reply = ReadReply { result, unverified: copies.doubts(partition) };
-        let header = |kind| copies.ground.answer(kind, correlation);
+        let result = Self::read_result(cx, copy, detail);
+        let reply = ReadReply { result, unverified: cx.is_unverified(partition) };
+        let header = |kind| cx.env.response_header(kind, correlation);
         let bytes = match uses {
-            Some(uses) => ConsultReply::frame_of(header(Kind::Consulted), &uses, &reply),
-            None => Frame::of(header(Kind::ReadReply), &reply),
+            Some(uses) => PreReadReply::encode_frame(header(Kind::Consulted), &uses, &reply),
+            None => Frame::encode(header(Kind::ReadReply), &reply),
         };
-        copies.reply_when_durable(source, key, bytes);
+        cx.reply_when_durable(source, key, bytes);
     }
 }
 
 /// What a gather says to a person.
-fn inspected<A>(gather: &Gather<A>) -> Inspected {
-    if gather.unreadable {
-        return Inspected::Unreadable("a hint for it cannot be read".to_owned());
+fn inspect_hints<A>(hint_read: &HintRead<A>) -> InspectResult {
+    if hint_read.unreadable {
+        return InspectResult::Unreadable("a hint for it cannot be read".to_owned());
     }
-    match Head::of(&gather.item.to_record()) {
-        _ if gather.item.is_empty() => Inspected::Absent,
-        Ok(head) => Inspected::Head(head),
-        Err(error) => Inspected::Unreadable(error.to_string()),
+    match ItemHeader::extract(&hint_read.item.to_record()) {
+        _ if hint_read.item.is_empty() => InspectResult::Absent,
+        Ok(item_header) => InspectResult::Header(item_header),
+        Err(error) => InspectResult::Unreadable(error.to_string()),
     }
 }

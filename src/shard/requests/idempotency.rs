@@ -16,120 +16,127 @@
 //! it.
 //!
 //! *Caveats.* An owner that never stored the first write, or has trimmed it from its log (15 minutes), takes the id for
-//! a new one. Then two writes have one id, and their marks keep them apart ([`Mark`]). For a write without a context a
+//! a new one. Then two writes have one id, and their marks keep them apart ([`RequestFingerprint`]). For a write without a context a
 //! quorum is asked, because it would replace what came since (`replacing`).
 
-use quorate_protocol::coordinator::Put;
+use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::replica::Partition;
-use quorate_protocol::version::{Context, Dot, Mark, Siblings};
+use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode};
 
-use super::operation::{Operation, Request};
-use super::replicate::Ledger;
-use super::write::{knows_all, shown_count};
-use crate::env::{Broken, Ticket};
-use crate::local::{Copies, Held};
+use super::operation::{ClientRequest, Operation};
+use super::replicate::Replicator;
+use super::write::{covers_context, live_version_count};
+use crate::env::{InjectedBug, Ticket};
+use crate::local::{ShardContext, StoredItem};
 
 /// What a write is, by what is known of its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Known {
+enum WriteIdStatus {
     /// A new one.
-    Not,
+    Unused,
     /// The retry of the one with this dot.
     Retry(Dot),
     /// Another one, whose client has seen the one with this dot.
-    Seen(Dot),
+    AlreadySeen(Dot),
     /// Another one, of another value.
-    OtherValue,
+    DifferentValue,
     /// Another one, of the same value, which is to replace more than the first did.
-    OtherContext,
+    DifferentContext,
 }
 
 /// Drives the write on of which this is a retry, or refuses an id that was used for another one. False when it is a
-/// new write, which the caller goes on with. `item` is what is known of it here and from elsewhere, `before` this
+/// new write, which the caller goes on with. `item` is what is known of it here and from elsewhere, `existing` this
 /// node's own copy.
-pub(super) fn recognise_retry(
-    ledger: &mut Ledger,
-    copies: &mut Copies<'_>,
+pub(super) fn try_handle_retry(
+    replicator: &mut Replicator,
+    cx: &mut ShardContext<'_>,
     id: u64,
-    before: Option<&Held>,
+    existing: Option<&StoredItem>,
     item: &Siblings,
 ) -> bool {
-    let Some(operation) = ledger.operation(id) else { return false };
-    let state = copies.state_for(operation.partition, &operation.key);
-    let known = known(operation, state, item);
-    let Request::Put(work) = &mut operation.request else { return false };
-    let write_id = work.request.write_id;
-    let dot = match known {
-        Known::Not => return false,
-        Known::Retry(dot) => dot,
-        Known::Seen(_) | Known::OtherValue | Known::OtherContext => {
-            let what = match known {
-                Known::Seen(dot) => format!("a write of this item that the context has seen ({dot})"),
-                Known::OtherContext => "the same over another context, and replaced less".to_owned(),
+    let Some(operation) = replicator.operation(id) else { return false };
+    let state = cx.state_for(operation.partition, &operation.key);
+    let status = write_id_status(operation, state, item);
+    let ClientRequest::Put(put) = &mut operation.request else { return false };
+    let write_id = put.request.write_id;
+    let dot = match status {
+        WriteIdStatus::Unused => return false,
+        WriteIdStatus::Retry(dot) => dot,
+        WriteIdStatus::AlreadySeen(_) | WriteIdStatus::DifferentValue | WriteIdStatus::DifferentContext => {
+            let conflict = match status {
+                WriteIdStatus::AlreadySeen(dot) => format!("a write of this item that the context has seen ({dot})"),
+                WriteIdStatus::DifferentContext => "the same over another context, and replaced less".to_owned(),
                 _ => "another value of this item".to_owned(),
             };
-            let text = format!("write id {write_id} was used for {what}; mint a new one per write");
-            ledger.refuse(copies, id, &Failure::new(FailureCode::Conflict, text));
+            let message = format!("write id {write_id} was used for {conflict}; mint a new one per write");
+            replicator.reject(cx, id, &Failure::new(FailureCode::Conflict, message));
             return true;
         }
     };
     // What was read elsewhere, the write itself perhaps, is kept here too.
-    let news = before.map_or(!item.is_empty(), |before| before.item != *item);
+    let changed = existing.map_or(!item.is_empty(), |existing| existing.item != *item);
     let (partition, key) = (operation.partition, operation.key.clone());
-    let replaced = before.map_or(0, |before| before.record.len());
-    if news && let Err(failure) = copies.check_hint_room(&key, replaced, item.record_bytes()) {
-        copies.ground.counters.hints_refused += 1;
-        ledger.refuse(copies, id, &failure);
+    let old_bytes = existing.map_or(0, |existing| existing.record.len());
+    if changed && let Err(failure) = cx.check_hint_capacity(&key, old_bytes, item.record_bytes()) {
+        cx.env.counters.hints_rejected += 1;
+        replicator.reject(cx, id, &failure);
         return true;
     }
-    copies.ground.counters.retries_recognised += 1;
+    cx.env.counters.retries_recognized += 1;
     // What was read to learn what a delete deletes has all that was written since, and its client has not seen that.
-    let token = work.sent.after_write(dot, item).to_token(&operation.address, &copies.ground.view.token_keys);
-    work.minted = Some((dot, token, shown_count(item, copies.now.wall)));
-    let quorums = copies.ground.quorums(&operation.owners, work.w, Broken::CountOldCrewOnly);
-    operation.writing = Some(Put::joint(quorums, operation.strictness));
-    let record = ledger.replicate(copies, id, item, &[]);
-    if news {
-        copies.store(partition, &key, before, Held::new(item.clone(), record));
+    let token = put.client_context.after_write(dot, item).to_token(&operation.address, &cx.env.view.token_keys);
+    put.minted = Some((dot, token, live_version_count(item, cx.now.wall_time)));
+    let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::CountOldCrewOnly);
+    operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
+    let record = replicator.replicate(cx, id, item, &[]);
+    if changed {
+        cx.store(partition, &key, existing, StoredItem::new(item.clone(), record));
     }
-    if copies.is_stored(&key, Ticket::Operation(id)) {
-        ledger.local_copy_stored(copies, id);
+    if cx.poll_stored(&key, Ticket::Operation(id)) {
+        replicator.on_local_write_stored(cx, id);
     }
     true
 }
 
 /// What is known of a write's id: from this replica's copy of the item and its change log, and from those who were
 /// consulted.
-fn known(operation: &Operation, state: Option<&Partition>, item: &Siblings) -> Known {
-    let Request::Put(work) = &operation.request else { return Known::Not };
-    let write_id = work.request.write_id;
-    let held = item.versions_of(write_id).map(|version| (version.dot, version.mark()));
+fn write_id_status(operation: &Operation, state: Option<&Partition>, item: &Siblings) -> WriteIdStatus {
+    let ClientRequest::Put(put) = &operation.request else { return WriteIdStatus::Unused };
+    let write_id = put.request.write_id;
+    let in_item = item.versions_of(write_id).map(|version| (version.dot, version.fingerprint()));
     // The log remembers what the item may not know any more: a write that was reaped or stripped since is known by the
     // clock; otherwise a damaged copy took it along, and it is written anew.
-    let stands = |dot: Dot| item.knows(dot) || state.is_some_and(|state| state.clock().covers_up_to(dot));
-    let logged = state.into_iter().flat_map(|state| state.uses_of(write_id, &operation.key));
-    let told = work.uses.iter().copied();
-    let uses: Vec<(Dot, Mark)> = held.chain(logged.filter(|(dot, _)| stands(*dot))).chain(told).collect();
-    let left = || item.versions().iter().any(|version| work.sent.covers(version.dot));
-    let is_done = || !left() && knows_all(state.map(Partition::clock), item, &work.sent);
-    recognise(&uses, work.mark(), &work.sent, is_done)
+    let is_valid = |dot: Dot| item.knows(dot) || state.is_some_and(|state| state.clock().covers_up_to(dot));
+    let in_log = state.into_iter().flat_map(|state| state.uses_of(write_id, &operation.key));
+    let from_peers = put.prior_writes.iter().copied();
+    let prior_writes: Vec<(Dot, RequestFingerprint)> =
+        in_item.chain(in_log.filter(|(dot, _)| is_valid(*dot))).chain(from_peers).collect();
+    let has_unreplaced = || item.versions().iter().any(|version| put.client_context.covers(version.dot));
+    let is_applied = || !has_unreplaced() && covers_context(state.map(Partition::clock), item, &put.client_context);
+    classify_write_id(&prior_writes, put.fingerprint(), &put.client_context, is_applied)
 }
 
-/// `is_done`: all that the client has seen is replaced.
-fn recognise(uses: &[(Dot, Mark)], mark: Mark, sent: &Context, is_done: impl FnOnce() -> bool) -> Known {
-    let unseen = || uses.iter().filter(|(dot, _)| !sent.covers(*dot));
+/// `is_applied`: all that the client has seen is replaced.
+fn classify_write_id(
+    prior_writes: &[(Dot, RequestFingerprint)],
+    fingerprint: RequestFingerprint,
+    client_context: &CausalContext,
+    is_applied: impl FnOnce() -> bool,
+) -> WriteIdStatus {
+    let unseen = || prior_writes.iter().filter(|(dot, _)| !client_context.covers(*dot));
     // The same value over another context: its client has read the item again, and not found its first attempt; or the
     // first was stored by a program that did not note contexts. That one is the answer only where nothing is left to
     // do: told that its delete is done, a client would have found what it deleted.
-    let again = unseen().find(|(_, of)| of.is_same_value(mark));
-    let retried = unseen().find(|(_, of)| of.is_same_request(mark)).or_else(|| again.filter(|_| is_done()));
-    match (retried, uses.iter().find(|(dot, _)| sent.covers(*dot))) {
-        (Some((dot, _)), _) => Known::Retry(*dot),
-        (None, Some((dot, _))) => Known::Seen(*dot),
-        (None, None) if uses.is_empty() => Known::Not,
-        (None, None) if again.is_some() => Known::OtherContext,
-        (None, None) => Known::OtherValue,
+    let same_value = unseen().find(|(_, prior)| prior.is_same_value(fingerprint));
+    let retried =
+        unseen().find(|(_, prior)| prior.is_same_request(fingerprint)).or_else(|| same_value.filter(|_| is_applied()));
+    match (retried, prior_writes.iter().find(|(dot, _)| client_context.covers(*dot))) {
+        (Some((dot, _)), _) => WriteIdStatus::Retry(*dot),
+        (None, Some((dot, _))) => WriteIdStatus::AlreadySeen(*dot),
+        (None, None) if prior_writes.is_empty() => WriteIdStatus::Unused,
+        (None, None) if same_value.is_some() => WriteIdStatus::DifferentContext,
+        (None, None) => WriteIdStatus::DifferentValue,
     }
 }
 
@@ -142,24 +149,49 @@ mod tests {
     #[test]
     fn only_what_can_be_a_retry_is_taken_for_one() {
         let dot = |counter| Dot::new(ActorId::new(1), counter);
-        let seen = |own| Context { own: Some(dot(own)), ..Context::default() };
-        let (none, value, other) = (Context::default(), 0x1234_0000, 0x5678_0000);
-        let used = |counter, value, sent: &Context| (dot(counter), Mark::new(value, sent.fingerprint()));
-        let with = |uses: &[(Dot, Mark)], value, sent: &Context, is_done: bool| {
-            recognise(uses, Mark::new(value, sent.fingerprint()), sent, || is_done)
+        let seen = |own| CausalContext { own: Some(dot(own)), ..CausalContext::default() };
+        let (none, value, other) = (CausalContext::default(), 0x1234_0000, 0x5678_0000);
+        let prior_write = |counter, value, client_context: &CausalContext| {
+            (dot(counter), RequestFingerprint::new(value, client_context.fingerprint()))
         };
-        let is = |uses: &[(Dot, Mark)], value, sent: &Context| with(uses, value, sent, false);
-        assert_eq!(is(&[], value, &none), Known::Not);
-        assert_eq!(is(&[used(1, value, &none)], value, &none), Known::Retry(dot(1)));
-        assert_eq!(is(&[used(1, value, &none)], other, &none), Known::OtherValue);
-        assert_eq!(is(&[used(1, value, &none)], value, &seen(1)), Known::Seen(dot(1)));
-        assert_eq!(is(&[used(2, value, &none)], value, &seen(1)), Known::OtherContext, "it would replace more");
-        assert_eq!(with(&[used(2, value, &none)], value, &seen(1), true), Known::Retry(dot(2)), "it is done");
+        let classify_with =
+            |prior_writes: &[(Dot, RequestFingerprint)], value, client_context: &CausalContext, is_applied: bool| {
+                classify_write_id(
+                    prior_writes,
+                    RequestFingerprint::new(value, client_context.fingerprint()),
+                    client_context,
+                    || is_applied,
+                )
+            };
+        let classify = |prior_writes: &[(Dot, RequestFingerprint)], value, client_context: &CausalContext| {
+            classify_with(prior_writes, value, client_context, false)
+        };
+        assert_eq!(classify(&[], value, &none), WriteIdStatus::Unused);
+        assert_eq!(classify(&[prior_write(1, value, &none)], value, &none), WriteIdStatus::Retry(dot(1)));
+        assert_eq!(classify(&[prior_write(1, value, &none)], other, &none), WriteIdStatus::DifferentValue);
+        assert_eq!(classify(&[prior_write(1, value, &none)], value, &seen(1)), WriteIdStatus::AlreadySeen(dot(1)));
+        assert_eq!(
+            classify(&[prior_write(2, value, &none)], value, &seen(1)),
+            WriteIdStatus::DifferentContext,
+            "it would replace more"
+        );
+        assert_eq!(
+            classify_with(&[prior_write(2, value, &none)], value, &seen(1), true),
+            WriteIdStatus::Retry(dot(2)),
+            "it is done"
+        );
         // Used again where the first write was not known: each request finds its own.
-        let twice = [used(1, value, &none), used(3, value, &seen(1))];
-        assert_eq!(is(&twice, value, &seen(1)), Known::Retry(dot(3)));
-        assert_eq!(is(&twice, value, &none), Known::Retry(dot(1)));
-        assert_eq!(is(&[(dot(1), Mark::UNKNOWN)], value, &none), Known::Retry(dot(1)), "of an older program's log");
-        assert_eq!(is(&[(dot(1), Mark::UNKNOWN)], value, &seen(1)), Known::Seen(dot(1)));
+        let twice = [prior_write(1, value, &none), prior_write(3, value, &seen(1))];
+        assert_eq!(classify(&twice, value, &seen(1)), WriteIdStatus::Retry(dot(3)));
+        assert_eq!(classify(&twice, value, &none), WriteIdStatus::Retry(dot(1)));
+        assert_eq!(
+            classify(&[(dot(1), RequestFingerprint::UNKNOWN)], value, &none),
+            WriteIdStatus::Retry(dot(1)),
+            "of an older program's log"
+        );
+        assert_eq!(
+            classify(&[(dot(1), RequestFingerprint::UNKNOWN)], value, &seen(1)),
+            WriteIdStatus::AlreadySeen(dot(1))
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! The requests under way in a shard by their names, what they hold in memory, and what is said when that is too much.
 //!
 //! ```text
-//!   begun    value of a put, body of a relayed request        refused from `bytes_max` on: 429, nothing was begun
+//!   begun    value of a put, body of a relayed request        refused from `shard_bytes_max` on: 429, nothing was begun
 //!   written  the record that is sent to the other owners
 //!   read     each copy that an owner sends                     refused from twice that on: 429, nothing was written
 //!   told     its client has the answer, an owner is late       kept up to half of it; an exchange does it later
@@ -15,16 +15,16 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Body, Failure};
 use slab::Slab;
 
-use super::operation::{Operation, Relay, Request, Stage};
-use super::timers::{Timer, Timers};
-use crate::env::{RELAY, RETRY_AFTER};
+use super::operation::{ClientRequest, ForwardedRequest, Operation, OperationStage};
+use super::timers::{RequestTimers, TimerKind};
+use crate::env::{FORWARD_BIT, RETRY_AFTER};
 
 /// Requests of one shard at once; more are refused as overloaded. Each holds a few hundred bytes beside those that are
 /// counted.
 pub(crate) const OPERATIONS_MAX: usize = 16_384;
 
 /// Operations of one shard whose clients were told and that wait for an owner that is late.
-const LINGERING_MAX: usize = 8_192;
+const ACKED_MAX: usize = 8_192;
 
 /// Bytes that the requests under way in all shards of a node hold, before no more are begun: a hundred values of 1 MiB,
 /// or a full count of small ones.
@@ -34,23 +34,23 @@ const SHARD_BYTES_MIN: usize = 16 * 1024 * 1024;
 
 /// Everything under way.
 #[derive(Debug)]
-pub(crate) struct Operations {
-    slab: Slab<Operation>,
-    relays: Slab<Relay>,
-    timers: Timers,
+pub(crate) struct InFlightRequests {
+    operations: Slab<Operation>,
+    forwards: Slab<ForwardedRequest>,
+    timers: RequestTimers,
     next_tag: u32,
     /// Operations whose clients were told.
-    lingering: usize,
+    acked: usize,
     /// Bytes that operations and relays hold.
     bytes: usize,
     bytes_max: usize,
 }
 
-impl Operations {
-    /// Nothing under way; from `bytes_max` bytes on nothing more is begun.
+impl InFlightRequests {
+    /// Nothing under way; from `shard_bytes_max` bytes on nothing more is begun.
     pub(crate) fn new(bytes_max: usize) -> Self {
-        let (slab, relays, timers) = (Slab::new(), Slab::new(), Timers::default());
-        Self { slab, relays, timers, next_tag: 0, lingering: 0, bytes: 0, bytes_max }
+        let (operations, forwards, timers) = (Slab::new(), Slab::new(), RequestTimers::default());
+        Self { operations, forwards, timers, next_tag: 0, acked: 0, bytes: 0, bytes_max }
     }
 
     /// Bytes that all of them hold.
@@ -59,157 +59,161 @@ impl Operations {
     }
 
     /// Whether one more request may be begun.
-    pub(super) fn admit(&self) -> Result<(), Failure> {
+    pub(super) fn check_capacity(&self) -> Result<(), Failure> {
         if self.len() >= OPERATIONS_MAX {
-            let text =
+            let message =
                 format!("{} requests are under way in this shard, which is its limit; ask again, slower", self.len());
-            return Err(Failure::overloaded(text, RETRY_AFTER));
+            return Err(Failure::overloaded(message, RETRY_AFTER));
         }
-        if self.bytes >= self.bytes_max { Err(self.too_heavy(self.bytes_max)) } else { Ok(()) }
+        if self.bytes >= self.bytes_max { Err(self.memory_limit_error(self.bytes_max)) } else { Ok(()) }
     }
 
     /// Takes the weight of a copy that was read for an operation, if there is room for it.
-    pub(super) fn charge_copy(&mut self, id: u64, bytes: usize) -> Result<(), Failure> {
+    pub(super) fn charge_reply(&mut self, id: u64, bytes: usize) -> Result<(), Failure> {
         let limit = 2 * self.bytes_max;
-        if self.charge_within(id, bytes, limit) { Ok(()) } else { Err(self.too_heavy(limit)) }
+        if self.try_charge(id, bytes, limit) { Ok(()) } else { Err(self.memory_limit_error(limit)) }
     }
 
-    fn too_heavy(&self, limit: usize) -> Failure {
-        let held = self.bytes;
-        let text =
-            format!("the requests under way in this shard hold {held} bytes; the limit is {limit}; ask again, slower");
-        Failure::overloaded(text, RETRY_AFTER)
+    fn memory_limit_error(&self, limit: usize) -> Failure {
+        let used = self.bytes;
+        let message =
+            format!("the requests under way in this shard hold {used} bytes; the limit is {limit}; ask again, slower");
+        Failure::overloaded(message, RETRY_AFTER)
     }
 
     /// Adds to what an operation holds.
     pub(super) fn charge(&mut self, id: u64, bytes: usize) {
-        self.charge_within(id, bytes, usize::MAX);
+        self.try_charge(id, bytes, usize::MAX);
     }
 
     /// Adds to what an operation holds, unless all of them would hold more than this; one that is alone may.
-    fn charge_within(&mut self, id: u64, bytes: usize, limit: usize) -> bool {
-        let all = self.bytes;
+    fn try_charge(&mut self, id: u64, bytes: usize, limit: usize) -> bool {
+        let total = self.bytes;
         let Some(operation) = self.get_mut(id) else { return true };
-        let alone = operation.charged == all;
-        if !alone && all.saturating_add(bytes) > limit {
+        let is_only_request = operation.charged_bytes == total;
+        if !is_only_request && total.saturating_add(bytes) > limit {
             return false;
         }
-        operation.charged += bytes;
+        operation.charged_bytes += bytes;
         self.bytes += bytes;
         true
     }
 
     /// Those that somebody waits for.
     pub(crate) fn len(&self) -> usize {
-        self.slab.len() + self.relays.len() - self.lingering
+        self.operations.len() + self.forwards.len() - self.acked
     }
 
     /// Keeps an operation whose client was told until its last owner has confirmed, or false: there are too many, and
     /// an exchange will see to it.
-    pub(super) fn linger(&mut self, id: u64) -> bool {
-        if self.lingering >= LINGERING_MAX || self.bytes > self.bytes_max / 2 {
+    pub(super) fn try_keep_acked(&mut self, id: u64) -> bool {
+        if self.acked >= ACKED_MAX || self.bytes > self.bytes_max / 2 {
             return false;
         }
         let Some(operation) = self.get_mut(id) else { return false };
-        if operation.stage == Stage::Open {
-            operation.stage = Stage::Lingering;
-            self.lingering += 1;
+        if operation.stage == OperationStage::Pending {
+            operation.stage = OperationStage::Acked;
+            self.acked += 1;
         }
         true
     }
 
     /// Takes an operation in and names it.
     pub(super) fn insert(&mut self, mut operation: Operation) -> u64 {
-        operation.charged = match &operation.request {
-            Request::Get { .. } => 0,
-            Request::Put(work) => work.request.body_bytes(),
+        operation.charged_bytes = match &operation.request {
+            ClientRequest::Get { .. } => 0,
+            ClientRequest::Put(put) => put.request.body_bytes(),
         };
-        self.bytes += operation.charged;
-        let (tag, deadline, place) = (self.tag(), operation.deadline, self.slab.vacant_entry());
-        let id = name(place.key(), tag);
+        self.bytes += operation.charged_bytes;
+        let (tag, deadline, entry) = (self.allocate_tag(), operation.deadline, self.operations.vacant_entry());
+        let id = make_id(entry.key(), tag);
         operation.id = id;
-        place.insert(operation);
-        self.arm(deadline, id, Timer::Deadline);
+        entry.insert(operation);
+        self.set_timer(deadline, id, TimerKind::Deadline);
         id
     }
 
     /// Takes a relay in and names it.
-    pub(super) fn insert_relay(&mut self, mut relay: Relay) -> u64 {
-        self.bytes += relay.body.len();
-        let (tag, deadline, place) = (self.tag(), relay.deadline, self.relays.vacant_entry());
-        let id = name(place.key(), tag) | RELAY;
-        relay.id = id;
-        place.insert(relay);
-        self.arm(deadline, id, Timer::Deadline);
+    pub(super) fn insert_forward(&mut self, mut forward: ForwardedRequest) -> u64 {
+        self.bytes += forward.body.len();
+        let (tag, deadline, entry) = (self.allocate_tag(), forward.deadline, self.forwards.vacant_entry());
+        let id = make_id(entry.key(), tag) | FORWARD_BIT;
+        forward.id = id;
+        entry.insert(forward);
+        self.set_timer(deadline, id, TimerKind::Deadline);
         id
     }
 
     pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut Operation> {
-        self.slab.get_mut(place_of(id)).filter(|operation| operation.id == id)
+        self.operations.get_mut(slab_index(id)).filter(|operation| operation.id == id)
     }
 
     pub(crate) fn remove(&mut self, id: u64) -> Option<Operation> {
-        let lingering = self.get_mut(id)?.stage != Stage::Open;
-        self.lingering -= usize::from(lingering);
-        let operation = self.slab.try_remove(place_of(id))?;
-        self.bytes -= operation.charged;
+        let was_acked = self.get_mut(id)?.stage != OperationStage::Pending;
+        self.acked -= usize::from(was_acked);
+        let operation = self.operations.try_remove(slab_index(id))?;
+        self.bytes -= operation.charged_bytes;
         Some(operation)
     }
 
-    pub(super) fn relay_mut(&mut self, id: u64) -> Option<&mut Relay> {
-        self.relays.get_mut(place_of(id)).filter(|relay| relay.id == id)
+    pub(super) fn forward_mut(&mut self, id: u64) -> Option<&mut ForwardedRequest> {
+        self.forwards.get_mut(slab_index(id)).filter(|forward| forward.id == id)
     }
 
-    pub(super) fn remove_relay(&mut self, id: u64) -> Option<Relay> {
-        self.relay_mut(id)?;
-        let relay = self.relays.try_remove(place_of(id))?;
-        self.bytes -= relay.body.len();
-        Some(relay)
+    pub(super) fn remove_forward(&mut self, id: u64) -> Option<ForwardedRequest> {
+        self.forward_mut(id)?;
+        let forward = self.forwards.try_remove(slab_index(id))?;
+        self.bytes -= forward.body.len();
+        Some(forward)
     }
 
     /// Gives an operation another name: nothing that was asked under the old one finds it any more.
-    pub(super) fn rename(&mut self, id: u64) -> Option<u64> {
-        let new = name(place_of(id), self.tag());
+    pub(super) fn reassign_id(&mut self, id: u64) -> Option<u64> {
+        let new_id = make_id(slab_index(id), self.allocate_tag());
         let operation = self.get_mut(id)?;
-        operation.id = new;
+        operation.id = new_id;
         let deadline = operation.deadline;
-        self.arm(deadline, new, Timer::Deadline);
-        Some(new)
+        self.set_timer(deadline, new_id, TimerKind::Deadline);
+        Some(new_id)
     }
 
     /// The same of a relay.
-    pub(super) fn rename_relay(&mut self, id: u64) -> Option<u64> {
-        let new = name(place_of(id), self.tag()) | RELAY;
-        let relay = self.relay_mut(id)?;
-        relay.id = new;
-        let deadline = relay.deadline;
-        self.arm(deadline, new, Timer::Deadline);
-        Some(new)
+    pub(super) fn reassign_forward_id(&mut self, id: u64) -> Option<u64> {
+        let new_id = make_id(slab_index(id), self.allocate_tag()) | FORWARD_BIT;
+        let forward = self.forward_mut(id)?;
+        forward.id = new_id;
+        let deadline = forward.deadline;
+        self.set_timer(deadline, new_id, TimerKind::Deadline);
+        Some(new_id)
     }
 
     /// The names of the operations in a partition.
-    pub(super) fn of(&self, partition: PartitionId) -> Vec<u64> {
-        let here = self.slab.iter().filter(|(_, operation)| operation.partition == partition);
-        here.map(|(_, operation)| operation.id).collect()
+    pub(super) fn ids_in_partition(&self, partition: PartitionId) -> Vec<u64> {
+        let matching = self.operations.iter().filter(|(_, operation)| operation.partition == partition);
+        matching.map(|(_, operation)| operation.id).collect()
     }
 
     /// The names of the relays in a partition.
-    pub(super) fn relays_of(&self, partition: PartitionId) -> Vec<u64> {
-        self.relays.iter().filter(|(_, relay)| relay.partition == partition).map(|(_, relay)| relay.id).collect()
+    pub(super) fn forward_ids_in_partition(&self, partition: PartitionId) -> Vec<u64> {
+        self.forwards
+            .iter()
+            .filter(|(_, forward)| forward.partition == partition)
+            .map(|(_, forward)| forward.id)
+            .collect()
     }
 
     /// The names of all operations.
-    pub(super) fn correlations(&self) -> Vec<u64> {
-        self.slab.iter().map(|(_, operation)| operation.id).collect()
+    pub(super) fn ids(&self) -> Vec<u64> {
+        self.operations.iter().map(|(_, operation)| operation.id).collect()
     }
 
     /// The names of the relays that wait for a peer.
-    pub(super) fn relays_to(&self, peer: PeerIndex) -> Vec<u64> {
-        self.relays.iter().filter(|(_, relay)| relay.to == peer).map(|(_, relay)| relay.id).collect()
+    pub(super) fn forward_ids_to_peer(&self, peer: PeerIndex) -> Vec<u64> {
+        self.forwards.iter().filter(|(_, forward)| forward.peer == peer).map(|(_, forward)| forward.id).collect()
     }
 
-    pub(super) fn arm(&mut self, at: Instant, id: u64, timer: Timer) {
-        self.timers.arm(at, id, timer);
+    pub(super) fn set_timer(&mut self, at: Instant, id: u64, timer: TimerKind) {
+        self.timers.set(at, id, timer);
     }
 
     /// When the next timer is due whose subject is still under way.
@@ -218,7 +222,7 @@ impl Operations {
     }
 
     /// The next timer that is due and whose subject is still under way.
-    pub(super) fn pop_due(&mut self, now: Instant) -> Option<(u64, Timer)> {
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<(u64, TimerKind)> {
         let (at, id, timer) = self.first_timer()?;
         if at > now {
             return None;
@@ -227,36 +231,36 @@ impl Operations {
         Some((id, timer))
     }
 
-    fn first_timer(&mut self) -> Option<(Instant, u64, Timer)> {
-        let Self { slab, relays, timers, .. } = self;
-        timers.first(|id| match is_relay(id) {
-            true => relays.get(place_of(id)).is_some_and(|relay| relay.id == id),
-            false => slab.get(place_of(id)).is_some_and(|operation| operation.id == id),
+    fn first_timer(&mut self) -> Option<(Instant, u64, TimerKind)> {
+        let Self { operations, forwards, timers, .. } = self;
+        timers.peek(|id| match is_forward_id(id) {
+            true => forwards.get(slab_index(id)).is_some_and(|forward| forward.id == id),
+            false => operations.get(slab_index(id)).is_some_and(|operation| operation.id == id),
         })
     }
 
     /// Never 0 and below 2^29, so that names never repeat soon and bits 61 to 63 are free.
-    fn tag(&mut self) -> u32 {
+    fn allocate_tag(&mut self) -> u32 {
         self.next_tag = (self.next_tag + 1) & 0x1fff_ffff;
         self.next_tag.max(1)
     }
 }
 
 /// A shard's part of the node's bound.
-pub(super) fn bytes_max(shards: u16) -> usize {
+pub(super) fn shard_bytes_max(shards: u16) -> usize {
     (NODE_BYTES_MAX / usize::from(shards.max(1))).max(SHARD_BYTES_MIN)
 }
 
 /// Whether a name is that of a relayed request.
-pub(super) const fn is_relay(id: u64) -> bool {
-    id & RELAY != 0
+pub(super) const fn is_forward_id(id: u64) -> bool {
+    id & FORWARD_BIT != 0
 }
 
-fn name(at: usize, tag: u32) -> u64 {
-    u64::from(tag) << 32 | at as u64
+fn make_id(index: usize, tag: u32) -> u64 {
+    u64::from(tag) << 32 | index as u64
 }
 
 /// Where in its slab a name leads.
-fn place_of(id: u64) -> usize {
+fn slab_index(id: u64) -> usize {
     usize::try_from(id & 0xffff_ffff).unwrap_or(usize::MAX)
 }

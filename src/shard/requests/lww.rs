@@ -24,50 +24,61 @@
 
 use core::time::Duration;
 
-use quorate_protocol::membership::WallBounds;
+use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, HLC_AHEAD_MAX};
 use quorate_protocol::types::{Hlc, Instant, WallTime};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{Failure, FailureCode};
 
 use crate::env::Now;
-use crate::local::Copies;
+use crate::local::ShardContext;
 
 const _: () = assert!(HLC_AHEAD_MAX.as_millis() / 2 >= BUDGET_MS_MAX as u128, "no request waits for longer");
 
-/// Why this node must not stamp a write, if it must not. `walls` is where its clock has to be.
-pub(super) fn wrong_clock(copies: &Copies<'_>, walls: WallBounds, policy: ConflictPolicy) -> Option<String> {
-    let error = walls.error(copies.now.instant, copies.now.wall);
+/// Why this node must not stamp a write, if it must not. `clock_bounds` is where its clock has to be.
+pub(super) fn clock_skew_error(
+    cx: &ShardContext<'_>,
+    clock_bounds: ClockBounds,
+    policy: ConflictPolicy,
+) -> Option<String> {
+    let skew_ms = clock_bounds.error(cx.now.instant, cx.now.wall_time);
     let limit = HLC_AHEAD_MAX.as_secs();
-    if policy == ConflictPolicy::Siblings || error.unsigned_abs() / 1_000 <= limit {
+    if policy == ConflictPolicy::Siblings || skew_ms.unsigned_abs() / 1_000 <= limit {
         return None;
     }
-    let way = if error > 0 { "ahead of" } else { "behind" };
-    let (name, seconds) = (copies.ground.view.roster.name_of(copies.ground.view.me), error.unsigned_abs() / 1_000);
+    let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
+    let (name, seconds) = (cx.env.view.roster.name_of(cx.env.view.me), skew_ms.unsigned_abs() / 1_000);
     Some(format!(
-        "the clock of {name} is {seconds} s {way} those of most members; the limit is {limit} s, and the table keeps \
+        "the clock of {name} is {seconds} s {direction} those of most members; the limit is {limit} s, and the table keeps \
          the last write by its time: correct the clock of {name}"
     ))
 }
 
 /// The clocks by which a request is stamped that came at a moment.
-pub(super) fn clocks_of(now: Now, arrived: Instant, waited_max: Duration) -> Now {
-    let bound = u64::try_from(waited_max.as_millis()).unwrap_or(u64::MAX);
-    let earliest = WallTime::from_millis(now.wall.as_millis().saturating_sub(bound));
-    Now { wall: now.wall_at(arrived).max(earliest), ..now }
+pub(super) fn arrival_time(now: Now, arrived: Instant, max_wait: Duration) -> Now {
+    let max_wait_ms = u64::try_from(max_wait.as_millis()).unwrap_or(u64::MAX);
+    let earliest = WallTime::from_millis(now.wall_time.as_millis().saturating_sub(max_wait_ms));
+    Now { wall_time: now.wall_time_at(arrived).max(earliest), ..now }
 }
 
-/// The stamp of a new version over what is known of the item. `carries` says whether that may be a last write.
-pub(crate) fn stamp(now: Now, known: Hlc, policy: ConflictPolicy, carries: bool) -> Result<Hlc, Failure> {
-    let is_far = || known.ahead_of(now.wall) > HLC_AHEAD_MAX;
+/// The stamp of a new version over what is known of the item. `may_have_lww_versions` says whether that may be a last write.
+pub(crate) fn next_timestamp(
+    now: Now,
+    latest: Hlc,
+    policy: ConflictPolicy,
+    may_have_lww_versions: bool,
+) -> Result<Hlc, Failure> {
+    let is_far_ahead = || latest.ahead_of(now.wall_time) > HLC_AHEAD_MAX;
     match policy {
         // Siblings are never ordered by stamps, so nobody's broken clock need be carried on.
-        ConflictPolicy::Siblings if known == Hlc::LAST || !carries && is_far() => Ok(Hlc::ZERO.tick(now.wall)),
-        ConflictPolicy::LastWriterWins if known == Hlc::LAST => {
-            let text = "the item has the last stamp that there is, which no clock gives, so no write can be later: a \
-                        member has made it up; write under another key";
-            Err(Failure::new(FailureCode::Conflict, text))
+        ConflictPolicy::Siblings if latest == Hlc::MAX || !may_have_lww_versions && is_far_ahead() => {
+            Ok(Hlc::ZERO.tick(now.wall_time))
         }
-        ConflictPolicy::Siblings | ConflictPolicy::LastWriterWins => Ok(known.tick(now.wall)),
+        ConflictPolicy::LastWriterWins if latest == Hlc::MAX => {
+            let message = "the item has the last stamp that there is, which no clock gives, so no write can be later: a \
+                        member has made it up; write under another key";
+            Err(Failure::new(FailureCode::Conflict, message))
+        }
+        ConflictPolicy::Siblings | ConflictPolicy::LastWriterWins => Ok(latest.tick(now.wall_time)),
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!   accept -> place -> begin -> ask replicas (`asking`) and hear them (`reading`) -> write (`writing`)
-//!                                   -> send copies and count them (`ledger`) -> tell the client (`telling`)
-//!                  -> another node's -> `relaying`, and when none of its owners is there, as above, standing in
+//!                                   -> send copies and count them (`replicator`) -> tell the client (`telling`)
+//!                  -> another node's -> `forwarder`, and when none of its owners is there, as above, standing in
 //! ```
 //!
 //! What comes in here is handed down; nothing below calls up. A read says when it is the write's turn, and a relayed
-//! request that no owner takes is left in `unowned`: both go on here. Ranges are a machine of their own (`ranging`).
+//! request that no owner takes is left in `undelivered`: both go on here. Ranges are a machine of their own (`ranging`).
 
 mod fallback;
 mod fanout;
@@ -31,15 +31,15 @@ mod validate;
 mod write;
 
 #[cfg(test)]
-pub(super) use in_flight::OPERATIONS_MAX;
+pub(super) use in_flight::InFlightRequests;
 #[cfg(test)]
-pub(super) use in_flight::Operations;
-pub(super) use range::Ranges;
-pub(super) use restart::Renewal;
-pub use slow_log::{SlowPeer, SlowRequest};
-pub use stats::{Measures, PEERS_MAX, TABLES_MAX, TableMeasures, Verb, VerbMeasures};
+pub(super) use in_flight::OPERATIONS_MAX;
+pub(super) use range::RangeCoordinator;
+pub(super) use restart::RequestRestarter;
+pub use slow_log::{PeerTiming, SlowRequest};
+pub use stats::{PEERS_MAX, RequestStats, TABLES_MAX, TableRequestStats, Verb, VerbStats};
 
-use quorate_protocol::membership::WallBounds;
+use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::replica::{ItemKey, Partition};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{ConflictPolicy, PartitionId, Strictness};
@@ -47,346 +47,358 @@ use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, Frame, GetRequest, Header, Kind, PutRequest};
 
-use self::forward::{Relaying, relay_timed_out};
-use self::idempotency::recognise_retry;
-use self::in_flight::is_relay;
-use self::lww::wrong_clock;
-use self::operation::{Look, Operation, Purpose, PutWork, Relay, Request, Role};
-use self::overwrite::{bound_consultation, is_overtaken};
-use self::read::{Next, Reads};
-use self::replicate::Ledger;
-use self::timers::Timer;
-use self::validate::check_table;
-use self::write::{check_put, knows_all, with_gathered, write};
-use crate::env::{Broken, Destination, Source, refusal};
-use crate::local::{Copies, LocalCopy, Looked, overloaded};
+use self::forward::{Forwarder, on_forward_deadline};
+use self::idempotency::try_handle_retry;
+use self::in_flight::is_forward_id;
+use self::lww::clock_skew_error;
+use self::operation::{
+    ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PutState, ReadPurpose,
+};
+use self::overwrite::{is_pre_read_stale, set_pre_read_deadline};
+use self::read::{NextStep, ReadCoordinator};
+use self::replicate::Replicator;
+use self::timers::TimerKind;
+use self::validate::validate_table;
+use self::write::{apply_write, covers_context, merge_remote_item, validate_put};
+use crate::env::{Destination, InjectedBug, Source, decode_failure};
+use crate::local::{LocalCopy, LocalRead, ShardContext, latch_full_failure};
 
 /// What the coordination of requests keeps between two inputs.
 #[derive(Debug)]
-pub(crate) struct Requests {
-    pub(crate) ledger: Ledger,
-    reads: Reads,
-    relaying: Relaying,
+pub(crate) struct RequestCoordinator {
+    pub(crate) replicator: Replicator,
+    reads: ReadCoordinator,
+    forwarder: Forwarder,
     /// Where this node's wall clock has to be.
-    pub(crate) walls: WallBounds,
+    pub(crate) clock_bounds: ClockBounds,
 }
 
-impl Requests {
+impl RequestCoordinator {
     /// Nothing under way, in one of so many shards.
     pub(crate) fn new(shards: u16) -> Self {
-        let (reads, relaying) = (Reads::default(), Relaying::default());
-        Self { ledger: Ledger::new(shards), reads, relaying, walls: WallBounds::NONE }
+        let (reads, forwarder) = (ReadCoordinator::default(), Forwarder::default());
+        Self { replicator: Replicator::new(shards), reads, forwarder, clock_bounds: ClockBounds::NONE }
     }
 
-    pub(crate) fn accept_get(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let body = frame.body.clone();
-        let request = GetRequest::decode(body.clone()).map_err(|error| refusal(&error))?;
-        match copies.ground.place(source, &request.address, frame)? {
-            Destination::Here(partition, _, header) if copies.ground.yields(partition) => {
-                self.begin_relay(copies, source, Frame::new(header, body), (partition, request.strictness))
-            }
-            Destination::Here(partition, _, header) if copies.reads_elsewhere(partition, &header) => {
-                let (frame, place) = (Frame::new(header, body), (partition, request.strictness));
-                self.relaying.read_elsewhere(&mut self.ledger, copies, source, frame, place)
-            }
-            Destination::Here(partition, hash, header) => {
-                self.begin_get(copies, source, header, request, (partition, Role::Owner), hash)
-            }
-            Destination::OtherNode(partition, frame) => {
-                self.begin_relay(copies, source, frame, (partition, request.strictness))
-            }
-            Destination::Done => Ok(()),
-        }
-    }
-
-    pub(crate) fn accept_put(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let body = frame.body.clone();
-        let request = PutRequest::decode(body.clone()).map_err(|error| refusal(&error))?;
-        check_table(&request.address, &frame.header)?;
-        match copies.ground.place(source, &request.address, frame)? {
-            Destination::Here(partition, _, header) if copies.ground.yields(partition) => {
-                self.begin_relay(copies, source, Frame::new(header, body), (partition, request.strictness))
-            }
-            Destination::Here(partition, hash, header) => {
-                self.begin_put(copies, source, header, request, (partition, Role::Owner), hash)
-            }
-            Destination::OtherNode(partition, frame) => {
-                self.begin_relay(copies, source, frame, (partition, request.strictness))
-            }
-            Destination::Done => Ok(()),
-        }
-    }
-
-    fn begin_get(
+    pub(crate) fn handle_get(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        frame: Frame,
+    ) -> Result<(), Failure> {
+        let body = frame.body.clone();
+        let request = GetRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
+        match cx.env.route(source, &request.address, frame)? {
+            Destination::Local(partition, _, header) if cx.env.should_forward(partition) => {
+                self.forward(cx, source, Frame::new(header, body), (partition, request.strictness))
+            }
+            Destination::Local(partition, _, header) if cx.should_forward_read(partition, &header) => {
+                let (frame, placement) = (Frame::new(header, body), (partition, request.strictness));
+                self.forwarder.forward_read(&mut self.replicator, cx, source, frame, placement)
+            }
+            Destination::Local(partition, hash, header) => {
+                self.start_get(cx, source, header, request, (partition, CoordinatorRole::Owner), hash)
+            }
+            Destination::Remote(partition, frame) => self.forward(cx, source, frame, (partition, request.strictness)),
+            Destination::Handled => Ok(()),
+        }
+    }
+
+    pub(crate) fn handle_put(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        frame: Frame,
+    ) -> Result<(), Failure> {
+        let body = frame.body.clone();
+        let request = PutRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
+        validate_table(&request.address, &frame.header)?;
+        match cx.env.route(source, &request.address, frame)? {
+            Destination::Local(partition, _, header) if cx.env.should_forward(partition) => {
+                self.forward(cx, source, Frame::new(header, body), (partition, request.strictness))
+            }
+            Destination::Local(partition, hash, header) => {
+                self.start_put(cx, source, header, request, (partition, CoordinatorRole::Owner), hash)
+            }
+            Destination::Remote(partition, frame) => self.forward(cx, source, frame, (partition, request.strictness)),
+            Destination::Handled => Ok(()),
+        }
+    }
+
+    fn start_get(
+        &mut self,
+        cx: &mut ShardContext<'_>,
         source: Source,
         header: Header,
         request: GetRequest,
-        place: (PartitionId, Role),
+        placement: (PartitionId, CoordinatorRole),
         hash: KeyHash,
     ) -> Result<(), Failure> {
-        let quorum = copies.ground.quorum(request.r, 0)?;
-        let wanted = Request::Get { r: quorum.r(), w: quorum.w(), expiries: header.reads_expiries() };
+        let quorum = cx.env.quorum(request.r, 0)?;
+        let get = ClientRequest::Get { r: quorum.r(), w: quorum.w(), wants_expiries: header.reads_expiries() };
         let GetRequest { address, strictness, .. } = request;
-        let operation = Operation::new(copies.ground, source, header, address, place, hash, strictness, wanted);
-        let id = self.ledger.begin(copies, operation)?;
-        copies.ground.counters.gets += 1;
-        copies.ground.peers.earn_hedge();
-        let next = self.reads.read_replicas(&mut self.ledger, copies, id, quorum.r(), Purpose::Answer);
-        self.go_on(copies, next);
+        let operation = Operation::new(cx.env, source, header, address, placement, hash, strictness, get);
+        let id = self.replicator.register(cx, operation)?;
+        cx.env.counters.gets += 1;
+        cx.env.peers.add_hedge_token();
+        let next = self.reads.start_read(&mut self.replicator, cx, id, quorum.r(), ReadPurpose::ClientRead);
+        self.advance(cx, next);
         Ok(())
     }
 
-    fn begin_put(
+    fn start_put(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         header: Header,
         request: PutRequest,
-        place: (PartitionId, Role),
+        placement: (PartitionId, CoordinatorRole),
         hash: KeyHash,
     ) -> Result<(), Failure> {
-        if !request.want.is_delete() {
-            copies.check_room_for_new("new values")?;
+        if !request.mode.is_delete() {
+            cx.check_space_for_new("new values")?;
         }
-        let quorum = copies.ground.quorum(0, request.w)?;
-        let context = check_put(copies, &request)?;
+        let quorum = cx.env.quorum(0, request.w)?;
+        let context = validate_put(cx, &request)?;
         let (address, strictness) = (request.address.clone(), request.strictness);
-        let work = PutWork {
+        let put = PutState {
             request,
-            sent: context.clone(),
+            client_context: context.clone(),
             context,
             r: quorum.r(),
             w: quorum.w(),
-            gathered: None,
-            uses: Vec::new(),
-            consulted: Vec::new(),
+            remote_item: None,
+            prior_writes: Vec::new(),
+            pre_read_vectors: Vec::new(),
             forwarded: header.forwarded(),
             minted: None,
         };
-        let work = Request::Put(Box::new(work));
-        let operation = Operation::new(copies.ground, source, header, address, place, hash, strictness, work);
-        let id = self.ledger.begin(copies, operation)?;
-        copies.ground.counters.puts += 1;
-        self.take_up_put(copies, id);
+        let put = ClientRequest::Put(Box::new(put));
+        let operation = Operation::new(cx.env, source, header, address, placement, hash, strictness, put);
+        let id = self.replicator.register(cx, operation)?;
+        cx.env.counters.puts += 1;
+        self.prepare_put(cx, id);
         Ok(())
     }
 
     /// Begins a write: asks those who know what it replaces, where that matters, and looks at this node's copy.
-    fn take_up_put(&mut self, copies: &mut Copies<'_>, id: u64) {
-        let Some(operation) = self.ledger.operation(id) else { return };
-        let Request::Put(work) = &operation.request else { return };
+    fn prepare_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        let Some(operation) = self.replicator.operation(id) else { return };
+        let ClientRequest::Put(put) = &operation.request else { return };
         // Where the last write wins, a first attempt that comes late would be the last one, and take with it what its
         // client wrote since, unless those are asked who know it.
-        let policy = copies.ground.view.policy(operation.address.table());
-        let reads_first = work.request.want.reads_first() || policy == ConflictPolicy::LastWriterWins;
-        let r = if copies.ground.breaks(Broken::ReplaceOwnCopy) { 1 } else { work.r };
-        if let Some(wrong) = wrong_clock(copies, self.walls, policy) {
-            self.relaying.coordinate_elsewhere(&mut self.ledger, copies, id, &wrong);
-        } else if reads_first {
-            let next = self.reads.read_replicas(&mut self.ledger, copies, id, r, Purpose::Replace);
-            bound_consultation(&mut self.ledger, copies, id);
-            self.go_on(copies, next);
+        let policy = cx.env.view.policy(operation.address.table());
+        let needs_pre_read = put.request.mode.reads_first() || policy == ConflictPolicy::LastWriterWins;
+        let r = if cx.env.has_bug(InjectedBug::ReplaceOwnCopy) { 1 } else { put.r };
+        if let Some(reason) = clock_skew_error(cx, self.clock_bounds, policy) {
+            self.forwarder.forward_write(&mut self.replicator, cx, id, &reason);
+        } else if needs_pre_read {
+            let next = self.reads.start_read(&mut self.replicator, cx, id, r, ReadPurpose::PreRead);
+            set_pre_read_deadline(&mut self.replicator, cx, id);
+            self.advance(cx, next);
         } else {
-            self.go_on(copies, Next::Write(id));
+            self.advance(cx, NextStep::Write(id));
         }
     }
 
     /// Looks at this node's copy for a write whose turn it is.
-    fn go_on(&mut self, copies: &mut Copies<'_>, next: Next) {
-        let Next::Write(id) = next else { return };
-        let Some(operation) = self.ledger.operation(id) else { return };
-        let is_enough = |state: &Partition, ours: &Siblings| operation.writes_over_head(state, ours);
-        if let Some(head) = copies.look_at_head((operation.partition, &operation.key), is_enough) {
-            return self.coordinate(copies, id, Ok(Some(head)));
+    fn advance(&mut self, cx: &mut ShardContext<'_>, next: NextStep) {
+        let NextStep::Write(id) = next else { return };
+        let Some(operation) = self.replicator.operation(id) else { return };
+        let header_suffices =
+            |state: &Partition, local_item: &Siblings| operation.can_write_from_header(state, local_item);
+        if let Some(item_header) = cx.read_cached_header((operation.partition, &operation.key), header_suffices) {
+            return self.coordinate_write(cx, id, Ok(Some(item_header)));
         }
-        match self.reads.look_for(copies, operation, Look::Coordinate(id)) {
-            Looked::Now(copy) => self.coordinate(copies, id, copy),
-            Looked::Later => {}
-            Looked::Full => self.ledger.refuse(copies, id, &overloaded()),
+        match self.reads.read_local(cx, operation, LocalReadPurpose::Write(id)) {
+            LocalRead::Ready(local) => self.coordinate_write(cx, id, local),
+            LocalRead::Pending => {}
+            LocalRead::QueueFull => self.replicator.reject(cx, id, &latch_full_failure()),
         }
     }
 
     /// This node's copy is at hand: write over it what the client wants.
-    fn coordinate(&mut self, copies: &mut Copies<'_>, id: u64, copy: LocalCopy) {
-        let ledger = &mut self.ledger;
-        let before = match copy {
-            Ok(held) => held,
-            Err(unreadable) => {
-                return self.relaying.coordinate_elsewhere(ledger, copies, id, &unreadable.to_string());
+    fn coordinate_write(&mut self, cx: &mut ShardContext<'_>, id: u64, local: LocalCopy) {
+        let replicator = &mut self.replicator;
+        let existing = match local {
+            Ok(stored) => stored,
+            Err(error) => {
+                return self.forwarder.forward_write(replicator, cx, id, &error.to_string());
             }
         };
-        let Some(operation) = ledger.operation(id) else { return };
+        let Some(operation) = replicator.operation(id) else { return };
         // The disk may have taken longer than the client waits.
-        if operation.deadline <= copies.now.instant {
-            return ledger.fail(copies, id);
+        if operation.deadline <= cx.now.instant {
+            return replicator.fail(cx, id);
         }
-        operation.milestones.own_copy_read(copies.now);
-        let item = with_gathered(copies, operation, before.as_ref());
-        if recognise_retry(ledger, copies, id, before.as_ref(), &item) {
+        operation.timings.record_local_read(cx.now);
+        let item = merge_remote_item(cx, operation, existing.as_ref());
+        if try_handle_retry(replicator, cx, id, existing.as_ref(), &item) {
             return;
         }
-        let Some(operation) = ledger.operation(id) else { return };
-        let Request::Put(work) = &mut operation.request else { return };
-        let clock = copies.state_for(operation.partition, &operation.key).map(Partition::clock);
-        if work.gathered.is_none() && !knows_all(clock, &item, &work.context) {
-            copies.ground.counters.fetches += 1;
-            let next = self.reads.read_replicas(ledger, copies, id, u8::MAX, Purpose::Fetch);
-            return self.go_on(copies, next);
+        let Some(operation) = replicator.operation(id) else { return };
+        let ClientRequest::Put(put) = &mut operation.request else { return };
+        let clock = cx.state_for(operation.partition, &operation.key).map(Partition::clock);
+        if put.remote_item.is_none() && !covers_context(clock, &item, &put.context) {
+            cx.env.counters.fetches += 1;
+            let next = self.reads.start_read(replicator, cx, id, u8::MAX, ReadPurpose::FetchContext);
+            return self.advance(cx, next);
         }
-        let policy = copies.ground.view.policy(operation.address.table());
-        if is_overtaken(work, &item, policy) && !copies.ground.breaks(Broken::ConsultOnce) {
-            work.consulted.clear();
-            work.gathered = Some(item);
+        let policy = cx.env.view.policy(operation.address.table());
+        if is_pre_read_stale(put, &item, policy) && !cx.env.has_bug(InjectedBug::ConsultOnce) {
+            put.pre_read_vectors.clear();
+            put.remote_item = Some(item);
             // Under another name, so that no late answer to the first question passes for one to the second.
-            let id = ledger.operations.rename(id).expect("the operation was just seen");
-            return self.take_up_put(copies, id);
+            let id = replicator.in_flight.reassign_id(id).expect("the operation was just seen");
+            return self.prepare_put(cx, id);
         }
-        if let Some(wrong) = wrong_clock(copies, self.walls, policy) {
-            return self.relaying.coordinate_elsewhere(ledger, copies, id, &wrong);
+        if let Some(reason) = clock_skew_error(cx, self.clock_bounds, policy) {
+            return self.forwarder.forward_write(replicator, cx, id, &reason);
         }
-        match write(ledger, copies, id, before.as_ref(), item) {
-            Ok(()) => ledger.write_further(copies, id),
-            Err(failure) => ledger.refuse(copies, id, &failure),
+        match apply_write(replicator, cx, id, existing.as_ref(), item) {
+            Ok(()) => replicator.poll_write(cx, id),
+            Err(failure) => replicator.reject(cx, id, &failure),
         }
     }
 
     /// Passes a client's request on to an owner of its partition.
-    pub(crate) fn begin_relay(
+    pub(crate) fn forward(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
-        place: (PartitionId, Strictness),
+        placement: (PartitionId, Strictness),
     ) -> Result<(), Failure> {
-        self.relaying.begin_relay(&mut self.ledger, copies, source, frame, place)
+        self.forwarder.forward(&mut self.replicator, cx, source, frame, placement)
     }
 
     /// Stands in where no owner took what was relayed.
-    pub(crate) fn stand_in_for_owners(&mut self, copies: &mut Copies<'_>) {
-        while let Some(relay) = self.relaying.unowned.pop() {
-            self.begin_standing_in(copies, &relay);
+    pub(crate) fn coordinate_undelivered(&mut self, cx: &mut ShardContext<'_>) {
+        while let Some(forward) = self.forwarder.undelivered.pop() {
+            self.coordinate_as_fallback(cx, &forward);
         }
     }
 
     /// No owner of a relayed request's partition answers: this node coordinates it, if the request allows (rule 2).
-    fn begin_standing_in(&mut self, copies: &mut Copies<'_>, relay: &Relay) {
-        let header = relay.header(relay.correlation, copies.now, copies.ground.view.layout.id());
-        let (source, partition, body) = (relay.source, relay.partition, relay.body.clone());
+    fn coordinate_as_fallback(&mut self, cx: &mut ShardContext<'_>, forward: &ForwardedRequest) {
+        let header = forward.header(forward.correlation, cx.now, cx.env.view.layout.id());
+        let (source, partition, body) = (forward.source, forward.partition, forward.body.clone());
         // What is left of its time counts from here.
-        let source = Source { arrived: copies.now.instant, ..source };
+        let source = Source { arrived: cx.now.instant, ..source };
         // It may own the partition itself by now.
-        let place = (partition, if copies.ground.owns(partition) { Role::Owner } else { Role::StandIn });
-        let seed = copies.ground.view.layout.parameters().hash_seed;
-        let begun: Result<(), Failure> = match relay.kind {
-            Kind::Get => GetRequest::decode(body).map_err(|error| refusal(&error)).and_then(|request| {
+        let placement =
+            (partition, if cx.env.owns(partition) { CoordinatorRole::Owner } else { CoordinatorRole::Fallback });
+        let seed = cx.env.view.layout.parameters().hash_seed;
+        let result: Result<(), Failure> = match forward.kind {
+            Kind::Get => GetRequest::decode(body).map_err(|error| decode_failure(&error)).and_then(|request| {
                 let hash = KeyHash::of(&request.address, seed);
-                self.begin_get(copies, source, header, request, place, hash)
+                self.start_get(cx, source, header, request, placement, hash)
             }),
-            _ => PutRequest::decode(body).map_err(|error| refusal(&error)).and_then(|request| {
+            _ => PutRequest::decode(body).map_err(|error| decode_failure(&error)).and_then(|request| {
                 let hash = KeyHash::of(&request.address, seed);
-                self.begin_put(copies, source, header, request, place, hash)
+                self.start_put(cx, source, header, request, placement, hash)
             }),
         };
-        match begun {
-            Ok(()) => copies.ground.counters.stood_in += 1,
-            Err(failure) => self.ledger.disappoint(copies, relay.verb(), source, relay.correlation, &failure),
+        match result {
+            Ok(()) => cx.env.counters.fallback_coordinations += 1,
+            Err(failure) => self.replicator.send_failure(cx, forward.verb(), source, forward.correlation, &failure),
         }
     }
 
     /// A peer answered what it was asked for an operation, or passed on to it.
-    pub(crate) fn handle_answer(&mut self, copies: &mut Copies<'_>, peer: PeerIndex, frame: Frame) {
-        let ledger = &mut self.ledger;
-        if is_relay(frame.header.correlation) {
-            return self.relaying.relay_answered(ledger, copies, frame);
+    pub(crate) fn handle_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
+        let replicator = &mut self.replicator;
+        if is_forward_id(frame.header.correlation) {
+            return self.forwarder.handle_reply(replicator, cx, frame);
         }
         let next = match frame.kind() {
-            Some(Kind::ReadReply) => self.reads.read_answered(ledger, copies, peer, frame),
-            Some(Kind::Consulted) => self.reads.consulted(ledger, copies, peer, &frame),
-            Some(Kind::MergeReply) => return ledger.merges_answered(copies, peer, frame),
-            Some(Kind::HintReply) => return ledger.hint_answered(copies, peer, &frame),
-            Some(Kind::Error) if ledger.repeat_plainly(copies, peer, &frame) => return,
-            Some(Kind::Error) => self.reads.error_answered(ledger, copies, peer, frame.header.correlation),
+            Some(Kind::ReadReply) => self.reads.handle_read_reply(replicator, cx, peer, frame),
+            Some(Kind::Consulted) => self.reads.handle_pre_read_reply(replicator, cx, peer, &frame),
+            Some(Kind::MergeReply) => return replicator.handle_merge_replies(cx, peer, frame),
+            Some(Kind::HintReply) => return replicator.handle_hint_reply(cx, peer, &frame),
+            Some(Kind::Error) if replicator.resend_as_plain_merge(cx, peer, &frame) => return,
+            Some(Kind::Error) => self.reads.handle_peer_error(replicator, cx, peer, frame.header.correlation),
             // It knows other owners. When both know the same the request begins again.
             Some(Kind::Held) => return,
             // An answer of another kind is a confused peer's: as good as none, and the deadline sees to it.
             _ => {
-                copies.ground.counters.answers_ignored += 1;
+                cx.env.counters.responses_ignored += 1;
                 return;
             }
         };
-        self.go_on(copies, next);
+        self.advance(cx, next);
     }
 
     /// A peer cannot be asked, or not any more: unknown. What was passed on to it goes to the next owner.
-    pub(crate) fn handle_failure(&mut self, copies: &mut Copies<'_>, peer: PeerIndex, id: u64) {
-        if is_relay(id) {
-            return self.relaying.relay_next(&mut self.ledger, copies, id);
+    pub(crate) fn handle_peer_failure(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64) {
+        if is_forward_id(id) {
+            return self.forwarder.try_next_owner(&mut self.replicator, cx, id);
         }
-        let next = self.reads.error_answered(&mut self.ledger, copies, peer, id);
-        self.go_on(copies, next);
+        let next = self.reads.handle_peer_error(&mut self.replicator, cx, peer, id);
+        self.advance(cx, next);
     }
 
     /// A peer cannot be reached any more: what it was asked is unknown, and what it confirmed may be gone.
-    pub(crate) fn handle_loss(&mut self, copies: &mut Copies<'_>, peer: PeerIndex) {
-        for id in self.ledger.operations.correlations() {
-            self.ledger.take_copies_back(copies, id, peer);
-            self.handle_failure(copies, peer, id);
-            self.stand_in_for_owners(copies);
+    pub(crate) fn handle_peer_down(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
+        for id in self.replicator.in_flight.ids() {
+            self.replicator.revoke_acks(cx, id, peer);
+            self.handle_peer_failure(cx, peer, id);
+            self.coordinate_undelivered(cx);
         }
-        for id in self.ledger.operations.relays_to(peer) {
-            self.handle_failure(copies, peer, id);
-            self.stand_in_for_owners(copies);
+        for id in self.replicator.in_flight.forward_ids_to_peer(peer) {
+            self.handle_peer_failure(cx, peer, id);
+            self.coordinate_undelivered(cx);
         }
     }
 
     /// Lets the timers that are due act. One that was armed for something that is over is ignored.
-    pub(crate) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
-        while let Some((id, timer)) = self.ledger.operations.pop_due(copies.now.instant) {
-            let ledger = &mut self.ledger;
-            match (timer, is_relay(id)) {
-                (Timer::Deadline, false) => ledger.deadline_passed(copies, id),
-                (Timer::Deadline, true) => relay_timed_out(ledger, copies, id),
-                (Timer::Hedge, _) => {
-                    let next = self.reads.hedge(ledger, copies, id);
-                    self.go_on(copies, next);
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        while let Some((id, timer)) = self.replicator.in_flight.pop_due(cx.now.instant) {
+            let replicator = &mut self.replicator;
+            match (timer, is_forward_id(id)) {
+                (TimerKind::Deadline, false) => replicator.on_deadline(cx, id),
+                (TimerKind::Deadline, true) => on_forward_deadline(replicator, cx, id),
+                (TimerKind::Hedge, _) => {
+                    let next = self.reads.hedge(replicator, cx, id);
+                    self.advance(cx, next);
                 }
-                (Timer::Silence, false) => ledger.silence(copies, id),
-                (Timer::Silence, true) => self.relaying.relay_silent(ledger, copies, id),
+                (TimerKind::ReplicaTimeout, false) => replicator.on_replica_timeout(cx, id),
+                (TimerKind::ReplicaTimeout, true) => self.forwarder.on_owner_timeout(replicator, cx, id),
             }
-            self.stand_in_for_owners(copies);
+            self.coordinate_undelivered(cx);
         }
     }
 
     /// This node's copy was read later than an operation asked for it.
-    pub(crate) fn handle_copy(
+    pub(crate) fn handle_local_read(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         (partition, key): (PartitionId, &ItemKey),
-        number: u64,
-        copy: LocalCopy,
+        read_id: u64,
+        local: LocalCopy,
     ) {
-        let next = match self.reads.looks.take(number) {
-            Some(Look::Answer(id)) => self.reads.local_copy_read(&mut self.ledger, copies, id, copy),
-            Some(Look::Judge(id)) => self.reads.judge(&mut self.ledger, copies, id, copy),
-            Some(Look::Coordinate(id)) => return self.coordinate(copies, id, copy),
-            Some(Look::StoreMerged(id)) => return self.ledger.store_merged(copies, id, copy),
-            Some(Look::Repair { address, held }) => return copies.repair(&address, partition, key, held, copy),
+        let next = match self.reads.local_reads.remove(read_id) {
+            Some(LocalReadPurpose::QuorumRead(id)) => self.reads.on_local_read(&mut self.replicator, cx, id, local),
+            Some(LocalReadPurpose::ObsoleteCheck(id)) => self.reads.check_obsolete(&mut self.replicator, cx, id, local),
+            Some(LocalReadPurpose::Write(id)) => return self.coordinate_write(cx, id, local),
+            Some(LocalReadPurpose::WriteBack(id)) => return self.replicator.write_back(cx, id, local),
+            Some(LocalReadPurpose::ReadRepair { address, merged }) => {
+                return cx.repair(&address, partition, key, merged, local);
+            }
             None => return,
         };
-        self.go_on(copies, next);
+        self.advance(cx, next);
     }
 
     /// One of the hints that are read together was read.
-    pub(crate) fn handle_hint(&mut self, copies: &mut Copies<'_>, number: u64, copy: LocalCopy) {
-        let next = self.reads.handle_hint(&mut self.ledger, copies, number, copy);
-        self.go_on(copies, next);
+    pub(crate) fn handle_hint_read(&mut self, cx: &mut ShardContext<'_>, read_id: u64, local: LocalCopy) {
+        let next = self.reads.handle_hint_read(&mut self.replicator, cx, read_id, local);
+        self.advance(cx, next);
     }
 
     /// What an operation's read shows is safe.
-    pub(crate) fn handle_safe(&mut self, copies: &mut Copies<'_>, number: u64) {
-        let next = self.reads.handle_safe(&mut self.ledger, copies, number);
-        self.go_on(copies, next);
+    pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, wait_id: u64) {
+        let next = self.reads.handle_durable(&mut self.replicator, cx, wait_id);
+        self.advance(cx, next);
     }
 }

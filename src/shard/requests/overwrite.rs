@@ -20,7 +20,7 @@
 //!
 //! Two attempts may also be under way at once, for whoever waits too long asks another owner. Then an answer may be
 //! older than the other attempt, and what is about to be replaced younger: so where an answer knew nothing of that, the
-//! owners are consulted once more ([`is_overtaken`]). A last write goes above what has come meanwhile, too. It asks
+//! owners are consulted once more ([`is_pre_read_stale`]). A last write goes above what has come meanwhile, too. It asks
 //! again and again only while answers are slow: on a key that is written all the time there would be no end.
 //!
 //! *Caveats.* A first attempt that failed may be known to nobody who is asked: its retry then is a new write, and
@@ -34,69 +34,78 @@ use bytes::Bytes;
 use quorate_protocol::coordinator::Slot;
 use quorate_protocol::types::Strictness;
 use quorate_protocol::version::{ConflictPolicy, Siblings};
-use quorate_protocol::wire::{ConsultRequest, Frame, Header, Kind, ReadRequest, Want};
+use quorate_protocol::wire::{Frame, Header, Kind, PreReadRequest, ReadRequest, WriteMode};
 
-use super::operation::{Operation, Purpose, PutWork, Reading, Request};
-use super::replicate::Ledger;
-use super::timers::Timer;
+use super::operation::{ClientRequest, Operation, PutState, ReadPurpose, ReadState};
+use super::replicate::Replicator;
+use super::timers::TimerKind;
 use crate::env::remaining_ms;
-use crate::local::Copies;
+use crate::local::ShardContext;
 
 /// An owner that is consulted looks at its disk: it is silent after so many times as long as one that is given a copy.
-const PATIENCE: u32 = 2;
+const PRE_READ_TIMEOUT_FACTOR: u32 = 2;
 /// But after no more than this part of the time that is left. There are two such waits, and half is for the copies.
-const SHARE: u32 = 4;
+const PRE_READ_BUDGET_DIVISOR: u32 = 4;
 /// And for no less than this.
-const WAIT_MIN: Duration = Duration::from_millis(1);
+const PRE_READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
 /// Bounds how long a sloppy write waits for a quorum to show what it replaces.
-pub(super) fn bound_consultation(ledger: &mut Ledger, copies: &Copies<'_>, id: u64) {
-    let waits_not =
-        |operation: &&mut Operation| goes_without_quorum(operation) && operation.strictness == Strictness::Sloppy;
-    let Some(operation) = ledger.operation(id).filter(waits_not) else { return };
-    let (owners, others) = (operation.owners, operation.others());
-    let left = Duration::from_millis(u64::from(remaining_ms(copies.now, operation.deadline)));
-    let Some(reading) = &mut operation.reading else { return };
-    let asked = others.filter(|slot| reading.asked.has(*slot));
-    let silent =
-        asked.map(|slot| copies.ground.peers.silent_after(owners.peer(slot), PATIENCE, copies.now.instant)).max();
+pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardContext<'_>, id: u64) {
+    let is_bounded =
+        |operation: &&mut Operation| can_skip_read_quorum(operation) && operation.strictness == Strictness::Sloppy;
+    let Some(operation) = replicator.operation(id).filter(is_bounded) else { return };
+    let (owners, remote_slots) = (operation.owners, operation.remote_slots());
+    let remaining = Duration::from_millis(u64::from(remaining_ms(cx.now, operation.deadline)));
+    let Some(read) = &mut operation.read else { return };
+    let contacted = remote_slots.filter(|slot| read.contacted.contains(*slot));
+    let timeout = contacted
+        .map(|slot| cx.env.peers.fallback_delay(owners.peer(slot), PRE_READ_TIMEOUT_FACTOR, cx.now.instant))
+        .max();
     // Never at once: while this node's own disk is asked that would be for ever.
-    let at = copies.now.instant.after(silent.unwrap_or_default().min(left / SHARE).max(WAIT_MIN));
-    reading.gives_up_at = Some(at);
-    ledger.operations.arm(at, id, Timer::Hedge);
+    let deadline = cx
+        .now
+        .instant
+        .after(timeout.unwrap_or_default().min(remaining / PRE_READ_BUDGET_DIVISOR).max(PRE_READ_TIMEOUT_MIN));
+    read.pre_read_deadline = Some(deadline);
+    replicator.in_flight.set_timer(deadline, id, TimerKind::Hedge);
 }
 
 /// The question to an owner: for its copy, and for what it knows of the write that is to replace it.
-pub(super) fn question(purpose: Purpose, request: &Request, header: Header, read: ReadRequest) -> Bytes {
+pub(super) fn encode_read_request(
+    purpose: ReadPurpose,
+    request: &ClientRequest,
+    header: Header,
+    read: ReadRequest,
+) -> Bytes {
     match (purpose, request) {
-        (Purpose::Replace, Request::Put(work)) => {
+        (ReadPurpose::PreRead, ClientRequest::Put(put)) => {
             let header = Header { kind: Kind::Consult.as_u8(), ..header };
-            let consult = ConsultRequest { write_id: work.request.write_id, read };
-            Frame::of(header, &consult)
+            let pre_read = PreReadRequest { write_id: put.request.write_id, read };
+            Frame::encode(header, &pre_read)
         }
-        _ => Frame::of(header, &read),
+        _ => Frame::encode(header, &read),
     }
 }
 
 /// Whether a write is not refused where no quorum can say what it replaces.
-pub(super) fn goes_without_quorum(operation: &Operation) -> bool {
-    matches!(&operation.request, Request::Put(work) if work.request.want != Want::DeleteSeen)
+pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
+    matches!(&operation.request, ClientRequest::Put(put) if put.request.mode != WriteMode::DeleteCurrent)
 }
 
 /// Whether a write is about to replace something that one of those who were consulted did not know. That may have been
 /// written after another attempt of this one was confirmed, and both after the answer was given. `item` is all that is
 /// known here by now: a last write goes above that, any other replaces what was read.
-pub(super) fn is_overtaken(work: &PutWork, item: &Siblings, policy: ConflictPolicy) -> bool {
-    work.consulted.iter().any(|known| match policy {
-        ConflictPolicy::LastWriterWins => !known.descends(&item.context()),
-        ConflictPolicy::Siblings => !known.descends(&work.context.vector),
+pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: ConflictPolicy) -> bool {
+    put.pre_read_vectors.iter().any(|vector| match policy {
+        ConflictPolicy::LastWriterWins => !vector.descends(&item.context()),
+        ConflictPolicy::Siblings => !vector.descends(&put.context.vector),
     })
 }
 
 /// What was read with all its values. Where a head is all that came of some version, this node's own copy is the rest.
-pub(super) fn readable(reading: &Reading, me: Slot) -> Siblings {
-    match reading.get.is_complete() {
-        true => reading.get.merged().clone(),
-        false => reading.get.copy_of(me).cloned().unwrap_or_default(),
+pub(super) fn complete_item(read: &ReadState, local_slot: Slot) -> Siblings {
+    match read.quorum.is_complete() {
+        true => read.quorum.merged().clone(),
+        false => read.quorum.copy_of(local_slot).cloned().unwrap_or_default(),
     }
 }

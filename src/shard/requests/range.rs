@@ -16,446 +16,469 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::coordinator::{Slot, Slots};
+use quorate_protocol::coordinator::{Slot, SlotSet};
 use quorate_protocol::merkle::running_hash;
 use quorate_protocol::replica::{
-    ItemKey, KeyRange, RANGE_ROWS_MAX, RangePage, RangeRow, ReadError, ReadId, open_row, sort_key_behind,
+    ItemKey, KeyRange, RANGE_ROWS_MAX, RangePage, RangeRow, ReadError, ReadId, decode_verified_row, sort_key_suffix,
 };
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, Instant, PartitionId, SortKey, WallTime};
-use quorate_protocol::version::{Lone, Mint, Siblings};
+use quorate_protocol::version::{Siblings, SingleValue, TokenSigner};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    Failure, FailureCode, Frame, GetReply, KeysReply, Kind, LaidItems, LaidPage, RANGE_BYTES_MAX, RANGE_ITEMS_MAX,
-    RangeRequest, Reach, StretchReply, StretchRequest,
+    EncodedItems, EncodedPage, Failure, FailureCode, Frame, GetReply, KeysReply, Kind, PageStatus, RANGE_BYTES_MAX,
+    RANGE_ITEMS_MAX, RangeDigestReply, RangeDigestRequest, RangeRequest,
 };
 
 use crate::env::{
-    Broken, Correlation, Destination, Output, Owners, RETRY_AFTER, Source, deadline_of, refusal, remaining_ms,
+    Correlation, Destination, InjectedBug, Output, Owners, RETRY_AFTER, Source, deadline_of, decode_failure,
+    remaining_ms,
 };
-use crate::local::{Copies, Note};
+use crate::local::{ShardContext, ShardEvent};
 
 /// Ranges of one shard at once, its own and those that it reads for peers: each holds a page.
 const RANGES_MAX: usize = 256;
 /// Items of a page that have to be asked for at most: there it ends.
-const ASKS_MAX: usize = 256;
+const POINT_READS_MAX: usize = 256;
 
 /// Ranges under way.
 #[derive(Debug, Default)]
-pub(crate) struct Ranges {
-    under_way: BTreeMap<u64, Ranged>,
-    reads: BTreeMap<ReadId, Reader>,
-    last: u64,
+pub(crate) struct RangeCoordinator {
+    queries: BTreeMap<u64, RangeQuery>,
+    pending_reads: BTreeMap<ReadId, RangeReader>,
+    last_id: u64,
 }
 
 /// Who waits for a page. It may be as old as the question, so a doubt of then holds for it though it has ended since.
 #[derive(Debug)]
-enum Reader {
-    Own { number: u64, doubted: bool },
-    Peer { partition: PartitionId, source: Source, correlation: u64, hash: u64, doubted: bool },
+enum RangeReader {
+    Local { query_id: u64, was_unverified: bool },
+    Peer { partition: PartitionId, source: Source, correlation: u64, hash: u64, was_unverified: bool },
 }
 
 /// A range that this shard coordinates.
 #[derive(Debug)]
-struct Ranged {
+struct RangeQuery {
     source: Source,
     /// The request, for another owner.
     frame: Frame,
     request: RangeRequest,
     owners: Owners,
-    me: Slot,
+    local_slot: Slot,
     r: u8,
-    began: Instant,
+    started_at: Instant,
     deadline: Instant,
     range: KeyRange,
     page: RangePage,
     /// Who was asked; who has answered, usefully or not; who is silent for longer than it ever is.
-    asked: Slots,
-    answered: Slots,
-    silent: Slots,
+    contacted: SlotSet,
+    replied: SlotSet,
+    timed_out: SlotSet,
     /// Owners that have agreed, or said in what they differ. This one is the first.
-    counted: Slots,
+    counted: SlotSet,
     /// Keys that owners differ in.
-    differing: BTreeSet<Bytes>,
+    mismatched_keys: BTreeSet<Bytes>,
     /// The last key that all of them have spoken of, when it is not the last of the page.
-    spoken_to: Option<Bytes>,
+    compared_until: Option<Bytes>,
     /// When the asked ones are silent.
-    look_at: Instant,
+    timeout_at: Instant,
 }
 
-impl Ranges {
+impl RangeCoordinator {
     /// How many somebody waits for.
     pub(crate) fn len(&self) -> usize {
-        self.under_way.len()
+        self.queries.len()
     }
 
-    fn admit(&self) -> Result<(), Failure> {
-        if self.under_way.len() + self.reads.len() < RANGES_MAX {
+    fn check_capacity(&self) -> Result<(), Failure> {
+        if self.queries.len() + self.pending_reads.len() < RANGES_MAX {
             return Ok(());
         }
-        let text = format!("{RANGES_MAX} ranges are being read in this shard; ask again, slower");
-        Err(Failure::overloaded(text, RETRY_AFTER))
+        let message = format!("{RANGES_MAX} ranges are being read in this shard; ask again, slower");
+        Err(Failure::overloaded(message, RETRY_AFTER))
     }
 
-    pub(crate) fn accept(&mut self, copies: &mut Copies<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let request = RangeRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        check(&request)?;
-        let kept = frame.clone();
-        match copies.ground.place(source, &request.first, frame)? {
-            Destination::Done => Ok(()),
+    pub(crate) fn handle_range(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        source: Source,
+        frame: Frame,
+    ) -> Result<(), Failure> {
+        let request = RangeRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        validate_range(&request)?;
+        let original = frame.clone();
+        match cx.env.route(source, &request.first, frame)? {
+            Destination::Handled => Ok(()),
             // A stand-in knows nothing of what it was not told, so that nobody stands in.
-            Destination::OtherNode(partition, frame) => {
-                copies.held.notes.push(Note::Elsewhere { source, frame, partition });
+            Destination::Remote(partition, frame) => {
+                cx.local.events.push(ShardEvent::ForwardToOwner { source, frame, partition });
                 Ok(())
             }
-            Destination::Here(partition, _, header)
-                if copies.ground.yields(partition) || copies.reads_elsewhere(partition, &header) =>
+            Destination::Local(partition, _, header)
+                if cx.env.should_forward(partition) || cx.should_forward_read(partition, &header) =>
             {
-                copies.held.notes.push(Note::Elsewhere { source, frame: kept, partition });
+                cx.local.events.push(ShardEvent::ForwardToOwner { source, frame: original, partition });
                 Ok(())
             }
-            Destination::Here(partition, hash, _) => {
-                self.admit()?;
-                copies.ground.refuse_crowd(partition)?;
-                self.begin_range(copies, source, kept, request, (partition, hash))
+            Destination::Local(partition, hash, _) => {
+                self.check_capacity()?;
+                cx.env.check_owner_limit(partition)?;
+                self.start_range(cx, source, original, request, (partition, hash))
             }
         }
     }
 
-    fn begin_range(
+    fn start_range(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
         request: RangeRequest,
         (partition, hash): (PartitionId, KeyHash),
     ) -> Result<(), Failure> {
-        let r = copies.ground.quorum(request.r, 0)?.r();
-        let owners = *copies.ground.owners(partition);
-        let me = owners.slot_of(copies.ground.view.my_number());
-        let me = me.expect("a request is placed here only if this node owns its partition");
-        let range = key_range(&request, partition, hash, copies.now.wall)?;
+        let r = cx.env.quorum(request.r, 0)?.r();
+        let owners = *cx.env.owners(partition);
+        let local_slot = owners.slot_of(cx.env.view.my_index());
+        let local_slot = local_slot.expect("a request is placed here only if this node owns its partition");
+        let range = key_range(&request, partition, hash, cx.now.wall_time)?;
         let deadline = deadline_of(source, &frame.header);
-        let (id, number) = (copies.held.items.next_read(), self.last + 1);
-        self.last = number;
-        self.reads.insert(id, Reader::Own { number, doubted: copies.doubts(partition) });
-        copies.storage.range(id, range.clone());
-        let ranged = Ranged {
+        let (read_id, query_id) = (cx.local.items.next_read_id(), self.last_id + 1);
+        self.last_id = query_id;
+        self.pending_reads
+            .insert(read_id, RangeReader::Local { query_id, was_unverified: cx.is_unverified(partition) });
+        cx.storage.read_range(read_id, range.clone());
+        let query = RangeQuery {
             source,
             frame,
             request,
             owners,
-            me,
+            local_slot,
             r,
-            began: copies.now.instant,
+            started_at: cx.now.instant,
             deadline,
             range,
             page: RangePage::default(),
-            asked: [me].into_iter().collect(),
-            answered: Slots::default(),
-            silent: Slots::default(),
-            counted: Slots::default(),
-            differing: BTreeSet::new(),
-            spoken_to: None,
-            look_at: deadline,
+            contacted: [local_slot].into_iter().collect(),
+            replied: SlotSet::default(),
+            timed_out: SlotSet::default(),
+            counted: SlotSet::default(),
+            mismatched_keys: BTreeSet::new(),
+            compared_until: None,
+            timeout_at: deadline,
         };
-        self.under_way.insert(number, ranged);
+        self.queries.insert(query_id, query);
         Ok(())
     }
 
     /// Takes a page that the storage was asked for.
-    pub(crate) fn handle_page(&mut self, copies: &mut Copies<'_>, id: ReadId, page: Result<RangePage, ReadError>) {
-        match (self.reads.remove(&id), page) {
+    pub(crate) fn handle_page(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        read_id: ReadId,
+        page: Result<RangePage, ReadError>,
+    ) {
+        match (self.pending_reads.remove(&read_id), page) {
             (None, _) => {}
-            (Some(Reader::Peer { source, correlation, .. }), Err(error)) => {
+            (Some(RangeReader::Peer { source, correlation, .. }), Err(error)) => {
                 let failure = Failure::new(FailureCode::Unreadable, error.to_string());
-                copies.ground.reply_failure(source, correlation, &failure);
+                cx.env.reply_failure(source, correlation, &failure);
             }
-            (Some(Reader::Peer { partition, source, correlation, hash, doubted }), Ok(page)) => {
-                copies.ground.counters.stretch_rows += page.len() as u64;
-                let unverified = doubted || copies.doubts(partition) || !copies.ground.owns(partition);
-                let reply = StretchReply { unverified, keys: keys_of(&page, hash) };
-                let header = copies.ground.answer(Kind::StretchReply, correlation);
-                let bytes = Frame::of(header, &reply);
-                copies.ground.reply(source, bytes);
+            (Some(RangeReader::Peer { partition, source, correlation, hash, was_unverified }), Ok(page)) => {
+                cx.env.counters.range_peer_rows += page.len() as u64;
+                let unverified = was_unverified || cx.is_unverified(partition) || !cx.env.owns(partition);
+                let reply = RangeDigestReply { unverified, keys: digest_reply(&page, hash) };
+                let header = cx.env.response_header(Kind::StretchReply, correlation);
+                let bytes = Frame::encode(header, &reply);
+                cx.env.reply(source, bytes);
             }
-            (Some(Reader::Own { number, .. }), Err(error)) => self.range_elsewhere(copies, number, &error),
-            (Some(Reader::Own { number, doubted }), Ok(page)) => {
-                copies.ground.counters.range_rows += page.len() as u64;
-                let Some(ranged) = self.under_way.get_mut(&number) else { return };
+            (Some(RangeReader::Local { query_id, .. }), Err(error)) => self.forward_range(cx, query_id, &error),
+            (Some(RangeReader::Local { query_id, was_unverified }), Ok(page)) => {
+                cx.env.counters.range_rows += page.len() as u64;
+                let Some(query) = self.queries.get_mut(&query_id) else { return };
                 // A range that was passed on to an owner in doubt is read there all the same: what others have is
                 // compared with its page, which says nothing itself.
-                let doubts = doubted || copies.doubts(ranged.range.partition);
-                ranged.answered = ranged.asked;
-                ranged.counted = if doubts { Slots::default() } else { ranged.asked };
-                ranged.page = page;
-                self.ask_for_stretch(copies, number);
+                let is_unverified = was_unverified || cx.is_unverified(query.range.partition);
+                query.replied = query.contacted;
+                query.counted = if is_unverified { SlotSet::default() } else { query.contacted };
+                query.page = page;
+                self.request_digests(cx, query_id);
             }
         }
     }
 
     /// This node cannot read its own page: another owner coordinates the range.
-    fn range_elsewhere(&mut self, copies: &mut Copies<'_>, number: u64, error: &ReadError) {
-        let Some(ranged) = self.under_way.remove(&number) else { return };
-        let Ranged { source, frame, range, .. } = ranged;
+    fn forward_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64, error: &ReadError) {
+        let Some(query) = self.queries.remove(&query_id) else { return };
+        let RangeQuery { source, frame, range, .. } = query;
         if frame.header.forwarded() {
             let failure = Failure::new(FailureCode::Unreadable, error.to_string());
-            return copies.ground.reply_failure(source, frame.header.correlation, &failure);
+            return cx.env.reply_failure(source, frame.header.correlation, &failure);
         }
-        copies.held.notes.push(Note::Elsewhere { source, frame, partition: range.partition });
+        cx.local.events.push(ShardEvent::ForwardToOwner { source, frame, partition: range.partition });
     }
 
     /// Asks as many more owners as the quorum needs whether they have the same, the most willing first.
-    fn ask_for_stretch(&mut self, copies: &mut Copies<'_>, number: u64) {
-        let trusts_own = copies.ground.breaks(Broken::TrustOwnPage);
-        let Some(ranged) = self.under_way.get_mut(&number) else { return };
-        ranged.r = if trusts_own { 1 } else { ranged.r };
-        let (owners, quorums) = (ranged.owners, ranged.owners.quorums(ranged.r));
-        let mut question = None;
+    fn request_digests(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
+        let trusts_local = cx.env.has_bug(InjectedBug::TrustOwnPage);
+        let Some(query) = self.queries.get_mut(&query_id) else { return };
+        query.r = if trusts_local { 1 } else { query.r };
+        let (owners, quorums) = (query.owners, query.owners.quorums(query.r));
+        let mut request = None;
         loop {
-            let pending = ranged.asked.without(ranged.answered).without(ranged.silent);
-            let (_, lacking) = quorums.missing(ranged.counted.or(pending));
-            let open = lacking.without(ranged.asked).iter();
-            let rank = |slot: &_| (copies.ground.peers.reluctance(owners.peer(*slot), copies.now.instant), *slot);
-            let Some(slot) = open.min_by_key(rank) else { break };
+            let pending = query.contacted.difference(query.replied).difference(query.timed_out);
+            let (_, needed) = quorums.missing(query.counted.union(pending));
+            let candidates = needed.difference(query.contacted).iter();
+            let rank = |slot: &_| (cx.env.peers.penalty(owners.peer(*slot), cx.now.instant), *slot);
+            let Some(slot) = candidates.min_by_key(rank) else { break };
             let peer = owners.peer(slot);
-            ranged.asked.add(slot);
-            if !copies.ground.peers.is_up(peer) {
-                ranged.answered.add(slot);
+            query.contacted.insert(slot);
+            if !cx.env.peers.is_up(peer) {
+                query.replied.insert(slot);
                 continue;
             }
-            let header = copies.ground.question(
+            let header = cx.env.request_header(
                 Kind::Stretch,
-                Correlation::range(number),
-                remaining_ms(copies.now, ranged.deadline),
-                ranged.range.partition,
+                Correlation::range(query_id),
+                remaining_ms(cx.now, query.deadline),
+                query.range.partition,
             );
-            let question = question.get_or_insert_with(|| stretch_of(&ranged.range, &ranged.page));
-            let bytes = Frame::of(header, question);
-            let partition = ranged.range.partition;
-            ranged.look_at = copies.now.instant.after(copies.ground.peers.silent_after(peer, 1, copies.now.instant));
-            copies.ground.peers.asked(peer, copies.now.instant);
-            copies.ground.said.push(Output::Send { peer, partition, correlation: Correlation::range(number), bytes });
+            let request = request.get_or_insert_with(|| digest_request(&query.range, &query.page));
+            let bytes = Frame::encode(header, request);
+            let partition = query.range.partition;
+            query.timeout_at = cx.now.instant.after(cx.env.peers.fallback_delay(peer, 1, cx.now.instant));
+            cx.env.peers.record_request(peer, cx.now.instant);
+            cx.env.outbox.push(Output::Send { peer, partition, correlation: Correlation::range(query_id), bytes });
         }
-        if quorums.missing(ranged.counted).0 == 0 {
-            self.answer_range(copies, number);
-        } else if ranged.asked.without(ranged.answered).count() == 0 {
-            self.fail_range(copies, number);
+        if quorums.missing(query.counted).0 == 0 {
+            self.finish_range(cx, query_id);
+        } else if query.contacted.difference(query.replied).count() == 0 {
+            self.fail_range(cx, query_id);
         }
     }
 
     /// An owner has told what it has in a stretch, or could not.
-    pub(crate) fn handle_answer(
+    pub(crate) fn handle_digest_reply(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         peer: PeerIndex,
-        number: u64,
+        query_id: u64,
         frame: Option<&Frame>,
     ) {
-        let Some(ranged) = self.under_way.get_mut(&number) else {
-            copies.ground.counters.answers_ignored += 1;
+        let Some(query) = self.queries.get_mut(&query_id) else {
+            cx.env.counters.responses_ignored += 1;
             return;
         };
-        let Some(slot) = ranged.owners.slot_of(peer) else { return };
-        if ranged.answered.has(slot) {
+        let Some(slot) = query.owners.slot_of(peer) else { return };
+        if query.replied.contains(slot) {
             return;
         }
         // It knows other owners. When both know the same the range begins again.
         if frame.and_then(Frame::kind) == Some(Kind::Held) {
             return;
         }
-        ranged.answered.add(slot);
-        let told = frame.filter(|frame| frame.kind() == Some(Kind::StretchReply));
-        if let Some(Ok(StretchReply { unverified: false, keys })) = told.map(|f| StretchReply::decode(f.body.clone()))
-            && ranged.compare(keys)
+        query.replied.insert(slot);
+        let reply = frame.filter(|frame| frame.kind() == Some(Kind::StretchReply));
+        if let Some(Ok(RangeDigestReply { unverified: false, keys })) =
+            reply.map(|reply_frame| RangeDigestReply::decode(reply_frame.body.clone()))
+            && query.record_differences(keys)
         {
-            ranged.counted.add(slot);
+            query.counted.insert(slot);
         }
-        self.ask_for_stretch(copies, number);
+        self.request_digests(cx, query_id);
     }
 
     /// Lists a stretch for a peer.
-    pub(crate) fn accept_stretch(
+    pub(crate) fn handle_digest_request(
         &mut self,
-        copies: &mut Copies<'_>,
+        cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let StretchRequest { partition, from, until, reverse, hash } =
-            StretchRequest::decode(frame.body.clone()).map_err(|error| refusal(&error))?;
-        let header = copies.ground.place_partition_question(source, partition, frame)?;
+        let RangeDigestRequest { partition, from, until, reverse, hash } =
+            RangeDigestRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        let header = cx.env.route_peer_partition(source, partition, frame)?;
         let Some(header) = header else { return Ok(()) };
-        self.admit()?;
-        let id = copies.held.items.next_read();
+        self.check_capacity()?;
+        let read_id = cx.local.items.next_read_id();
         let correlation = header.correlation;
-        self.reads.insert(id, Reader::Peer { partition, source, correlation, hash, doubted: copies.doubts(partition) });
+        self.pending_reads.insert(
+            read_id,
+            RangeReader::Peer { partition, source, correlation, hash, was_unverified: cx.is_unverified(partition) },
+        );
         let (limit, bytes) = (usize::MAX, usize::MAX);
-        copies.storage.range(
-            id,
-            KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: true, now: copies.now.wall },
+        cx.storage.read_range(
+            read_id,
+            KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: true, now: cx.now.wall_time },
         );
         Ok(())
     }
 
     /// The owners of a partition are others, or one of them knows only now that they are.
-    pub(crate) fn begin_again(&mut self, copies: &mut Copies<'_>, partition: PartitionId) {
-        let here = self.under_way.iter().filter(|(_, ranged)| ranged.range.partition == partition);
-        let here: Vec<u64> = here.map(|(number, _)| *number).collect();
-        for number in here {
-            let Some(ranged) = self.under_way.remove(&number) else { continue };
-            let (source, correlation) = (ranged.source, ranged.frame.header.correlation);
-            if let Err(failure) = self.accept(copies, source, ranged.frame) {
-                copies.ground.reply_failure(source, correlation, &failure);
+    pub(crate) fn restart_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
+        let query_ids = self.queries.iter().filter(|(_, query)| query.range.partition == partition);
+        let query_ids: Vec<u64> = query_ids.map(|(query_id, _)| *query_id).collect();
+        for query_id in query_ids {
+            let Some(query) = self.queries.remove(&query_id) else { continue };
+            let (source, correlation) = (query.source, query.frame.header.correlation);
+            if let Err(failure) = self.handle_range(cx, source, query.frame) {
+                cx.env.reply_failure(source, correlation, &failure);
             }
         }
     }
 
     /// When ranges are to be looked at next.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.under_way.values().map(|ranged| ranged.look_at.min(ranged.deadline)).min()
+        self.queries.values().map(|query| query.timeout_at.min(query.deadline)).min()
     }
 
     /// Asks others in place of those who are silent, and ends what is over.
-    pub(crate) fn handle_tick(&mut self, copies: &mut Copies<'_>) {
-        let due = |ranged: &Ranged| ranged.look_at.min(ranged.deadline) <= copies.now.instant;
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        let due = |query: &RangeQuery| query.timeout_at.min(query.deadline) <= cx.now.instant;
         let due: Vec<u64> =
-            self.under_way.iter().filter(|(_, ranged)| due(ranged)).map(|(number, _)| *number).collect();
-        for number in due {
-            let Some(ranged) = self.under_way.get_mut(&number) else { continue };
-            if ranged.deadline <= copies.now.instant {
-                self.fail_range(copies, number);
+            self.queries.iter().filter(|(_, query)| due(query)).map(|(query_id, _)| *query_id).collect();
+        for query_id in due {
+            let Some(query) = self.queries.get_mut(&query_id) else { continue };
+            if query.deadline <= cx.now.instant {
+                self.fail_range(cx, query_id);
                 continue;
             }
-            ranged.silent = ranged.silent.or(ranged.asked.without(ranged.answered));
-            ranged.look_at = ranged.deadline;
-            self.ask_for_stretch(copies, number);
+            query.timed_out = query.timed_out.union(query.contacted.difference(query.replied));
+            query.timeout_at = query.deadline;
+            self.request_digests(cx, query_id);
         }
     }
 
-    fn fail_range(&mut self, copies: &mut Copies<'_>, number: u64) {
-        let Some(ranged) = self.under_way.remove(&number) else { return };
-        let waited = copies.now.instant.since(ranged.began).as_millis();
-        let useless = ranged.asked.iter().filter(|slot| *slot != ranged.me);
-        let names: Vec<String> = useless.map(|slot| copies.ground.view.name_of(ranged.owners.peer(slot))).collect();
-        let text = format!(
-            "read quorum not met: {} of {} owners have told in {waited} ms what they have in the range ({} did not, or \
+    fn fail_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
+        let Some(query) = self.queries.remove(&query_id) else { return };
+        let elapsed_ms = cx.now.instant.since(query.started_at).as_millis();
+        let peers = query.contacted.iter().filter(|slot| *slot != query.local_slot);
+        let names: Vec<String> = peers.map(|slot| cx.env.view.name_of(query.owners.peer(slot))).collect();
+        let message = format!(
+            "read quorum not met: {} of {} owners have told in {elapsed_ms} ms what they have in the range ({} did not, or \
              may lack acknowledged writes); ask again with the same cursor",
-            ranged.counted.count(),
-            ranged.r,
+            query.counted.count(),
+            query.r,
             names.join(", ")
         );
-        copies.ground.counters.ranges_failed += 1;
-        let failure = Failure::new(FailureCode::QuorumNotMet, text);
-        copies.ground.reply_failure(ranged.source, ranged.frame.header.correlation, &failure);
+        cx.env.counters.ranges_failed += 1;
+        let failure = Failure::new(FailureCode::QuorumNotMet, message);
+        cx.env.reply_failure(query.source, query.frame.header.correlation, &failure);
     }
 
-    fn answer_range(&mut self, copies: &mut Copies<'_>, number: u64) {
-        let Some(ranged) = self.under_way.remove(&number) else { return };
-        let Laid { items, asks, reach, end } = Self::lay_page(copies, &ranged);
-        let counters = &mut copies.ground.counters;
+    fn finish_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
+        let Some(query) = self.queries.remove(&query_id) else { return };
+        let ClientPage { items, point_reads, last_sort_key, is_last } = Self::encode_page(cx, &query);
+        let counters = &mut cx.env.counters;
         counters.range_items += items.len() as u64;
-        counters.range_asks += asks as u64;
-        *(if asks == 0 { &mut counters.ranges_alike } else { &mut counters.ranges_differing }) += 1;
-        let header = copies.ground.answer(Kind::RangeReply, ranged.frame.header.correlation);
-        let bytes = Frame::of(header, &LaidPage { end, reach, items });
-        copies.ground.reply(ranged.source, bytes);
+        counters.range_point_reads += point_reads as u64;
+        *(if point_reads == 0 { &mut counters.ranges_matching } else { &mut counters.ranges_differing }) += 1;
+        let header = cx.env.response_header(Kind::RangeReply, query.frame.header.correlation);
+        let bytes = Frame::encode(header, &EncodedPage { end: is_last, last_sort_key, items });
+        cx.env.reply(query.source, bytes);
     }
 
     /// What of the page is settled, what is to be asked for, and how far it goes.
-    fn lay_page(copies: &Copies<'_>, ranged: &Ranged) -> Laid {
+    fn encode_page(cx: &ShardContext<'_>, query: &RangeQuery) -> ClientPage {
         // An item is shown in about as many bytes as it is stored in.
-        let items = LaidItems::with_capacity(ranged.page.bytes() + ranged.page.bytes() / 4);
-        let mut laid = Laid { items, asks: 0, reach: SortKey::new(), end: !ranged.page.more };
-        let mut reach = Cow::default();
-        let first = &ranged.request.first;
-        let common = ItemKey::common_bytes(first);
-        let (policy, mint) =
-            (copies.ground.view.policy(first.table()), Mint::new(first, &copies.ground.view.token_keys));
-        for (key, row) in ranged.keys() {
-            let beyond = ranged.spoken_to.as_ref().is_some_and(|last| ranged.is_before(last, key));
-            if beyond || laid.asks == ASKS_MAX || laid.items.len() == usize::from(ranged.request.limit) {
-                laid.end = false;
+        let items = EncodedItems::with_capacity(query.page.bytes() + query.page.bytes() / 4);
+        let mut page = ClientPage { items, point_reads: 0, last_sort_key: SortKey::new(), is_last: !query.page.more };
+        let mut last_sort_key = Cow::default();
+        let first = &query.request.first;
+        let prefix_len = ItemKey::prefix_len(first);
+        let (policy, mint) = (cx.env.view.policy(first.table()), TokenSigner::new(first, &cx.env.view.token_keys));
+        for (key, row) in query.merged_keys() {
+            let past_compared = query.compared_until.as_ref().is_some_and(|last| query.is_before(last, key));
+            if past_compared
+                || page.point_reads == POINT_READS_MAX
+                || page.items.len() == usize::from(query.request.limit)
+            {
+                page.is_last = false;
                 break;
             }
-            let Some(sort) = sort_key_behind(common, key) else { continue };
-            reach = sort;
-            let differs = ranged.differing.contains(key) || copies.is_unsafe(key);
-            let row = row.filter(|_| !differs);
-            if let Some(mut lone) = row.and_then(|row| ranged.open_lone(row)) {
-                if ranged.request.without_values {
-                    lone.value = &[];
+            let Some(sort_key) = sort_key_suffix(prefix_len, key) else { continue };
+            last_sort_key = sort_key;
+            let needs_point_read = query.mismatched_keys.contains(key) || cx.is_unsynced(key);
+            let row = row.filter(|_| !needs_point_read);
+            if let Some(mut single) = row.and_then(|row| query.decode_single_value(row)) {
+                if query.request.without_values {
+                    single.value = &[];
                 }
-                laid.items.push_lone(&reach, &lone, &mint);
+                page.items.push_single(&last_sort_key, &single, &mint);
                 continue;
             }
-            let got = row.and_then(|row| ranged.open(&reach, row)).map(|item| {
-                let mut shown = item.into_shown(copies.now.wall).under(policy);
-                if ranged.request.without_values {
-                    shown.live.iter_mut().for_each(|version| version.value = Bytes::new());
+            let reply = row.and_then(|row| query.decode_item(&last_sort_key, row)).map(|item| {
+                let mut visible = item.into_visible(cx.now.wall_time).with_policy(policy);
+                if query.request.without_values {
+                    visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
                 }
-                GetReply { token: mint.token(&shown.context, &reach), versions: shown.live }
+                GetReply { token: mint.token(&visible.context, &last_sort_key), versions: visible.live }
             });
-            if got.as_ref().is_some_and(|got| got.versions.is_empty()) {
+            if reply.as_ref().is_some_and(|reply| reply.versions.is_empty()) {
                 continue;
             }
-            laid.asks += usize::from(got.is_none());
-            laid.items.push(&reach, got.as_ref());
+            page.point_reads += usize::from(reply.is_none());
+            page.items.push(&last_sort_key, reply.as_ref());
         }
-        laid.reach = reach.into_owned().into();
+        page.last_sort_key = last_sort_key.into_owned().into();
         // Somebody may have more than there was room to tell. Below the least sort key there is nothing.
-        laid.end &= ranged.spoken_to.is_none();
-        laid.end |= ranged.request.reverse && laid.reach.is_empty();
-        laid
+        page.is_last &= query.compared_until.is_none();
+        page.is_last |= query.request.reverse && page.last_sort_key.is_empty();
+        page
     }
 }
 
 /// A page for a client.
-struct Laid {
-    items: LaidItems,
+struct ClientPage {
+    items: EncodedItems,
     /// How many of them have to be asked for.
-    asks: usize,
+    point_reads: usize,
     /// The sort key that was looked at last.
-    reach: SortKey,
+    last_sort_key: SortKey,
     /// There is nothing behind the page.
-    end: bool,
+    is_last: bool,
 }
 
-impl Ranged {
+impl RangeQuery {
     /// The item keys that this node or another one has in the range, in its order, with this node's rows.
-    fn keys(&self) -> Vec<(&[u8], Option<RangeRow<'_>>)> {
+    fn merged_keys(&self) -> Vec<(&[u8], Option<RangeRow<'_>>)> {
         let mut keys: Vec<_> = self.page.rows().map(|row| (row.key, Some(row))).collect();
-        if self.differing.is_empty() {
+        if self.mismatched_keys.is_empty() {
             return keys;
         }
-        let own: BTreeSet<&[u8]> = self.page.rows().map(|row| row.key).collect();
-        keys.extend(self.differing.iter().filter(|key| !own.contains(key.as_ref())).map(|key| (key.as_ref(), None)));
+        let local_keys: BTreeSet<&[u8]> = self.page.rows().map(|row| row.key).collect();
+        keys.extend(
+            self.mismatched_keys
+                .iter()
+                .filter(|key| !local_keys.contains(key.as_ref()))
+                .map(|key| (key.as_ref(), None)),
+        );
         keys.sort_unstable_by(|(a, _), (b, _)| if self.request.reverse { b.cmp(a) } else { a.cmp(b) });
         keys
     }
 
     /// An item that R owners hold alike; none when it cannot be read here, or is too large to travel with others.
-    fn open(&self, sort: &[u8], row: RangeRow<'_>) -> Option<Siblings> {
+    fn decode_item(&self, sort_key: &[u8], row: RangeRow<'_>) -> Option<Siblings> {
         if row.record.len() > RANGE_BYTES_MAX as usize {
             return None;
         }
-        if self.is_held_elsewhere() {
+        if self.is_confirmed_by_peer() {
             return Siblings::decode_copied(row.record).ok();
         }
         let mut address = self.request.first.clone();
-        address.go_to(SortKey::copy_from_slice(sort)).ok()?;
-        open_row(&address, row.record).ok()
+        address.set_sort(SortKey::copy_from_slice(sort_key)).ok()?;
+        decode_verified_row(&address, row.record).ok()
     }
 
     /// The same of one that has a single value, which most have.
-    fn open_lone<'a>(&self, row: RangeRow<'a>) -> Option<Lone<'a>> {
-        let travels = row.record.len() <= RANGE_BYTES_MAX as usize && self.is_held_elsewhere();
-        travels.then(|| Lone::of(row.record)).flatten()
+    fn decode_single_value<'a>(&self, row: RangeRow<'a>) -> Option<SingleValue<'a>> {
+        let can_inline = row.record.len() <= RANGE_BYTES_MAX as usize && self.is_confirmed_by_peer();
+        can_inline.then(|| SingleValue::parse(row.record)).flatten()
     }
 
     /// Nobody takes a value that does not match its checksum: one that another owner has to the last bit was not
     /// damaged here since.
-    fn is_held_elsewhere(&self) -> bool {
-        self.counted.iter().any(|slot| slot != self.me)
+    fn is_confirmed_by_peer(&self) -> bool {
+        self.counted.iter().any(|slot| slot != self.local_slot)
     }
 
     /// Whether a key comes before another in the order of the range.
@@ -464,43 +487,43 @@ impl Ranged {
     }
 
     /// Notes in what an owner differs. False when it has said nothing that helps.
-    fn compare(&mut self, theirs: KeysReply) -> bool {
-        let until = match theirs.reach {
-            Reach::Same => return true,
-            Reach::All => None,
-            Reach::More => match theirs.items.last() {
+    fn record_differences(&mut self, remote: KeysReply) -> bool {
+        let until = match remote.status {
+            PageStatus::Same => return true,
+            PageStatus::All => None,
+            PageStatus::More => match remote.items.last() {
                 Some((last, _)) => Some(last.clone()),
                 None => return false,
             },
         };
-        let theirs: BTreeMap<Bytes, u64> = theirs.items.into_iter().collect();
-        let within = |key: &[u8]| until.as_ref().is_none_or(|last| !self.is_before(last, key));
-        let ours = self.page.rows().filter(|row| within(row.key) && theirs.get(row.key) != Some(&row.hash));
-        let mut differing: Vec<Bytes> = ours.map(|row| Bytes::copy_from_slice(row.key)).collect();
-        let known: BTreeSet<&[u8]> = self.page.rows().map(|row| row.key).collect();
+        let remote: BTreeMap<Bytes, u64> = remote.items.into_iter().collect();
+        let is_compared = |key: &[u8]| until.as_ref().is_none_or(|last| !self.is_before(last, key));
+        let local_rows = self.page.rows().filter(|row| is_compared(row.key) && remote.get(row.key) != Some(&row.hash));
+        let mut mismatched: Vec<Bytes> = local_rows.map(|row| Bytes::copy_from_slice(row.key)).collect();
+        let local_keys: BTreeSet<&[u8]> = self.page.rows().map(|row| row.key).collect();
         let in_range = |key: &&Bytes| **key >= self.range.from && **key < self.range.until;
-        differing.extend(theirs.keys().filter(in_range).filter(|key| !known.contains(key.as_ref())).cloned());
-        self.differing.extend(differing);
+        mismatched.extend(remote.keys().filter(in_range).filter(|key| !local_keys.contains(key.as_ref())).cloned());
+        self.mismatched_keys.extend(mismatched);
         if let Some(last) = until
-            && self.spoken_to.as_ref().is_none_or(|spoken| self.is_before(&last, spoken))
+            && self.compared_until.as_ref().is_none_or(|current| self.is_before(&last, current))
         {
-            self.spoken_to = Some(last);
+            self.compared_until = Some(last);
         }
         true
     }
 }
 
 /// What a request must be like, whatever there is.
-fn check(request: &RangeRequest) -> Result<(), Failure> {
-    let bad = |text: String| Err(Failure::new(FailureCode::BadInput, text));
+fn validate_range(request: &RangeRequest) -> Result<(), Failure> {
+    let invalid = |message: String| Err(Failure::new(FailureCode::BadInput, message));
     if request.limit == 0 || request.limit > RANGE_ITEMS_MAX {
-        return bad(format!("a page of {} items cannot be; use 1 to {RANGE_ITEMS_MAX}", request.limit));
+        return invalid(format!("a page of {} items cannot be; use 1 to {RANGE_ITEMS_MAX}", request.limit));
     }
     if request.bytes > RANGE_BYTES_MAX {
-        return bad(format!("a page of {} bytes is too large; the limit is {RANGE_BYTES_MAX}", request.bytes));
+        return invalid(format!("a page of {} bytes is too large; the limit is {RANGE_BYTES_MAX}", request.bytes));
     }
     if !request.until.is_empty() && *request.first.sort() > request.until {
-        return bad("the range ends before it begins: its lower bound is after its upper one".to_owned());
+        return invalid("the range ends before it begins: its lower bound is after its upper one".to_owned());
     }
     Ok(())
 }
@@ -517,7 +540,7 @@ fn key_range(
     let from =
         if request.after_first { [from.as_bytes().as_ref(), &[0]].concat().into() } else { from.as_bytes().clone() };
     let until = if request.until.is_empty() {
-        ItemKey::end_of(first, hash)
+        ItemKey::upper_bound(first, hash)
     } else {
         let last = Address::new(first.table().as_bytes().clone(), first.key().clone(), request.until.clone());
         let last = last.map_err(|error| Failure::new(FailureCode::TooLarge, error.to_string()))?;
@@ -528,7 +551,7 @@ fn key_range(
 }
 
 /// The question whether somebody has the same page: of exactly the keys that it speaks of.
-fn stretch_of(range: &KeyRange, page: &RangePage) -> StretchRequest {
+fn digest_request(range: &KeyRange, page: &RangePage) -> RangeDigestRequest {
     let (mut from, mut until) = (range.from.clone(), range.until.clone());
     if let Some(last) = page.rows().next_back().filter(|_| page.more) {
         match range.reverse {
@@ -537,16 +560,16 @@ fn stretch_of(range: &KeyRange, page: &RangePage) -> StretchRequest {
         }
     }
     let hash = running_hash(page.rows().map(|row| (row.key, row.hash)));
-    StretchRequest { partition: range.partition, from, until, reverse: range.reverse, hash }
+    RangeDigestRequest { partition: range.partition, from, until, reverse: range.reverse, hash }
 }
 
 /// What a peer is told of a stretch of which it has this running hash.
-fn keys_of(page: &RangePage, hash: u64) -> KeysReply {
+fn digest_reply(page: &RangePage, hash: u64) -> KeysReply {
     if !page.more && running_hash(page.rows().map(|row| (row.key, row.hash))) == hash {
-        return KeysReply { reach: Reach::Same, items: Vec::new() };
+        return KeysReply { status: PageStatus::Same, items: Vec::new() };
     }
-    let reach = if page.more { Reach::More } else { Reach::All };
-    KeysReply { reach, items: page.rows().map(|row| (Bytes::copy_from_slice(row.key), row.hash)).collect() }
+    let reach = if page.more { PageStatus::More } else { PageStatus::All };
+    KeysReply { status: reach, items: page.rows().map(|row| (Bytes::copy_from_slice(row.key), row.hash)).collect() }
 }
 
 const _: () = assert!(RANGE_ROWS_MAX >= RANGE_ITEMS_MAX as usize, "a page of live items can be full");

@@ -2,607 +2,663 @@
 //!
 //! A write whose context is ahead of this node's copy has what it saw fetched first, for half of its time at most. That
 //! is best effort: what the context covers was seen by its client, so writing over it is right even if nobody has it
-//! any more. Nothing is written here: whoever lets a read go on is told when it is the write's turn ([`Next`]).
+//! any more. Nothing is written here: whoever lets a read go on is told when it is the write's turn ([`NextStep`]).
 
 use core::time::Duration;
 
-use quorate_protocol::coordinator::{Copied, Enough, Get, GetFinal, GetResponse, Put, Replied, Slot};
-use quorate_protocol::replica::open_copy;
+use quorate_protocol::coordinator::{
+    GetFinalAction, GetResponse, QuorumStatus, ReadQuorum, ReplicaAck, ReplicaRead, Slot, WriteQuorum,
+};
+use quorate_protocol::replica::decode_verified;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::Strictness;
-use quorate_protocol::version::{Context, Siblings};
+use quorate_protocol::version::{CausalContext, Siblings};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{ConsultReply, Frame, Header, Kind, MergeRequest, ReadReply, ReadRequest, ReadResult};
+use quorate_protocol::wire::{Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult};
 
-use super::fanout::{arm_hedge, ask_more, ask_one};
+use super::fanout::{fill_read_quorum, schedule_hedge, send_next_read};
 use super::obsolete::{cannot_judge, is_to_be_judged, retire_obsolete, shows_only_what_counts};
-use super::operation::{Look, Operation, Purpose, Reading, Request, Role, Show};
-use super::overwrite::{bound_consultation, goes_without_quorum, readable};
-use super::replicate::Ledger;
+use super::operation::{
+    ClientRequest, CoordinatorRole, DeferredRead, LocalReadPurpose, Operation, ReadPurpose, ReadState,
+};
+use super::overwrite::{can_skip_read_quorum, complete_item, set_pre_read_deadline};
+use super::replicate::Replicator;
 use super::stats::Verb;
-use super::timers::Timer;
-use crate::env::{Broken, Correlation, Output, Questions, Ticket};
-use crate::local::{Copies, Gather, Gathers, Held, LocalCopy, Looked, head_of, overloaded};
+use super::timers::TimerKind;
+use crate::env::{Correlation, InjectedBug, Output, Ticket, TicketTable};
+use crate::local::{
+    HintRead, HintReads, LocalCopy, LocalRead, ShardContext, StoredItem, decode_header_reply, latch_full_failure,
+};
 
 /// After so long a slow replica is a silent one, and another is asked whatever the share.
-const HEDGE_ANYWAY: Duration = Duration::from_millis(200);
+const FORCED_HEDGE_DELAY: Duration = Duration::from_millis(200);
 
 /// What operations wait to see of this node's copies.
 #[derive(Debug, Default)]
-pub(super) struct Reads {
+pub(super) struct ReadCoordinator {
     /// What they look at them for, while these are being read ..
-    pub(super) looks: Questions<Look>,
+    pub(super) local_reads: TicketTable<LocalReadPurpose>,
     /// .. and what they do not show before it is fsynced.
-    shows: Questions<Show>,
+    deferred: TicketTable<DeferredRead>,
     /// Hints that are read together for operations of this node as a stand-in.
-    gathers: Gathers<u64>,
+    hint_reads: HintReads<u64>,
 }
 
 /// What is left to do when a read went on.
 #[must_use]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum NextStep {
     /// Nothing, until somebody answers.
     Wait,
     /// This operation knows what it wanted to know first, and writes.
     Write(u64),
 }
 
-impl Reads {
+impl ReadCoordinator {
     /// Asks `r` replicas for their copies, or as many as there are, this one first.
-    pub(super) fn read_replicas(
+    pub(super) fn start_read(
         &mut self,
-        ledger: &mut Ledger,
-        copies: &mut Copies<'_>,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
         id: u64,
         r: u8,
-        purpose: Purpose,
-    ) -> Next {
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        let first = copies.ground.first_policy(operation.address.table());
-        let get = Get::joint(copies.ground.quorums(&operation.owners, r, Broken::ReadOldCrewOnly), first)
-            .lending(operation.strictness == Strictness::Sloppy);
-        let me = operation.me;
-        operation.reading = Some(Reading::new(get, purpose, me));
-        operation.asked_at = copies.now.instant;
+        purpose: ReadPurpose,
+    ) -> NextStep {
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let initial_policy = cx.env.initial_policy(operation.address.table());
+        let quorum =
+            ReadQuorum::joint(cx.env.quorums(&operation.owners, r, InjectedBug::ReadOldCrewOnly), initial_policy)
+                .with_lending(operation.strictness == Strictness::Sloppy);
+        let local_slot = operation.local_slot;
+        operation.read = Some(ReadState::new(quorum, purpose, local_slot));
+        operation.sent_at = cx.now.instant;
         // The peers are asked before the own copy is looked at, so that a slow disk here costs nothing more.
-        ask_more(copies, operation);
+        fill_read_quorum(cx, operation);
         let next = match operation.role {
-            Role::StandIn => {
-                let hash = KeyHash::of(&operation.address, copies.ground.view.layout.parameters().hash_seed);
-                let of = (operation.partition, hash, &operation.address);
-                let gather = self.gathers.begin(copies, id, of, Ticket::RequestHint);
-                gather.map_or(Next::Wait, |gather| self.own_hints_read(ledger, copies, &gather))
+            CoordinatorRole::Fallback => {
+                let hash = KeyHash::of(&operation.address, cx.env.view.layout.parameters().hash_seed);
+                let item_ref = (operation.partition, hash, &operation.address);
+                let hint_read = self.hint_reads.start(cx, id, item_ref, Ticket::RequestHint);
+                hint_read.map_or(NextStep::Wait, |hint_read| self.on_local_hints_read(replicator, cx, &hint_read))
             }
-            Role::Owner => match self.look_for(copies, operation, Look::Answer(id)) {
-                Looked::Now(copy) => self.local_copy_read(ledger, copies, id, copy),
-                Looked::Later => Next::Wait,
-                Looked::Full => self.copy_read(ledger, copies, id, me, Replied::Unknown),
+            CoordinatorRole::Owner => match self.read_local(cx, operation, LocalReadPurpose::QuorumRead(id)) {
+                LocalRead::Ready(local) => self.on_local_read(replicator, cx, id, local),
+                LocalRead::Pending => NextStep::Wait,
+                LocalRead::QueueFull => self.on_replica_read(replicator, cx, id, local_slot, ReplicaRead::Unknown),
             },
         };
-        arm_hedge(ledger, copies, id);
+        schedule_hedge(replicator, cx, id);
         next
     }
 
     /// Looks at this node's copy on behalf of an operation.
-    pub(super) fn look_for(&mut self, copies: &mut Copies<'_>, operation: &Operation, look: Look) -> Looked {
-        let at = (operation.partition, &operation.key, &operation.address);
-        let looked = copies.look(at, Ticket::Request(self.looks.next()));
-        if matches!(looked, Looked::Later) {
-            self.looks.keep(look);
+    pub(super) fn read_local(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        operation: &Operation,
+        purpose: LocalReadPurpose,
+    ) -> LocalRead {
+        let item_ref = (operation.partition, &operation.key, &operation.address);
+        let result = cx.read_local(item_ref, Ticket::Request(self.local_reads.next_id()));
+        if matches!(result, LocalRead::Pending) {
+            self.local_reads.insert(purpose);
         }
-        looked
+        result
     }
 
     /// This node's own copy was read for an operation. With durability `sync` a version that is not fsynced yet is
     /// not shown before it is.
-    pub(super) fn local_copy_read(
+    pub(super) fn on_local_read(
         &mut self,
-        ledger: &mut Ledger,
-        copies: &mut Copies<'_>,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
         id: u64,
-        copy: LocalCopy,
-    ) -> Next {
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        operation.milestones.own_copy_read(copies.now);
-        let doubts = copies.doubts(operation.partition);
-        let reply = match copy {
-            Err(_) => Replied::Unknown,
-            Ok(_) if doubts && shows_only_what_counts(copies, operation) => Replied::Unknown,
-            Ok(held) => Replied::Copy { item: held.map(|held| held.item).unwrap_or_default(), unverified: doubts },
+        local: LocalCopy,
+    ) -> NextStep {
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        operation.timings.record_local_read(cx.now);
+        let unverified = cx.is_unverified(operation.partition);
+        let reply = match local {
+            Err(_) => ReplicaRead::Unknown,
+            Ok(_) if unverified && shows_only_what_counts(cx, operation) => ReplicaRead::Unknown,
+            Ok(stored) => ReplicaRead::Full { item: stored.map(|stored| stored.item).unwrap_or_default(), unverified },
         };
-        if copies.is_safe(&operation.key, Ticket::Request(self.shows.next())) {
-            let me = operation.me;
-            return self.copy_read(ledger, copies, id, me, reply);
+        if cx.poll_durable(&operation.key, Ticket::Request(self.deferred.next_id())) {
+            let local_slot = operation.local_slot;
+            return self.on_replica_read(replicator, cx, id, local_slot, reply);
         }
-        self.shows.keep(Show::Read(id, reply));
-        Next::Wait
+        self.deferred.insert(DeferredRead::Reply(id, reply));
+        NextStep::Wait
     }
 
     /// What an operation's read shows is safe.
-    pub(super) fn handle_safe(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, number: u64) -> Next {
-        match self.shows.take(number) {
-            Some(Show::Read(id, reply)) => match ledger.operation(id).map(|operation| operation.me) {
-                Some(me) => self.copy_read(ledger, copies, id, me, reply),
-                None => Next::Wait,
-            },
-            Some(Show::Judged(id, item)) => self.judged(ledger, copies, id, Some(item)),
-            None => Next::Wait,
+    pub(super) fn handle_durable(
+        &mut self,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
+        wait_id: u64,
+    ) -> NextStep {
+        match self.deferred.remove(wait_id) {
+            Some(DeferredRead::Reply(id, reply)) => {
+                match replicator.operation(id).map(|operation| operation.local_slot) {
+                    Some(local_slot) => self.on_replica_read(replicator, cx, id, local_slot, reply),
+                    None => NextStep::Wait,
+                }
+            }
+            Some(DeferredRead::ObsoleteCheck(id, item)) => self.finish_obsolete_check(replicator, cx, id, Some(item)),
+            None => NextStep::Wait,
         }
     }
 
     /// One of the hints that are read together was read.
-    pub(super) fn handle_hint(
+    pub(super) fn handle_hint_read(
         &mut self,
-        ledger: &mut Ledger,
-        copies: &mut Copies<'_>,
-        number: u64,
-        copy: LocalCopy,
-    ) -> Next {
-        let gather = self.gathers.add(copies, number, copy);
-        gather.map_or(Next::Wait, |gather| self.own_hints_read(ledger, copies, &gather))
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
+        read_id: u64,
+        local: LocalCopy,
+    ) -> NextStep {
+        let hint_read = self.hint_reads.handle_read(cx, read_id, local);
+        hint_read.map_or(NextStep::Wait, |hint_read| self.on_local_hints_read(replicator, cx, &hint_read))
     }
 
     /// What this node keeps of an item for which it stands in was read. It knows nothing of what it was not told: that
     /// adds data, and counts when there is any.
-    fn own_hints_read(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, gather: &Gather<u64>) -> Next {
+    fn on_local_hints_read(
+        &mut self,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
+        hint_read: &HintRead<u64>,
+    ) -> NextStep {
         // With durability `sync` nothing is shown that is not fsynced. The client asks again; a wait would need a
         // place.
-        let id = gather.asker;
-        let shown = copies.newest_unsafe(&gather.keys).is_none().then_some(&gather.item);
-        let Some(me) = ledger.operation(id).map(|operation| operation.me) else { return Next::Wait };
-        match self.copy_read(ledger, copies, id, me, Replied::Unknown) {
-            Next::Wait => self.stand_in_read(ledger, copies, id, shown),
-            next @ Next::Write(_) => next,
+        let id = hint_read.requester;
+        let durable_item = cx.newest_unsynced(&hint_read.keys).is_none().then_some(&hint_read.item);
+        let Some(local_slot) = replicator.operation(id).map(|operation| operation.local_slot) else {
+            return NextStep::Wait;
+        };
+        match self.on_replica_read(replicator, cx, id, local_slot, ReplicaRead::Unknown) {
+            NextStep::Wait => self.merge_hint(replicator, cx, id, durable_item),
+            next @ NextStep::Write(_) => next,
         }
     }
 
     /// A peer sent its copy.
-    pub(super) fn read_answered(
+    pub(super) fn handle_read_reply(
         &mut self,
-        ledger: &mut Ledger,
-        copies: &mut Copies<'_>,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
         peer: PeerIndex,
         frame: Frame,
-    ) -> Next {
+    ) -> NextStep {
         let id = frame.header.correlation;
-        let Some(operation) = ledger.operations.get_mut(id) else {
-            copies.ground.counters.answers_ignored += 1;
-            return Next::Wait;
+        let Some(operation) = replicator.in_flight.get_mut(id) else {
+            cx.env.counters.responses_ignored += 1;
+            return NextStep::Wait;
         };
         let slot = operation.owners.slot_of(peer);
-        if let Some(slot) = slot.filter(|_| operation.writing.is_none()) {
-            ledger.measures.answered(peer, operation.since_asked(slot, copies.now.instant));
-            operation.milestones.answer(slot, copies.now);
+        if let Some(slot) = slot.filter(|_| operation.write.is_none()) {
+            replicator.stats.record_round_trip(peer, operation.elapsed_since_sent(slot, cx.now.instant));
+            operation.timings.record_reply(slot, cx.now);
         }
-        if let (Some(slot), Some(reading)) = (slot, &mut operation.reading)
-            && let Some(asked) = reading.take_asked(slot)
+        if let (Some(slot), Some(read)) = (slot, &mut operation.read)
+            && let Some(sent_at) = read.take_sent_at(slot)
         {
-            copies.ground.peers.read_took(peer, copies.now.instant, copies.now.instant.since(asked));
+            cx.env.peers.record_read_latency(peer, cx.now.instant, cx.now.instant.since(sent_at));
         }
         let reply = match ReadReply::decode(frame.body) {
             Ok(ReadReply { result: ReadResult::Absent, unverified }) => {
-                Replied::Copy { item: Siblings::default(), unverified }
+                ReplicaRead::Full { item: Siblings::default(), unverified }
             }
             // What does not decode or whose checksum does not match is no answer, and must not repair others (rule 5).
             Ok(ReadReply { result: ReadResult::Found(record), unverified }) => {
-                match open_copy(&operation.address, &record) {
-                    Ok(item) => Replied::Copy { item, unverified },
-                    Err(_) => Replied::Unknown,
+                match decode_verified(&operation.address, &record) {
+                    Ok(item) => ReplicaRead::Full { item, unverified },
+                    Err(_) => ReplicaRead::Unknown,
                 }
             }
-            Ok(ReadReply { result: ReadResult::Head(head), unverified }) => {
-                head_of(&operation.address, &head, unverified, copies.ground.breaks(Broken::TrustHead))
-            }
-            Ok(ReadReply { result: ReadResult::Part(record), .. }) => {
-                match (slot, open_copy(&operation.address, &record)) {
-                    (Some(slot), Ok(part)) => return self.values_fetched(ledger, copies, id, slot, &part),
-                    _ => Replied::Unknown,
+            Ok(ReadReply { result: ReadResult::Header(item_header), unverified }) => decode_header_reply(
+                &operation.address,
+                &item_header,
+                unverified,
+                cx.env.has_bug(InjectedBug::TrustHead),
+            ),
+            Ok(ReadReply { result: ReadResult::Partial(record), .. }) => {
+                match (slot, decode_verified(&operation.address, &record)) {
+                    (Some(slot), Ok(values)) => return self.on_values_fetched(replicator, cx, id, slot, &values),
+                    _ => ReplicaRead::Unknown,
                 }
             }
-            Ok(ReadReply { result: ReadResult::Unreadable, .. }) | Err(_) => Replied::Unknown,
+            Ok(ReadReply { result: ReadResult::Unreadable, .. }) | Err(_) => ReplicaRead::Unknown,
         };
         match (slot, reply) {
-            (Some(slot), reply) => self.copy_read(ledger, copies, id, slot, reply),
-            (None, Replied::Copy { item, .. }) => self.fallback_read(ledger, copies, id, Some(&item)),
+            (Some(slot), reply) => self.on_replica_read(replicator, cx, id, slot, reply),
+            (None, ReplicaRead::Full { item, .. }) => self.on_fallback_read(replicator, cx, id, Some(&item)),
             // A fallback is never asked for a head.
-            (None, Replied::Unknown | Replied::Head { .. }) => self.fallback_read(ledger, copies, id, None),
+            (None, ReplicaRead::Unknown | ReplicaRead::Header { .. }) => {
+                self.on_fallback_read(replicator, cx, id, None)
+            }
         }
     }
 
     /// An owner sent its copy, and what it knows of the write.
-    pub(super) fn consulted(
+    pub(super) fn handle_pre_read_reply(
         &mut self,
-        ledger: &mut Ledger,
-        copies: &mut Copies<'_>,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
         peer: PeerIndex,
         frame: &Frame,
-    ) -> Next {
+    ) -> NextStep {
         let id = frame.header.correlation;
-        let Ok(ConsultReply { uses, read }) = ConsultReply::decode(frame.body.clone()) else {
-            return self.error_answered(ledger, copies, peer, id);
+        let Ok(PreReadReply { uses: prior_writes, read: read_body }) = PreReadReply::decode(frame.body.clone()) else {
+            return self.handle_peer_error(replicator, cx, peer, id);
         };
-        if let Some(operation) = ledger.operation(id)
-            && let (Some(slot), Some(reading)) = (operation.owners.slot_of(peer), &mut operation.reading)
+        if let Some(operation) = replicator.operation(id)
+            && let (Some(slot), Some(read_state)) = (operation.owners.slot_of(peer), &mut operation.read)
         {
-            reading.note_uses(slot, uses);
+            read_state.record_prior_writes(slot, prior_writes);
         }
-        self.read_answered(ledger, copies, peer, Frame::new(frame.header, read))
+        self.handle_read_reply(replicator, cx, peer, Frame::new(frame.header, read_body))
     }
 
     /// A peer could not do what it was asked, or cannot be reached: unknown.
-    pub(super) fn error_answered(
+    pub(super) fn handle_peer_error(
         &mut self,
-        ledger: &mut Ledger,
-        copies: &mut Copies<'_>,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
         peer: PeerIndex,
         id: u64,
-    ) -> Next {
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        let was_asked = |slot| operation.reading.as_ref().is_some_and(|reading| reading.asked.has(slot));
-        match (operation.owners.slot_of(peer), operation.writing.is_some()) {
-            (Some(slot), true) => ledger.copy_unknown(copies, id, slot),
-            (None, true) => ledger.stand_in_answered(copies, id, peer, Copied::Unknown),
-            (Some(slot), false) if was_asked(slot) => {
-                return self.copy_read(ledger, copies, id, slot, Replied::Unknown);
+    ) -> NextStep {
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let was_contacted = |slot| operation.read.as_ref().is_some_and(|read| read.contacted.contains(slot));
+        match (operation.owners.slot_of(peer), operation.write.is_some()) {
+            (Some(slot), true) => replicator.on_replica_write_failed(cx, id, slot),
+            (None, true) => replicator.on_fallback_write_result(cx, id, peer, ReplicaAck::Unknown),
+            (Some(slot), false) if was_contacted(slot) => {
+                return self.on_replica_read(replicator, cx, id, slot, ReplicaRead::Unknown);
             }
-            (None, false) if operation.stand_ins.contains(&peer.as_u16()) => {
-                return self.fallback_read(ledger, copies, id, None);
+            (None, false) if operation.fallbacks.contains(&peer.as_u16()) => {
+                return self.on_fallback_read(replicator, cx, id, None);
             }
             (_, false) => {}
         }
-        Next::Wait
+        NextStep::Wait
     }
 
-    fn copy_read(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64, slot: Slot, reply: Replied) -> Next {
+    fn on_replica_read(
+        &mut self,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
+        id: u64,
+        slot: Slot,
+        reply: ReplicaRead,
+    ) -> NextStep {
         // Once an operation writes, what it read is settled; a later answer is for read repair.
-        if ledger.operation(id).is_none_or(|operation| operation.writing.is_some()) {
-            return Next::Wait;
+        if replicator.operation(id).is_none_or(|operation| operation.write.is_some()) {
+            return NextStep::Wait;
         }
-        if let Replied::Copy { item, .. } | Replied::Head { item, .. } = &reply
-            && !ledger.take_copy(copies, id, item.record_bytes())
+        if let ReplicaRead::Full { item, .. } | ReplicaRead::Header { item, .. } = &reply
+            && !replicator.try_charge_reply(cx, id, item.record_bytes())
         {
-            return Next::Wait;
+            return NextStep::Wait;
         }
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        let useless = match reply {
-            Replied::Unknown => true,
-            Replied::Copy { unverified, .. } | Replied::Head { unverified, .. } => unverified,
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let unusable = match reply {
+            ReplicaRead::Unknown => true,
+            ReplicaRead::Full { unverified, .. } | ReplicaRead::Header { unverified, .. } => unverified,
         };
-        let reply = if useless && shows_only_what_counts(copies, operation) { Replied::Unknown } else { reply };
-        let Some(reading) = &mut operation.reading else { return Next::Wait };
-        if let Replied::Copy { item, .. } | Replied::Head { item, .. } = &reply
-            && reading.purpose == Purpose::Replace
-            && !(useless || slot == operation.me || reading.get.has_answered(slot))
+        let reply = if unusable && shows_only_what_counts(cx, operation) { ReplicaRead::Unknown } else { reply };
+        let Some(read) = &mut operation.read else { return NextStep::Wait };
+        if let ReplicaRead::Full { item, .. } | ReplicaRead::Header { item, .. } = &reply
+            && read.purpose == ReadPurpose::PreRead
+            && !(unusable || slot == operation.local_slot || read.quorum.has_replied(slot))
         {
-            reading.known.push(item.context());
+            read.peer_vectors.push(item.context());
         }
-        reading.get.add_result(slot, reply);
-        if useless {
-            ask_more(copies, operation);
+        read.quorum.add_result(slot, reply);
+        if unusable {
+            fill_read_quorum(cx, operation);
         }
-        self.read_further(ledger, copies, id)
+        self.poll_read(replicator, cx, id)
     }
 
     /// A fallback said what it keeps, or that it cannot.
-    fn fallback_read(
+    fn on_fallback_read(
         &mut self,
-        ledger: &mut Ledger,
-        copies: &mut Copies<'_>,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
         id: u64,
         hint: Option<&Siblings>,
-    ) -> Next {
-        let reading = ledger.operation(id).and_then(|operation| operation.reading.as_mut());
-        let Some(reading) = reading.filter(|reading| reading.fallbacks_pending > 0) else { return Next::Wait };
-        reading.fallbacks_pending -= 1;
-        self.stand_in_read(ledger, copies, id, hint)
+    ) -> NextStep {
+        let read = replicator.operation(id).and_then(|operation| operation.read.as_mut());
+        let Some(read) = read.filter(|read| read.fallbacks_pending > 0) else { return NextStep::Wait };
+        read.fallbacks_pending -= 1;
+        self.merge_hint(replicator, cx, id, hint)
     }
 
     /// What a stand-in keeps of an item is known.
-    fn stand_in_read(
+    fn merge_hint(
         &mut self,
-        ledger: &mut Ledger,
-        copies: &mut Copies<'_>,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
         id: u64,
         hint: Option<&Siblings>,
-    ) -> Next {
-        if ledger.operation(id).is_none_or(|operation| operation.writing.is_some())
-            || !ledger.take_copy(copies, id, hint.map_or(0, Siblings::record_bytes))
+    ) -> NextStep {
+        if replicator.operation(id).is_none_or(|operation| operation.write.is_some())
+            || !replicator.try_charge_reply(cx, id, hint.map_or(0, Siblings::record_bytes))
         {
-            return Next::Wait;
+            return NextStep::Wait;
         }
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        let Some(reading) = &mut operation.reading else { return Next::Wait };
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let Some(read) = &mut operation.read else { return NextStep::Wait };
         if let Some(hint) = hint {
-            reading.get.add_stand_in(hint);
+            read.quorum.add_fallback(hint);
         }
-        if reading.fallbacks_pending == 0 {
-            reading.get.expect_stand_ins(false);
+        if read.fallbacks_pending == 0 {
+            read.quorum.expect_fallbacks(false);
         }
-        ask_more(copies, operation);
-        self.read_further(ledger, copies, id)
+        fill_read_quorum(cx, operation);
+        self.poll_read(replicator, cx, id)
     }
 
     /// Goes on when the read has heard enough.
-    fn read_further(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64) -> Next {
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        let Some(reading) = &operation.reading else { return Next::Wait };
-        if operation.writing.is_some() || reading.judges {
-            return Next::Wait;
+    fn poll_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let Some(read) = &operation.read else { return NextStep::Wait };
+        if operation.write.is_some() || read.checking_obsolete {
+            return NextStep::Wait;
         }
-        match (reading.purpose, reading.get.enough()) {
+        match (read.purpose, read.quorum.status()) {
             // Best effort, and at most half of the time: what the context covers was seen by its client, so writing
             // over it is right even when the replicas that have it cannot be reached.
-            (Purpose::Fetch, _) if reading.get.all_answered() || knows_context(operation, reading) => {
-                return gathered(copies, operation);
+            (ReadPurpose::FetchContext, _) if read.quorum.all_replied() || read_covers_context(operation, read) => {
+                return finish_pre_read(cx, operation);
             }
-            (Purpose::Fetch, _) | (_, Enough::Wait) => {}
-            (Purpose::Replace, Enough::Failed) if goes_without_quorum(operation) => return gathered(copies, operation),
-            (_, Enough::Failed) => ledger.fail(copies, id),
-            (_, Enough::Met) if !reading.get.is_complete() => return self.fetch_values(ledger, copies, id),
-            (Purpose::Replace, Enough::Met) => return gathered(copies, operation),
-            (Purpose::Answer, Enough::Met) if is_to_be_judged(copies, operation, reading) => {
-                return self.begin_to_judge(ledger, copies, id);
+            (ReadPurpose::FetchContext, _) | (_, QuorumStatus::Pending) => {}
+            (ReadPurpose::PreRead, QuorumStatus::Failed) if can_skip_read_quorum(operation) => {
+                return finish_pre_read(cx, operation);
             }
-            (Purpose::Answer, Enough::Met) => self.answer(ledger, copies, id),
+            (_, QuorumStatus::Failed) => replicator.fail(cx, id),
+            (_, QuorumStatus::Met) if !read.quorum.is_complete() => return self.fetch_values(replicator, cx, id),
+            (ReadPurpose::PreRead, QuorumStatus::Met) => return finish_pre_read(cx, operation),
+            (ReadPurpose::ClientRead, QuorumStatus::Met) if is_to_be_judged(cx, operation, read) => {
+                return self.start_obsolete_check(replicator, cx, id);
+            }
+            (ReadPurpose::ClientRead, QuorumStatus::Met) => self.complete_read(replicator, cx, id),
         }
-        Next::Wait
+        NextStep::Wait
     }
 
     /// An asked replica is slow: ask one more.
-    pub(super) fn hedge(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64) -> Next {
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        let others = operation.others();
-        let Some(reading) = operation.reading.as_mut().filter(|_| operation.writing.is_none()) else {
-            return Next::Wait;
+    pub(super) fn hedge(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let remote_slots = operation.remote_slots();
+        let Some(read) = operation.read.as_mut().filter(|_| operation.write.is_none()) else {
+            return NextStep::Wait;
         };
-        reading.is_slow = true;
-        if reading.purpose == Purpose::Fetch {
-            return gathered(copies, operation);
+        read.is_slow = true;
+        if read.purpose == ReadPurpose::FetchContext {
+            return finish_pre_read(cx, operation);
         }
-        if reading.gives_up_at.is_some_and(|at| at <= copies.now.instant) {
-            return self.give_up_consultation(ledger, copies, id);
+        if read.pre_read_deadline.is_some_and(|deadline| deadline <= cx.now.instant) {
+            return self.on_pre_read_timeout(replicator, cx, id);
         }
-        if !reading.get.is_complete() && reading.get.enough() == Enough::Met {
-            return self.fetch_again(ledger, copies, id);
+        if !read.quorum.is_complete() && read.quorum.status() == QuorumStatus::Met {
+            return self.hedge_value_fetch(replicator, cx, id);
         }
         // A cluster that is slow as a whole must not be asked for more by everybody (5 % of reads, and a few).
-        let anyway = operation.began.after(HEDGE_ANYWAY);
-        if copies.now.instant < anyway && !copies.ground.peers.spend_hedge() {
-            ledger.operations.arm(anyway, id, Timer::Hedge);
-            return Next::Wait;
+        let forced_at = operation.arrived_at.after(FORCED_HEDGE_DELAY);
+        if cx.now.instant < forced_at && !cx.env.peers.try_hedge() {
+            replicator.in_flight.set_timer(forced_at, id, TimerKind::Hedge);
+            return NextStep::Wait;
         }
         // What they will have taken nobody may wait to see: it is this long at least.
-        for slot in others {
-            if let Some(asked) = reading.take_asked(slot) {
-                let (peer, now) = (operation.owners.peer(slot), copies.now.instant);
-                copies.ground.peers.read_took(peer, now, now.since(asked));
+        for slot in remote_slots {
+            if let Some(sent_at) = read.take_sent_at(slot) {
+                let (peer, now) = (operation.owners.peer(slot), cx.now.instant);
+                cx.env.peers.record_read_latency(peer, now, now.since(sent_at));
             }
         }
-        if ask_one(copies, operation) {
-            copies.ground.counters.hedges += 1;
-            arm_hedge(ledger, copies, id);
+        if send_next_read(cx, operation) {
+            cx.env.counters.hedges += 1;
+            schedule_hedge(replicator, cx, id);
         }
-        self.read_further(ledger, copies, id)
+        self.poll_read(replicator, cx, id)
     }
 
     /// Those who were asked are silent: all others are asked at once, and when they are silent too the write replaces
     /// what it knows.
-    fn give_up_consultation(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64) -> Next {
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        let Some(reading) = &mut operation.reading else { return Next::Wait };
-        let mut goes_on = !reading.get.has_answered(operation.me);
-        if !goes_on && !std::mem::replace(&mut reading.asked_all, true) {
+    fn on_pre_read_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let Some(read) = &mut operation.read else { return NextStep::Wait };
+        let mut keep_waiting = !read.quorum.has_replied(operation.local_slot);
+        if !keep_waiting && !std::mem::replace(&mut read.contacted_all, true) {
             // As many as there are owners: fallbacks answer for those who cannot.
             for _ in 0..operation.owners.count() {
-                goes_on |= ask_one(copies, operation);
+                keep_waiting |= send_next_read(cx, operation);
             }
         }
-        if !goes_on {
-            return gathered(copies, operation);
+        if !keep_waiting {
+            return finish_pre_read(cx, operation);
         }
-        bound_consultation(ledger, copies, id);
-        self.read_further(ledger, copies, id)
+        set_pre_read_deadline(replicator, cx, id);
+        self.poll_read(replicator, cx, id)
     }
 
     /// Fetches the values that the merge of an operation's answers lacks.
-    fn fetch_values(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64) -> Next {
-        while let Some(operation) = ledger.operation(id)
-            && let Some((slot, wanted)) = operation.reading.as_mut().and_then(|reading| reading.get.next_fetch())
+    fn fetch_values(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
+        while let Some(operation) = replicator.operation(id)
+            && let Some((slot, wanted)) = operation.read.as_mut().and_then(|read| read.quorum.next_fetch())
         {
             let peer = operation.owners.peer(slot);
-            if !copies.ground.peers.is_up(peer) {
-                return self.copy_read(ledger, copies, id, slot, Replied::Unknown);
+            if !cx.env.peers.is_up(peer) {
+                return self.on_replica_read(replicator, cx, id, slot, ReplicaRead::Unknown);
             }
-            copies.ground.counters.values_fetched += wanted.len() as u64;
-            let request = ReadRequest { address: operation.address.clone(), wanted };
-            let header = operation.question(copies, Kind::Read);
-            operation.send(copies, peer, Frame::of(header, &request));
-            let after = copies.ground.peers.hedge_after(copies.now.instant, [peer].into_iter());
-            ledger.operations.arm(copies.now.instant.after(after), id, Timer::Hedge);
+            cx.env.counters.values_fetched += wanted.len() as u64;
+            let request = ReadRequest { address: operation.address.clone(), dots: wanted };
+            let header = operation.request_header(cx, Kind::Read);
+            operation.send(cx, peer, Frame::encode(header, &request));
+            let delay = cx.env.peers.hedge_delay(cx.now.instant, [peer].into_iter());
+            replicator.in_flight.set_timer(cx.now.instant.after(delay), id, TimerKind::Hedge);
         }
-        Next::Wait
+        NextStep::Wait
     }
 
     /// Values are late: who else has them is asked as well.
-    fn fetch_again(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64) -> Next {
-        if let Some(reading) = ledger.operation(id).and_then(|operation| operation.reading.as_mut()) {
-            reading.get.give_up_waiting();
+    fn hedge_value_fetch(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
+        if let Some(read) = replicator.operation(id).and_then(|operation| operation.read.as_mut()) {
+            read.quorum.mark_fetches_slow();
         }
-        let before = copies.ground.counters.values_fetched;
-        let next = self.fetch_values(ledger, copies, id);
+        let fetched_before = cx.env.counters.values_fetched;
+        let next = self.fetch_values(replicator, cx, id);
         // Nobody else who answered has them: one more replica is asked, for all of the item.
-        if copies.ground.counters.values_fetched == before
-            && ledger.operation(id).is_some_and(|operation| ask_one(copies, operation))
+        if cx.env.counters.values_fetched == fetched_before
+            && replicator.operation(id).is_some_and(|operation| send_next_read(cx, operation))
         {
-            copies.ground.counters.hedges += 1;
-            arm_hedge(ledger, copies, id);
+            cx.env.counters.hedges += 1;
+            schedule_hedge(replicator, cx, id);
         }
         next
     }
 
     /// A replica sent values that were asked for.
-    fn values_fetched(
+    fn on_values_fetched(
         &mut self,
-        ledger: &mut Ledger,
-        copies: &mut Copies<'_>,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
         id: u64,
         slot: Slot,
-        part: &Siblings,
-    ) -> Next {
-        let reads = |operation: &mut Operation| operation.writing.is_none() && operation.reading.is_some();
-        if !ledger.operation(id).is_some_and(reads) || !ledger.take_copy(copies, id, part.record_bytes()) {
-            return Next::Wait;
+        values: &Siblings,
+    ) -> NextStep {
+        let is_reading = |operation: &mut Operation| operation.write.is_none() && operation.read.is_some();
+        if !replicator.operation(id).is_some_and(is_reading)
+            || !replicator.try_charge_reply(cx, id, values.record_bytes())
+        {
+            return NextStep::Wait;
         }
-        if let Some(reading) = ledger.operation(id).and_then(|operation| operation.reading.as_mut()) {
-            reading.get.add_values(slot, part);
+        if let Some(read) = replicator.operation(id).and_then(|operation| operation.read.as_mut()) {
+            read.quorum.add_values(slot, values);
         }
-        self.read_further(ledger, copies, id)
+        self.poll_read(replicator, cx, id)
     }
 
     /// Looks at this node's copy once more before a client is told what was read.
-    fn begin_to_judge(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64) -> Next {
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        if let Some(reading) = &mut operation.reading {
-            reading.judges = true;
+    fn start_obsolete_check(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        if let Some(read) = &mut operation.read {
+            read.checking_obsolete = true;
         }
-        match self.look_for(copies, operation, Look::Judge(id)) {
-            Looked::Now(copy) => return self.judge(ledger, copies, id, copy),
-            Looked::Later => {}
+        match self.read_local(cx, operation, LocalReadPurpose::ObsoleteCheck(id)) {
+            LocalRead::Ready(local) => return self.check_obsolete(replicator, cx, id, local),
+            LocalRead::Pending => {}
             // The client asks again; without a look at the copy something deleted might be shown.
-            Looked::Full => ledger.refuse(copies, id, &overloaded()),
+            LocalRead::QueueFull => replicator.reject(cx, id, &latch_full_failure()),
         }
-        Next::Wait
+        NextStep::Wait
     }
 
     /// This node's copy, and its clock at the same moment, tell what of a read is obsolete (rule 8). The copy itself
     /// may have changed since the read heard of it, and what it has now belongs to the answer: of what is replaced here
     /// another copy may have told what it was before.
-    pub(super) fn judge(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64, copy: LocalCopy) -> Next {
-        if let Some(failure) = cannot_judge(copies, &copy) {
-            ledger.refuse(copies, id, &failure);
-            return Next::Wait;
+    pub(super) fn check_obsolete(
+        &mut self,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
+        id: u64,
+        local: LocalCopy,
+    ) -> NextStep {
+        if let Some(failure) = cannot_judge(cx, &local) {
+            replicator.reject(cx, id, &failure);
+            return NextStep::Wait;
         }
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        let changed = retire_obsolete(copies, operation, copy);
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let changed = retire_obsolete(cx, operation, local);
         match changed {
-            Some(item) if !copies.is_safe(&operation.key, Ticket::Request(self.shows.next())) => {
-                self.shows.keep(Show::Judged(id, item));
-                Next::Wait
+            Some(item) if !cx.poll_durable(&operation.key, Ticket::Request(self.deferred.next_id())) => {
+                self.deferred.insert(DeferredRead::ObsoleteCheck(id, item));
+                NextStep::Wait
             }
-            changed => self.judged(ledger, copies, id, changed),
+            changed => self.finish_obsolete_check(replicator, cx, id, changed),
         }
     }
 
     /// What a read heard is judged, and this node's copy may be shown as it is now.
-    fn judged(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64, copy: Option<Siblings>) -> Next {
-        let Some(operation) = ledger.operation(id) else { return Next::Wait };
-        let Some(reading) = &mut operation.reading else { return Next::Wait };
-        reading.judges = false;
+    fn finish_obsolete_check(
+        &mut self,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
+        id: u64,
+        local: Option<Siblings>,
+    ) -> NextStep {
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let Some(read) = &mut operation.read else { return NextStep::Wait };
+        read.checking_obsolete = false;
         // That of an owner in doubt is not shown at all.
-        if let Some(copy) = copy.filter(|_| !copies.held.unverified.contains_key(&operation.partition)) {
-            reading.get.renew(operation.me, copy);
+        if let Some(local) = local.filter(|_| !cx.local.unverified.contains_key(&operation.partition)) {
+            read.quorum.replace_reply(operation.local_slot, local);
         }
-        self.read_further(ledger, copies, id)
+        self.poll_read(replicator, cx, id)
     }
 
     /// Tells a client what was read, or stores the merge of differing answers first (rule 9).
-    fn answer(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64) {
-        let Some(operation) = ledger.operations.get_mut(id) else { return };
-        let (Request::Get { w, .. }, Some(reading)) = (&operation.request, &operation.reading) else { return };
-        ledger.measures.quorum_met(Verb::Get, copies.now.instant.since(operation.asked_at));
-        let holders = match reading.get.response() {
-            GetResponse::Reply => return ledger.finish_get(copies, id),
-            GetResponse::Fail { .. } => return ledger.fail(copies, id),
+    fn complete_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
+        let Some(operation) = replicator.in_flight.get_mut(id) else { return };
+        let (ClientRequest::Get { w, .. }, Some(read)) = (&operation.request, &operation.read) else { return };
+        replicator.stats.record_quorum(Verb::Get, cx.now.instant.since(operation.sent_at));
+        let up_to_date = match read.quorum.response() {
+            GetResponse::Reply => return replicator.finish_get(cx, id),
+            GetResponse::Fail { .. } => return replicator.fail(cx, id),
             GetResponse::Store { .. } if operation.strictness == Strictness::Sloppy => {
-                self.repair_stale(copies, operation, reading);
-                return ledger.finish_get(copies, id);
+                self.read_repair(cx, operation, read);
+                return replicator.finish_get(cx, id);
             }
-            GetResponse::Store { holders } => holders,
+            GetResponse::Store { holders: up_to_date } => up_to_date,
         };
-        copies.ground.counters.write_backs += 1;
-        let quorums = copies.ground.quorums(&operation.owners, *w, Broken::StoreMergeOnOldCrewOnly);
-        let mut writing = Put::joint(quorums, Strictness::Strict);
+        cx.env.counters.write_backs += 1;
+        let quorums = cx.env.quorums(&operation.owners, *w, InjectedBug::StoreMergeOnOldCrewOnly);
+        let mut write = WriteQuorum::joint(quorums, Strictness::Strict);
         // A merge of what was read is stored on owners only: hints of it would say nothing that their home lacks for
         // long.
-        operation.owners.slots().for_each(|slot| writing.exhaust_stand_ins(slot));
-        operation.writing = Some(writing);
-        let (me, merged) = (operation.me, reading.get.merged().clone());
-        ledger.replicate(copies, id, &merged, &holders);
-        if !holders.contains(&me) {
-            self.store_merged(ledger, copies, id);
+        operation.owners.slots().for_each(|slot| write.mark_fallbacks_exhausted(slot));
+        operation.write = Some(write);
+        let (local_slot, merged) = (operation.local_slot, read.quorum.merged().clone());
+        replicator.replicate(cx, id, &merged, &up_to_date);
+        if !up_to_date.contains(&local_slot) {
+            self.start_write_back(replicator, cx, id);
         }
-        ledger.write_further(copies, id);
+        replicator.poll_write(cx, id);
     }
 
     /// Stores in this node's copy as well what an operation sends to the other owners.
-    pub(super) fn store_merged(&mut self, ledger: &mut Ledger, copies: &mut Copies<'_>, id: u64) {
-        let Some(operation) = ledger.operation(id) else { return };
-        match self.look_for(copies, operation, Look::StoreMerged(id)) {
-            Looked::Now(copy) => ledger.store_merged(copies, id, copy),
-            Looked::Later => {}
-            Looked::Full => {
-                let me = operation.me;
-                ledger.copy_unknown(copies, id, me);
+    pub(super) fn start_write_back(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
+        let Some(operation) = replicator.operation(id) else { return };
+        match self.read_local(cx, operation, LocalReadPurpose::WriteBack(id)) {
+            LocalRead::Ready(local) => replicator.write_back(cx, id, local),
+            LocalRead::Pending => {}
+            LocalRead::QueueFull => {
+                let local_slot = operation.local_slot;
+                replicator.on_replica_write_failed(cx, id, local_slot);
             }
         }
     }
 
     /// Read repair: the merge goes to the replicas that answered with less, while the client has its answer already.
-    fn repair_stale(&mut self, copies: &mut Copies<'_>, operation: &Operation, reading: &Reading) {
-        let GetFinal::Repair(stale) = reading.get.final_action() else { return };
+    fn read_repair(&mut self, cx: &mut ShardContext<'_>, operation: &Operation, read: &ReadState) {
+        let GetFinalAction::Repair(stale) = read.quorum.final_action() else { return };
         let (partition, key, address) = (operation.partition, &operation.key, &operation.address);
-        let item = reading.get.merged();
+        let item = read.quorum.merged();
         // Number 0: nobody waits for the answer.
-        let correlation = Correlation::errand(0);
-        let header = Header { correlation, ..operation.question(copies, Kind::Merge) };
-        let bytes = MergeRequest::frame_of(header, address, item);
+        let correlation = Correlation::handoff(0);
+        let header = Header { correlation, ..operation.request_header(cx, Kind::Merge) };
+        let bytes = MergeRequest::encode_frame(header, address, item);
         let record = bytes.slice(bytes.len() - item.record_bytes()..);
         for slot in stale {
-            copies.ground.counters.read_repairs += 1;
-            if slot != operation.me {
+            cx.env.counters.read_repairs += 1;
+            if slot != operation.local_slot {
                 let peer = operation.owners.peer(slot);
-                copies.ground.said.push(Output::Send { peer, partition, correlation, bytes: bytes.clone() });
+                cx.env.outbox.push(Output::Send { peer, partition, correlation, bytes: bytes.clone() });
                 continue;
             }
-            let held = Held::new(item.clone(), record.clone());
-            match copies.look((partition, key, address), Ticket::Request(self.looks.next())) {
-                Looked::Now(copy) => copies.repair(address, partition, key, held, copy),
-                Looked::Later => self.looks.keep(Look::Repair { address: address.clone(), held }),
-                Looked::Full => copies.ground.counters.answers_ignored += 1,
+            let merged = StoredItem::new(item.clone(), record.clone());
+            match cx.read_local((partition, key, address), Ticket::Request(self.local_reads.next_id())) {
+                LocalRead::Ready(local) => cx.repair(address, partition, key, merged, local),
+                LocalRead::Pending => {
+                    self.local_reads.insert(LocalReadPurpose::ReadRepair { address: address.clone(), merged })
+                }
+                LocalRead::QueueFull => cx.env.counters.responses_ignored += 1,
             }
         }
     }
 }
 
 /// Whether what was read has all that the context of a write has seen.
-fn knows_context(operation: &Operation, reading: &Reading) -> bool {
-    matches!(&operation.request, Request::Put(work) if reading.get.merged().knows_all(&work.context))
+fn read_covers_context(operation: &Operation, read: &ReadState) -> bool {
+    matches!(&operation.request, ClientRequest::Put(put) if read.quorum.merged().knows_all(&put.context))
 }
 
 /// What a write wanted to know first is known.
-fn gathered(copies: &mut Copies<'_>, operation: &mut Operation) -> Next {
-    let (Some(mut reading), Request::Put(work)) = (operation.reading.take(), &mut operation.request) else {
-        return Next::Wait;
+fn finish_pre_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> NextStep {
+    let (Some(mut read), ClientRequest::Put(put)) = (operation.read.take(), &mut operation.request) else {
+        return NextStep::Wait;
     };
-    let mut merged = readable(&reading, operation.me);
-    let is_unread = reading.purpose == Purpose::Replace && reading.get.enough() != Enough::Met;
-    copies.ground.counters.unread_replaces += u64::from(is_unread && work.gathered.is_none());
-    work.consulted = std::mem::take(&mut reading.known);
-    if let Some(before) = work.gathered.take() {
+    let mut merged = complete_item(&read, operation.local_slot);
+    let quorum_missed = read.purpose == ReadPurpose::PreRead && read.quorum.status() != QuorumStatus::Met;
+    cx.env.counters.overwrites_without_read_quorum += u64::from(quorum_missed && put.remote_item.is_none());
+    put.pre_read_vectors = std::mem::take(&mut read.peer_vectors);
+    if let Some(previous) = put.remote_item.take() {
         // They were asked again about the write alone: what raced with it is not replaced for that.
-        merged.join(&before, copies.ground.first_policy(operation.address.table()));
-        work.consulted.retain(|_| reading.is_slow);
-        work.consulted.iter_mut().for_each(|known| known.join(&before.context()));
-    } else if reading.purpose == Purpose::Replace {
+        merged.join(&previous, cx.env.initial_policy(operation.address.table()));
+        put.pre_read_vectors.retain(|_| read.is_slow);
+        put.pre_read_vectors.iter_mut().for_each(|vector| vector.join(&previous.context()));
+    } else if read.purpose == ReadPurpose::PreRead {
         // One that says what it has seen replaces that, and wanted to know only whether it was made before.
-        if work.request.want.reads_first() {
-            work.context = Context::of(&merged);
+        if put.request.mode.reads_first() {
+            put.context = CausalContext::of(&merged);
         }
     }
-    work.uses = reading.uses_within(&merged);
-    work.gathered = Some(merged);
+    put.prior_writes = read.confirmed_prior_writes(&merged);
+    put.remote_item = Some(merged);
     // Who said what it keeps may be asked to keep the write.
-    operation.stand_ins.clear();
-    Next::Write(operation.id)
+    operation.fallbacks.clear();
+    NextStep::Write(operation.id)
 }

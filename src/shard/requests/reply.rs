@@ -1,138 +1,140 @@
 //! What clients are told of their requests, and what is left to do about owners that did not confirm.
 
-use quorate_protocol::anti_entropy::Pair;
-use quorate_protocol::coordinator::{Copy, Holder, PutResponse, Slot};
+use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::coordinator::{AckedCopy, CopyHolder, PutResponse, Slot};
 use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, Stored, StoredCopy};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, StoredCopies, StoredCopy};
 
-use super::operation::{Operation, Request, Role};
-use crate::local::{Copies, Note};
+use super::operation::{ClientRequest, CoordinatorRole, Operation};
+use crate::local::{ShardContext, ShardEvent};
 
 /// Tells a client what was read, and returns how many live versions that is; none when nothing was.
-pub(super) fn show(copies: &mut Copies<'_>, operation: &Operation) -> Option<usize> {
-    let merged = operation.reading.as_ref()?.get.merged();
-    let shown = merged.show(copies.now.wall).under(copies.ground.view.policy(operation.address.table()));
-    let versions = shown.live.len();
-    let token = shown.context.to_token(&operation.address, &copies.ground.view.token_keys);
-    let reply = GetReply { token, versions: shown.live };
+pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -> Option<usize> {
+    let merged = operation.read.as_ref()?.quorum.merged();
+    let visible = merged.visible(cx.now.wall_time).with_policy(cx.env.view.policy(operation.address.table()));
+    let versions = visible.live.len();
+    let token = visible.context.to_token(&operation.address, &cx.env.view.token_keys);
+    let reply = GetReply { token, versions: visible.live };
     let reply = match operation.request {
-        Request::Get { expiries: false, .. } => reply.without_expiries(),
+        ClientRequest::Get { wants_expiries: false, .. } => reply.without_expiries(),
         _ => reply,
     };
-    let header = copies.ground.answer(Kind::GetReply, operation.correlation);
-    let bytes = Frame::of(header, &reply);
-    copies.ground.reply(operation.source, bytes);
+    let header = cx.env.response_header(Kind::GetReply, operation.correlation);
+    let bytes = Frame::encode(header, &reply);
+    cx.env.reply(operation.source, bytes);
     Some(versions)
 }
 
 /// Tells a client that its write has its copies, and who holds them.
-pub(super) fn confirm(copies: &mut Copies<'_>, operation: &Operation) {
-    let (Request::Put(work), Some(writing)) = (&operation.request, &operation.writing) else { return };
-    let (Some((dot, token, versions)), PutResponse::Reply { copies: held }) = (&work.minted, writing.response()) else {
+pub(super) fn send_put_reply(cx: &mut ShardContext<'_>, operation: &Operation) {
+    let (ClientRequest::Put(put), Some(write)) = (&operation.request, &operation.write) else { return };
+    let (Some((dot, token, versions)), PutResponse::Reply { copies: acks }) = (&put.minted, write.response()) else {
         return;
     };
     let reply = PutReply {
         dot: *dot,
-        write_id: work.request.write_id,
+        write_id: put.request.write_id,
         versions: *versions,
         token: token.clone(),
-        stored: Stored { copies: stored_copies(operation, &copies.ground.view, &held) },
+        stored: StoredCopies { copies: stored_copies(operation, &cx.env.view, &acks) },
     };
-    let header = copies.ground.answer(Kind::PutReply, operation.correlation);
-    copies.ground.reply(operation.source, Frame::of(header, &reply));
+    let header = cx.env.response_header(Kind::PutReply, operation.correlation);
+    cx.env.reply(operation.source, Frame::encode(header, &reply));
 }
 
 /// Owners that did not confirm a write, and for whom nobody keeps it, may lack it: they are compared soon.
-pub(super) fn disturb_missed(copies: &mut Copies<'_>, operation: &Operation) {
-    let Some(writing) = &operation.writing else { return };
-    if operation.role == Role::StandIn {
+pub(super) fn schedule_anti_entropy(cx: &mut ShardContext<'_>, operation: &Operation) {
+    let Some(write) = &operation.write else { return };
+    if operation.role == CoordinatorRole::Fallback {
         return;
     }
-    for slot in operation.others().filter(|slot| !writing.is_stored(*slot)) {
+    for slot in operation.remote_slots().filter(|slot| !write.is_stored(*slot)) {
         let peer = operation.owners.peer(slot).as_u16();
-        copies.held.notes.push(Note::Disturbed(Pair { partition: operation.partition, peer }));
+        cx.local.events.push(ShardEvent::ExchangeNeeded(ExchangePair { partition: operation.partition, peer }));
     }
 }
 
 /// What a client is told whose quorum is not met: how far it came, who is missing, what may still happen.
-pub(super) fn explain(copies: &Copies<'_>, operation: &Operation) -> Failure {
-    let waited = copies.now.instant.since(operation.began).as_millis();
-    if let Some(writing) = &operation.writing {
-        let PutResponse::Fail { copies: confirmed } = writing.response() else {
-            return Failure::new(FailureCode::TimedOut, format!("the answer was not released in {waited} ms"));
+pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Failure {
+    let elapsed_ms = cx.now.instant.since(operation.arrived_at).as_millis();
+    if let Some(write) = &operation.write {
+        let PutResponse::Fail { copies: acks } = write.response() else {
+            return Failure::new(FailureCode::TimedOut, format!("the answer was not released in {elapsed_ms} ms"));
         };
-        let missing = operation.owners.slots().filter(|slot| !writing.is_stored(*slot));
-        let missing = names(copies, operation, missing);
-        let (held, stored) = (writing.counted(), stored_copies(operation, &copies.ground.view, &confirmed));
-        let on: Vec<String> = stored.iter().map(|copy| copies.ground.view.roster.name_of(copy.node)).collect();
-        let on = on.join(", ");
+        let missing = operation.owners.slots().filter(|slot| !write.is_stored(*slot));
+        let missing = node_names(cx, operation, missing);
+        let (ack_count, stored) = (write.counted(), stored_copies(operation, &cx.env.view, &acks));
+        let stored_on: Vec<String> = stored.iter().map(|copy| cx.env.view.roster.name_of(copy.node)).collect();
+        let stored_on = stored_on.join(", ");
         return match &operation.request {
-            Request::Put(work) => {
-                let surfaces = match confirmed.len() {
+            ClientRequest::Put(put) => {
+                let outcome = match acks.len() {
                     0 => "no copy is confirmed, but one may exist and surface".to_owned(),
-                    _ => format!("the write is stored on {on} and may still surface"),
+                    _ => format!("the write is stored on {stored_on} and may still surface"),
                 };
-                let w = work.w;
-                let text = format!(
-                    "write quorum not met: {held} of {w} copies in {waited} ms ({missing} did not confirm); \
-                     {surfaces}; retry with the same write id"
+                let w = put.w;
+                let message = format!(
+                    "write quorum not met: {ack_count} of {w} copies in {elapsed_ms} ms ({missing} did not confirm); \
+                     {outcome}; retry with the same write id"
                 );
-                Failure { stored, ..Failure::new(FailureCode::QuorumNotMet, text) }
+                Failure { stored, ..Failure::new(FailureCode::QuorumNotMet, message) }
             }
-            Request::Get { w, .. } => {
-                let text = format!(
-                    "read quorum not met: the replicas' answers differ, and their merge is on {held} of {w} owners \
-                     after {waited} ms ({missing} did not confirm it); ask again"
+            ClientRequest::Get { w, .. } => {
+                let message = format!(
+                    "read quorum not met: the replicas' answers differ, and their merge is on {ack_count} of {w} owners \
+                     after {elapsed_ms} ms ({missing} did not confirm it); ask again"
                 );
-                Failure::new(FailureCode::QuorumNotMet, text)
+                Failure::new(FailureCode::QuorumNotMet, message)
             }
         };
     }
-    let Some(reading) = &operation.reading else {
-        let text = format!("this node's own copy was not read in {waited} ms; nothing was written");
-        return Failure::new(FailureCode::TimedOut, text);
+    let Some(read) = &operation.read else {
+        let message = format!("this node's own copy was not read in {elapsed_ms} ms; nothing was written");
+        return Failure::new(FailureCode::TimedOut, message);
     };
-    let Request::Get { r, .. } = &operation.request else {
-        let text =
-            format!("read quorum not met: what the write depends on was not read in {waited} ms; nothing was written");
-        return Failure::new(FailureCode::QuorumNotMet, text);
+    let ClientRequest::Get { r, .. } = &operation.request else {
+        let message = format!(
+            "read quorum not met: what the write depends on was not read in {elapsed_ms} ms; nothing was written"
+        );
+        return Failure::new(FailureCode::QuorumNotMet, message);
     };
-    let answers = reading.get.answers();
-    let useless = |slot: &Slot| reading.get.has_answered(*slot) && !reading.get.counted(*slot);
-    let useless = names(copies, operation, operation.owners.slots().filter(useless));
-    let silent = names(copies, operation, operation.owners.slots().filter(|slot| !reading.get.has_answered(*slot)));
-    let mut why = Vec::new();
-    if !useless.is_empty() {
-        why.push(format!("{useless}: unreachable, unreadable or unverified"));
+    let reply_count = read.quorum.answers();
+    let unusable = |slot: &Slot| read.quorum.has_replied(*slot) && !read.quorum.is_counted(*slot);
+    let unusable = node_names(cx, operation, operation.owners.slots().filter(unusable));
+    let unresponsive =
+        node_names(cx, operation, operation.owners.slots().filter(|slot| !read.quorum.has_replied(*slot)));
+    let mut reasons = Vec::new();
+    if !unusable.is_empty() {
+        reasons.push(format!("{unusable}: unreachable, unreadable or unverified"));
     }
     // When enough are useless nobody waits for the others, and they are not to blame.
-    if copies.now.instant >= operation.deadline && !silent.is_empty() {
-        why.push(format!("{silent} did not answer"));
+    if cx.now.instant >= operation.deadline && !unresponsive.is_empty() {
+        reasons.push(format!("{unresponsive} did not answer"));
     }
-    if !reading.get.is_complete() {
-        let late = names(copies, operation, reading.get.fetching());
-        why.push(format!("{late} did not send a value that only its copy has"));
+    if !read.quorum.is_complete() {
+        let missing_values = node_names(cx, operation, read.quorum.fetching());
+        reasons.push(format!("{missing_values} did not send a value that only its copy has"));
     }
-    let why = why.join("; ");
-    let text = format!("read quorum not met: {answers} of {r} answers in {waited} ms ({why})");
-    Failure::new(FailureCode::QuorumNotMet, text)
+    let reasons = reasons.join("; ");
+    let message = format!("read quorum not met: {reply_count} of {r} answers in {elapsed_ms} ms ({reasons})");
+    Failure::new(FailureCode::QuorumNotMet, message)
 }
 
 /// Names of slots for people.
-fn names(copies: &Copies<'_>, operation: &Operation, slots: impl Iterator<Item = Slot>) -> String {
-    let names: Vec<String> = slots.map(|slot| copies.ground.view.name_of(operation.owners.peer(slot))).collect();
+fn node_names(cx: &ShardContext<'_>, operation: &Operation, slots: impl Iterator<Item = Slot>) -> String {
+    let names: Vec<String> = slots.map(|slot| cx.env.view.name_of(operation.owners.peer(slot))).collect();
     names.join(", ")
 }
 
 /// Which nodes hold a write.
-fn stored_copies(operation: &Operation, view: &View, copies: &[Copy]) -> Vec<StoredCopy> {
-    let copy = |copy: &Copy| {
+fn stored_copies(operation: &Operation, view: &View, acks: &[AckedCopy]) -> Vec<StoredCopy> {
+    let copy = |copy: &AckedCopy| {
         let (holder, primary) = match copy.holder {
-            Holder::Owner => (operation.owners.peer(copy.slot), true),
-            Holder::Lent => (operation.owners.peer(copy.slot), false),
-            Holder::StandIn(by) => (PeerIndex::new(by), false),
+            CopyHolder::Owner => (operation.owners.peer(copy.slot), true),
+            CopyHolder::Lent => (operation.owners.peer(copy.slot), false),
+            CopyHolder::Fallback(fallback) => (PeerIndex::new(fallback), false),
         };
         view.node_of(holder).map(|node| StoredCopy { node, primary, fsynced: copy.fsynced })
     };
-    copies.iter().filter_map(copy).collect()
+    acks.iter().filter_map(copy).collect()
 }

@@ -11,122 +11,126 @@
 //!   this node owns it no more  goes to an owner; a write is known there by its id (rule 3)
 //! ```
 
-use quorate_protocol::coordinator::Put;
-use quorate_protocol::replica::open_copy;
+use quorate_protocol::coordinator::WriteQuorum;
+use quorate_protocol::replica::decode_verified;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::wire::{Body, GetRequest, Kind};
 
-use super::Requests;
-use super::forward::candidates;
-use super::operation::{Purpose, Relay, Request, Role, Stage, seat};
+use super::RequestCoordinator;
+use super::forward::forward_candidates;
+use super::operation::{
+    ClientRequest, CoordinatorRole, ForwardedRequest, OperationStage, ReadPurpose, local_slot_and_key,
+};
 use super::stats::Verb;
-use crate::env::Broken;
-use crate::local::Copies;
+use crate::env::InjectedBug;
+use crate::local::ShardContext;
 
 /// Requests, to be begun again.
-pub(crate) struct Renewal<'a>(pub(crate) &'a mut Requests);
+pub(crate) struct RequestRestarter<'a>(pub(crate) &'a mut RequestCoordinator);
 
-impl Renewal<'_> {
+impl RequestRestarter<'_> {
     /// Asks the present owners of a partition, under its present name, whatever is under way there.
-    pub(crate) fn begin_again(&mut self, copies: &mut Copies<'_>, partition: PartitionId) {
-        for id in self.0.ledger.operations.of(partition) {
-            self.renew(copies, id);
+    pub(crate) fn restart_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
+        for id in self.0.replicator.in_flight.ids_in_partition(partition) {
+            self.restart_operation(cx, id);
         }
-        for id in self.0.ledger.operations.relays_of(partition) {
-            self.renew_relay(copies, id);
+        for id in self.0.replicator.in_flight.forward_ids_in_partition(partition) {
+            self.restart_forward(cx, id);
         }
     }
 
-    fn renew(&mut self, copies: &mut Copies<'_>, id: u64) {
-        let Requests { ledger, reads, .. } = &mut *self.0;
-        let Some(id) = ledger.operations.rename(id) else { return };
-        let Some(operation) = ledger.operation(id) else { return };
-        if operation.stage != Stage::Open {
-            return ledger.give_up(copies, id);
+    fn restart_operation(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        let RequestCoordinator { replicator, reads, .. } = &mut *self.0;
+        let Some(id) = replicator.in_flight.reassign_id(id) else { return };
+        let Some(operation) = replicator.operation(id) else { return };
+        if operation.stage != OperationStage::Pending {
+            return replicator.retire(cx, id);
         }
-        let (partition, owns) = (operation.partition, copies.ground.owns(operation.partition));
-        if !owns && operation.role == Role::Owner || copies.ground.yields(partition) {
-            return self.pass_on(copies, id);
+        let (partition, is_owner) = (operation.partition, cx.env.owns(operation.partition));
+        if !is_owner && operation.role == CoordinatorRole::Owner || cx.env.should_forward(partition) {
+            return self.forward_operation(cx, id);
         }
-        if let Err(failure) = copies.ground.refuse_crowd(partition) {
-            return ledger.refuse(copies, id, &failure);
+        if let Err(failure) = cx.env.check_owner_limit(partition) {
+            return replicator.reject(cx, id, &failure);
         }
-        let hash = KeyHash::of(&operation.address, copies.ground.view.layout.parameters().hash_seed);
-        operation.role = if owns { Role::Owner } else { Role::StandIn };
-        operation.owners = *copies.ground.owners(partition);
-        (operation.me, operation.key) = seat(copies.ground, &operation.address, hash, partition, operation.role);
-        (operation.reading, operation.writing) = (None, None);
-        operation.stand_ins.clear();
+        let hash = KeyHash::of(&operation.address, cx.env.view.layout.parameters().hash_seed);
+        operation.role = if is_owner { CoordinatorRole::Owner } else { CoordinatorRole::Fallback };
+        operation.owners = *cx.env.owners(partition);
+        (operation.local_slot, operation.key) =
+            local_slot_and_key(cx.env, &operation.address, hash, partition, operation.role);
+        (operation.read, operation.write) = (None, None);
+        operation.fallbacks.clear();
         match &mut operation.request {
-            Request::Get { r, .. } => {
+            ClientRequest::Get { r, .. } => {
                 let r = *r;
-                let next = reads.read_replicas(ledger, copies, id, r, Purpose::Answer);
-                self.0.go_on(copies, next);
+                let next = reads.start_read(replicator, cx, id, r, ReadPurpose::ClientRead);
+                self.0.advance(cx, next);
             }
-            Request::Put(work) if work.minted.is_some() => {
-                let quorums = copies.ground.quorums(&operation.owners, work.w, Broken::CountOldCrewOnly);
-                operation.writing = Some(Put::joint(quorums, operation.strictness));
-                self.write_again(copies, id);
+            ClientRequest::Put(put) if put.minted.is_some() => {
+                let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::CountOldCrewOnly);
+                operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
+                self.resend_write(cx, id);
             }
-            Request::Put(work) => {
-                (work.gathered, work.context) = (None, work.sent.clone());
-                work.uses.clear();
-                work.consulted.clear();
-                self.0.take_up_put(copies, id);
+            ClientRequest::Put(put) => {
+                (put.remote_item, put.context) = (None, put.client_context.clone());
+                put.prior_writes.clear();
+                put.pre_read_vectors.clear();
+                self.0.prepare_put(cx, id);
             }
         }
     }
 
     /// Sends a write that has its dot to the present owners, and keeps it here as well.
-    fn write_again(&mut self, copies: &mut Copies<'_>, id: u64) {
-        let Requests { ledger, reads, .. } = &mut *self.0;
-        let Some(operation) = ledger.operation(id) else { return };
-        let Ok(item) = open_copy(&operation.address, &operation.record) else { return ledger.fail(copies, id) };
-        ledger.replicate(copies, id, &item, &[]);
-        reads.store_merged(ledger, copies, id);
-        ledger.write_further(copies, id);
+    fn resend_write(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        let RequestCoordinator { replicator, reads, .. } = &mut *self.0;
+        let Some(operation) = replicator.operation(id) else { return };
+        let Ok(item) = decode_verified(&operation.address, &operation.record) else { return replicator.fail(cx, id) };
+        replicator.replicate(cx, id, &item, &[]);
+        reads.start_write_back(replicator, cx, id);
+        replicator.poll_write(cx, id);
     }
 
     /// Lets an owner coordinate what this node cannot any more.
-    fn pass_on(&mut self, copies: &mut Copies<'_>, id: u64) {
-        let Requests { ledger, relaying, .. } = &mut *self.0;
-        let Some(operation) = ledger.operation(id) else { return };
+    fn forward_operation(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        let RequestCoordinator { replicator, forwarder, .. } = &mut *self.0;
+        let Some(operation) = replicator.operation(id) else { return };
         match &operation.request {
-            Request::Put(_) => {
-                relaying.coordinate_elsewhere(ledger, copies, id, "its partition has other owners now");
+            ClientRequest::Put(_) => {
+                forwarder.forward_write(replicator, cx, id, "its partition has other owners now");
             }
-            Request::Get { .. } => self.get_elsewhere(copies, id),
+            ClientRequest::Get { .. } => self.forward_get(cx, id),
         }
     }
 
     /// Lets an owner answer a read whose partition is another's now.
-    fn get_elsewhere(&mut self, copies: &mut Copies<'_>, id: u64) {
-        let Requests { ledger, relaying, .. } = &mut *self.0;
-        let Some(operation) = ledger.operations.remove(id) else { return };
-        let Request::Get { r, expiries, .. } = operation.request else { return };
+    fn forward_get(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        let RequestCoordinator { replicator, forwarder, .. } = &mut *self.0;
+        let Some(operation) = replicator.in_flight.remove(id) else { return };
+        let ClientRequest::Get { r, wants_expiries, .. } = operation.request else { return };
         let request = GetRequest { address: operation.address, r, strictness: operation.strictness };
         let body = request.to_body();
         let (source, correlation, partition) = (operation.source, operation.correlation, operation.partition);
-        let candidates = candidates(copies, partition);
-        let mut relay = Relay::new(source, correlation, Kind::Get, body, partition, candidates, operation.deadline);
-        (relay.strictness, relay.expiries) = (request.strictness, expiries);
-        if let Err(failure) = relaying.start_relay(ledger, copies, relay) {
-            ledger.disappoint(copies, Verb::Get, source, correlation, &failure);
+        let candidates = forward_candidates(cx, partition);
+        let mut forward =
+            ForwardedRequest::new(source, correlation, Kind::Get, body, partition, candidates, operation.deadline);
+        (forward.strictness, forward.wants_expiries) = (request.strictness, wants_expiries);
+        if let Err(failure) = forwarder.start(replicator, cx, forward) {
+            replicator.send_failure(cx, Verb::Get, source, correlation, &failure);
         }
     }
 
     /// Others own the partition of a relayed request: they are asked, unless one that was asked before still may answer
     /// for it.
-    fn renew_relay(&mut self, copies: &mut Copies<'_>, id: u64) {
-        let Requests { ledger, relaying, .. } = &mut *self.0;
-        if !ledger.operations.relay_mut(id).is_some_and(|relay| relay.outdated) {
+    fn restart_forward(&mut self, cx: &mut ShardContext<'_>, id: u64) {
+        let RequestCoordinator { replicator, forwarder, .. } = &mut *self.0;
+        if !replicator.in_flight.forward_mut(id).is_some_and(|forward| forward.stale_owners) {
             return;
         }
-        let Some(id) = ledger.operations.rename_relay(id) else { return };
-        if let Some(relay) = ledger.operations.relay_mut(id) {
-            (relay.outdated, relay.candidates) = (false, candidates(copies, relay.partition));
+        let Some(id) = replicator.in_flight.reassign_forward_id(id) else { return };
+        if let Some(forward) = replicator.in_flight.forward_mut(id) {
+            (forward.stale_owners, forward.candidates) = (false, forward_candidates(cx, forward.partition));
         }
-        relaying.relay_next(ledger, copies, id);
+        forwarder.try_next_owner(replicator, cx, id);
     }
 }

@@ -24,15 +24,15 @@ use quorate_protocol::types::{Address, Instant, PartitionId, TableName, WriteId}
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{FailureCode, Frame, GetRequest, Kind, PutRequest};
 
-use super::operation::{Operation, Relay, Request};
+use super::operation::{ClientRequest, ForwardedRequest, Operation};
 use super::stats::Verb;
 use crate::env::{Now, Source};
-use crate::local::Copies;
+use crate::local::ShardContext;
 
 /// Accounts that a shard may give at once.
 const BURST: u32 = 10;
 /// And then one in each of these: a few hundred bytes a second on the disk.
-const EVERY: Duration = Duration::from_secs(1);
+const REFILL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The account of a request whose client was told late. Times count from its arrival at this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,36 +46,36 @@ pub struct SlowRequest {
     /// The partition of that.
     pub partition: PartitionId,
     /// The asker's name for the request.
-    pub request: u64,
+    pub correlation: u64,
     /// The client's name for a write.
     pub write_id: Option<WriteId>,
     /// Why it failed, if it did.
     pub failure: Option<FailureCode>,
     /// Until its client was told.
-    pub took: Duration,
+    pub elapsed: Duration,
     /// Until this shard took it up; all of the time, when it came too late.
-    pub inbox: Duration,
+    pub queued: Duration,
     /// From then until this node's own copy was at hand; none when it never was, or was not needed.
-    pub own_copy: Option<Duration>,
+    pub local_read: Option<Duration>,
     /// The other owners by their place in the preference list; of a request that was passed on, the one that it was
     /// passed to last.
-    pub peers: Vec<SlowPeer>,
+    pub peers: Vec<PeerTiming>,
     /// From asking the replicas until this node's own copy was committed, and fsynced where that is asked of it; none
     /// when nothing was written.
-    pub stored: Option<Duration>,
+    pub local_write: Option<Duration>,
     /// Slow requests since the account before this one of which there is none.
-    pub left_out: u64,
+    pub suppressed: u64,
 }
 
 /// What another node did for a slow request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SlowPeer {
+pub struct PeerTiming {
     /// The replica that was asked.
     pub peer: PeerIndex,
     /// When it was asked last; none when it was not.
-    pub asked: Option<Duration>,
+    pub sent: Option<Duration>,
     /// When it answered that; none when it had not.
-    pub answered: Option<Duration>,
+    pub replied: Option<Duration>,
 }
 
 /// Which requests are slow, and the accounts that were given of them.
@@ -83,121 +83,139 @@ pub struct SlowPeer {
 pub(crate) struct SlowLog {
     /// None: nobody wants to know.
     pub(crate) threshold: Option<Duration>,
-    given: u32,
+    tokens_used: u32,
     /// When one less was given.
-    regained_at: Instant,
-    left_out: u64,
-    pub(crate) accounts: Vec<SlowRequest>,
+    refilled_at: Instant,
+    suppressed: u64,
+    pub(crate) entries: Vec<SlowRequest>,
 }
 
 impl SlowLog {
     /// Whether a request that arrived then is to be accounted for, and how many before it were not.
-    fn admits(&mut self, now: Now, arrived: Instant) -> Option<u64> {
-        let took = now.instant.since(arrived);
-        if self.threshold.is_none_or(|threshold| took < threshold) {
+    fn try_admit(&mut self, now: Now, arrived: Instant) -> Option<u64> {
+        let elapsed = now.instant.since(arrived);
+        if self.threshold.is_none_or(|threshold| elapsed < threshold) {
             return None;
         }
-        let periods = now.instant.since(self.regained_at).as_nanos() / EVERY.as_nanos();
+        let periods = now.instant.since(self.refilled_at).as_nanos() / REFILL_INTERVAL.as_nanos();
         if periods > 0 {
-            self.given = self.given.saturating_sub(u32::try_from(periods).unwrap_or(u32::MAX));
-            self.regained_at = now.instant;
+            self.tokens_used = self.tokens_used.saturating_sub(u32::try_from(periods).unwrap_or(u32::MAX));
+            self.refilled_at = now.instant;
         }
-        if self.given >= BURST {
-            self.left_out += 1;
+        if self.tokens_used >= BURST {
+            self.suppressed += 1;
             return None;
         }
-        self.given += 1;
-        Some(std::mem::take(&mut self.left_out))
+        self.tokens_used += 1;
+        Some(std::mem::take(&mut self.suppressed))
     }
 
     /// An operation's client is told.
-    pub(crate) fn note(&mut self, now: Now, operation: &Operation, failure: Option<FailureCode>) {
-        let Some(left_out) = self.admits(now, operation.began) else { return };
-        let milestones = &operation.milestones;
+    pub(crate) fn record(&mut self, now: Now, operation: &Operation, failure: Option<FailureCode>) {
+        let Some(suppressed) = self.try_admit(now, operation.arrived_at) else { return };
+        let timings = &operation.timings;
         let since = |at: Instant, from: Instant| (at != Instant::default()).then(|| at.since(from));
-        let peer = |slot: Slot| {
-            let asked = milestones.asked.has(slot);
-            let asked_at = operation.slots_asked_at.get(slot.as_index()).filter(|_| asked);
-            let answered_at = milestones.answered.get(slot.as_index()).copied().unwrap_or_default();
-            SlowPeer {
+        let peer_timing = |slot: Slot| {
+            let was_contacted = timings.contacted.contains(slot);
+            let sent_at = operation.slot_sent_at.get(slot.as_index()).filter(|_| was_contacted);
+            let replied_at = timings.replied_at.get(slot.as_index()).copied().unwrap_or_default();
+            PeerTiming {
                 peer: operation.owners.peer(slot),
-                asked: asked_at.map(|at| at.since(operation.began)),
-                answered: since(answered_at, operation.began),
+                sent: sent_at.map(|at| at.since(operation.arrived_at)),
+                replied: since(replied_at, operation.arrived_at),
             }
         };
         let (verb, write_id) = match &operation.request {
-            Request::Get { .. } => (Verb::Get, None),
-            Request::Put(work) => (Verb::Put, Some(work.request.write_id)),
+            ClientRequest::Get { .. } => (Verb::Get, None),
+            ClientRequest::Put(put) => (Verb::Put, Some(put.request.write_id)),
         };
-        let own = operation.key.hint_parts().map(|(_, _, key)| key);
-        let own: &ItemKey = own.as_ref().unwrap_or(&operation.key);
-        self.accounts.push(SlowRequest {
+        let item_key = operation.key.hint_parts().map(|(_, _, key)| key);
+        let item_key: &ItemKey = item_key.as_ref().unwrap_or(&operation.key);
+        self.entries.push(SlowRequest {
             verb,
             table: operation.address.table().clone(),
-            hash: own.parts().map_or(KeyHash::from_bits(0), |(hash, _)| hash),
+            hash: item_key.parts().map_or(KeyHash::from_bits(0), |(hash, _)| hash),
             partition: operation.partition,
-            request: operation.correlation,
+            correlation: operation.correlation,
             write_id,
             failure,
-            took: now.instant.since(operation.began),
-            inbox: milestones.taken_up.since(operation.began),
-            own_copy: since(milestones.own_copy, milestones.taken_up),
-            peers: operation.others().map(peer).collect(),
-            stored: since(milestones.stored, operation.asked_at),
-            left_out,
+            elapsed: now.instant.since(operation.arrived_at),
+            queued: timings.started_at.since(operation.arrived_at),
+            local_read: since(timings.local_read_at, timings.started_at),
+            peers: operation.remote_slots().map(peer_timing).collect(),
+            local_write: since(timings.stored_at, operation.sent_at),
+            suppressed,
         });
     }
 
     /// A request that was passed on is answered, by the node that it was passed to or in its place.
-    pub(super) fn note_relay(&mut self, copies: &Copies<'_>, relay: &Relay, failure: Option<FailureCode>) {
-        let (source, taken_up) = (relay.source, relay.taken_up);
-        let asked = Some(relay.asked_at.since(source.arrived)).filter(|_| relay.asked_at != Instant::default());
+    pub(super) fn record_forward(
+        &mut self,
+        cx: &ShardContext<'_>,
+        forward: &ForwardedRequest,
+        failure: Option<FailureCode>,
+    ) {
+        let (source, started_at) = (forward.source, forward.started_at);
+        let sent = Some(forward.sent_at.since(source.arrived)).filter(|_| forward.sent_at != Instant::default());
         // Whoever was asked last and failed it has answered, or was given up; a deadline that passed tells which.
-        let answered = Some(copies.now.instant.since(source.arrived)).filter(|_| failure.is_none());
-        let peer = asked.map(|_| SlowPeer { peer: relay.to, asked, answered });
-        self.note_unbegun(copies, source, (relay.kind, &relay.body, relay.correlation), taken_up, peer, failure);
+        let replied = Some(cx.now.instant.since(source.arrived)).filter(|_| failure.is_none());
+        let peer = sent.map(|_| PeerTiming { peer: forward.peer, sent, replied });
+        self.record_uncoordinated(
+            cx,
+            source,
+            (forward.kind, &forward.body, forward.correlation),
+            started_at,
+            peer,
+            failure,
+        );
     }
 
     /// A request came too late to be begun.
-    pub(crate) fn note_expired(&mut self, copies: &Copies<'_>, source: Source, frame: &Frame, failure: FailureCode) {
-        let Some(kind) = frame.kind().filter(|kind| Verb::of(*kind).is_some()) else { return };
+    pub(crate) fn record_expired(
+        &mut self,
+        cx: &ShardContext<'_>,
+        source: Source,
+        frame: &Frame,
+        failure: FailureCode,
+    ) {
+        let Some(kind) = frame.kind().filter(|kind| Verb::from_kind(*kind).is_some()) else { return };
         let request = (kind, &frame.body, frame.header.correlation);
-        self.note_unbegun(copies, source, request, copies.now.instant, None, Some(failure));
+        self.record_uncoordinated(cx, source, request, cx.now.instant, None, Some(failure));
     }
 
-    fn note_unbegun(
+    fn record_uncoordinated(
         &mut self,
-        copies: &Copies<'_>,
+        cx: &ShardContext<'_>,
         source: Source,
-        (kind, body, request): (Kind, &bytes::Bytes, u64),
-        taken_up: Instant,
-        peer: Option<SlowPeer>,
+        (kind, body, correlation): (Kind, &bytes::Bytes, u64),
+        started_at: Instant,
+        peer: Option<PeerTiming>,
         failure: Option<FailureCode>,
     ) {
-        let Some(left_out) = self.admits(copies.now, source.arrived) else { return };
-        let Some((verb, address, write_id)) = asked_for(kind, body) else { return };
-        let hash = KeyHash::of(&address, copies.ground.view.layout.parameters().hash_seed);
-        self.accounts.push(SlowRequest {
+        let Some(suppressed) = self.try_admit(cx.now, source.arrived) else { return };
+        let Some((verb, address, write_id)) = decode_summary(kind, body) else { return };
+        let hash = KeyHash::of(&address, cx.env.view.layout.parameters().hash_seed);
+        self.entries.push(SlowRequest {
             verb,
             table: address.table().clone(),
             hash,
-            partition: partition_of(hash, copies.ground.view.layout.partition_bits()),
-            request,
+            partition: partition_of(hash, cx.env.view.layout.partition_bits()),
+            correlation,
             write_id,
             failure,
-            took: copies.now.instant.since(source.arrived),
-            inbox: taken_up.since(source.arrived),
-            own_copy: None,
+            elapsed: cx.now.instant.since(source.arrived),
+            queued: started_at.since(source.arrived),
+            local_read: None,
             peers: peer.into_iter().collect(),
-            stored: None,
-            left_out,
+            local_write: None,
+            suppressed,
         });
     }
 }
 
 /// What a client's frame is about.
-fn asked_for(kind: Kind, body: &bytes::Bytes) -> Option<(Verb, Address, Option<WriteId>)> {
-    match Verb::of(kind)? {
+fn decode_summary(kind: Kind, body: &bytes::Bytes) -> Option<(Verb, Address, Option<WriteId>)> {
+    match Verb::from_kind(kind)? {
         Verb::Get => GetRequest::decode(body.clone()).ok().map(|request| (Verb::Get, request.address, None)),
         Verb::Put => {
             let request = PutRequest::decode(body.clone()).ok()?;

@@ -1,6 +1,6 @@
 //! The instants that a request notes on its way, for the account of a slow one (`slow`).
 
-use quorate_protocol::coordinator::{Slot, Slots};
+use quorate_protocol::coordinator::{Slot, SlotSet};
 use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::REPLICAS_MAX;
 
@@ -8,42 +8,42 @@ use crate::env::Now;
 
 /// When an operation came how far. Zero: not yet.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Milestones {
-    pub(super) taken_up: Instant,
-    pub(crate) own_copy: Instant,
-    pub(crate) stored: Instant,
+pub(super) struct RequestTimings {
+    pub(super) started_at: Instant,
+    pub(crate) local_read_at: Instant,
+    pub(crate) stored_at: Instant,
     /// By slot. Those that a partition has only while it moves are not timed.
-    pub(crate) answered: [Instant; REPLICAS_MAX],
+    pub(crate) replied_at: [Instant; REPLICAS_MAX],
     /// Whether it was asked at all.
-    pub(crate) asked: Slots,
+    pub(crate) contacted: SlotSet,
 }
 
-impl Milestones {
-    pub(super) fn take_up(&mut self, now: Now) {
-        self.taken_up = now.instant;
+impl RequestTimings {
+    pub(super) fn record_start(&mut self, now: Now) {
+        self.started_at = now.instant;
     }
 
-    pub(super) fn own_copy_read(&mut self, now: Now) {
-        self.own_copy = now.instant;
+    pub(super) fn record_local_read(&mut self, now: Now) {
+        self.local_read_at = now.instant;
     }
 
-    pub(super) fn own_copy_stored(&mut self, now: Now) {
-        self.stored = now.instant;
+    pub(super) fn record_local_write(&mut self, now: Now) {
+        self.stored_at = now.instant;
     }
 
     /// An answer to what was asked before counts no more.
-    pub(crate) fn ask(&mut self, slot: Slot) {
-        self.asked.add(slot);
-        self.set_answered(slot, Instant::default());
+    pub(crate) fn record_sent(&mut self, slot: Slot) {
+        self.contacted.insert(slot);
+        self.set_replied_at(slot, Instant::default());
     }
 
-    pub(crate) fn answer(&mut self, slot: Slot, now: Now) {
-        self.set_answered(slot, now.instant);
+    pub(crate) fn record_reply(&mut self, slot: Slot, now: Now) {
+        self.set_replied_at(slot, now.instant);
     }
 
-    fn set_answered(&mut self, slot: Slot, at: Instant) {
-        if let Some(answered) = self.answered.get_mut(slot.as_index()) {
-            *answered = at;
+    fn set_replied_at(&mut self, slot: Slot, at: Instant) {
+        if let Some(replied_at) = self.replied_at.get_mut(slot.as_index()) {
+            *replied_at = at;
         }
     }
 }

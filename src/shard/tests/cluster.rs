@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::membership::Walls;
+use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::replica::{ItemKey, LOG_BYTES_MAX};
-use quorate_protocol::ring::{KeyHash, Member, Parameters, Roster, partition_of};
+use quorate_protocol::ring::{KeyHash, Member, RingParameters, Roster, partition_of};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{
     Address, ClusterId, Durability, Expiry, Instant, NodeId, PartitionId, Strictness, WallTime, WriteId,
@@ -15,18 +15,18 @@ use quorate_protocol::types::{
 use quorate_protocol::version::{ConflictPolicy, Siblings, checksum};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
-    Body, Creation, Failure, Frame, FrameDecoder, GetReply, GetRequest, Header, InspectReply, InspectRequest, Kind,
-    PutReply, PutRequest, RangeReply, ScanReply, TableRecord, Want, decode_control,
+    Body, ClusterSpec, Failure, Frame, FrameDecoder, GetReply, GetRequest, Header, InspectReply, InspectRequest, Kind,
+    PutReply, PutRequest, RangeReply, ScanReply, TableRecord, WriteMode, decode_control,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-pub(super) use super::disk::Disk;
-use crate::{ABSENT_AFTER, Broken, Now, Output, SETTLING, Shard, ShardConfig, Source, SourceId};
+pub(super) use super::disk::TestDisk;
+use crate::{ABSENT_AFTER, InjectedBug, Now, Output, REAP_DELAY, Shard, ShardConfig, Source, SourceId};
 
-pub(super) struct Node {
+pub(super) struct TestNode {
     pub(super) shard: Option<Shard>,
-    pub(super) disk: Disk,
+    pub(super) disk: TestDisk,
     sequence: u64,
     /// Fsyncs happen at once unless the test holds them.
     pub(super) hold_fsync: bool,
@@ -34,7 +34,7 @@ pub(super) struct Node {
 
 /// A frame on its way between two nodes.
 #[derive(Debug, Clone)]
-pub(super) struct Flight {
+pub(super) struct Packet {
     pub(super) from: usize,
     pub(super) to: usize,
     pub(super) frame: Frame,
@@ -42,24 +42,24 @@ pub(super) struct Flight {
 
 /// What a client was told.
 #[derive(Debug, Clone)]
-pub(super) enum Told {
-    Got(GetReply),
+pub(super) enum Response {
+    Get(GetReply),
     Put(PutReply),
-    Inspected(InspectReply),
-    Ranged(RangeReply),
-    Scanned(ScanReply),
+    Inspect(InspectReply),
+    Range(RangeReply),
+    Scan(ScanReply),
     Failed(Failure),
     Other(Kind),
 }
 
-pub(crate) struct Cluster {
-    pub(super) nodes: Vec<Node>,
-    pub(crate) view: Vec<Arc<View>>,
-    pub(super) flights: VecDeque<Flight>,
-    pub(super) told: BTreeMap<u64, Told>,
+pub(crate) struct TestCluster {
+    pub(super) nodes: Vec<TestNode>,
+    pub(crate) views: Vec<Arc<View>>,
+    pub(super) network: VecDeque<Packet>,
+    pub(super) responses: BTreeMap<u64, Response>,
     pub(super) now: Now,
     /// Frames that match are lost.
-    pub(super) lose: Box<dyn Fn(&Flight) -> bool>,
+    pub(super) drop_filter: Box<dyn Fn(&Packet) -> bool>,
     /// What clients give their requests.
     pub(super) budget_ms: u32,
     /// What processes are started with.
@@ -69,13 +69,13 @@ pub(crate) struct Cluster {
     boots: u16,
 }
 
-const CLIENT: u64 = 1 << 32;
+const CLIENT_ID_BASE: u64 = 1 << 32;
 /// Above what replicas send whole whatever they are asked.
 pub(super) const VALUE_BYTES_MAX: usize = 10_000;
 /// Room for a few hints for one node.
 pub(super) const HINT_BYTES_MAX: u64 = 4_000;
 
-impl Cluster {
+impl TestCluster {
     pub(crate) fn new(nodes: u16, replicas: u8, durability: Durability) -> Self {
         let member = |at: u16| Member {
             id: NodeId::new(u128::from(at) + 1),
@@ -85,18 +85,18 @@ impl Cluster {
             address: ([127, 0, 0, 1], 7000 + at).into(),
         };
         let roster = Roster::new((0..nodes).map(member).collect()).unwrap();
-        let parameters = Parameters { partitions: 8, replicas, hash_seed: 3 };
+        let parameters = RingParameters { partitions: 8, replicas, hash_seed: 3 };
         let tables = vec![TableRecord { name: "latest".to_owned(), policy: ConflictPolicy::LastWriterWins }];
-        let first = Creation::first(ClusterId::new(9), roster, parameters, [5; 16]).unwrap();
-        let creation = Creation { tables, ..first };
-        let view = |at: u16| Arc::new(View::of(NodeId::new(u128::from(at) + 1), &creation, 2, 2).unwrap());
+        let first = ClusterSpec::initial(ClusterId::new(9), roster, parameters, [5; 16]).unwrap();
+        let spec = ClusterSpec { tables, ..first };
+        let view = |at: u16| Arc::new(View::from_spec(NodeId::new(u128::from(at) + 1), &spec, 2, 2).unwrap());
         let mut cluster = Self {
             nodes: Vec::new(),
-            view: (0..nodes).map(view).collect(),
-            flights: VecDeque::new(),
-            told: BTreeMap::new(),
-            now: Now { instant: Instant::from_nanos(1), wall: WallTime::from_millis(1_700_000_000_000) },
-            lose: Box::new(|_| false),
+            views: (0..nodes).map(view).collect(),
+            network: VecDeque::new(),
+            responses: BTreeMap::new(),
+            now: Now { instant: Instant::from_nanos(1), wall_time: WallTime::from_millis(1_700_000_000_000) },
+            drop_filter: Box::new(|_| false),
             budget_ms: 500,
             accept_loss: false,
             durability,
@@ -104,8 +104,8 @@ impl Cluster {
             boots: 0,
         };
         for at in 0..usize::from(nodes) {
-            let disk = Disk::founded(&cluster.view[at]);
-            let node = Node { shard: None, disk, sequence: 0, hold_fsync: false };
+            let disk = TestDisk::bootstrapped(&cluster.views[at]);
+            let node = TestNode { shard: None, disk, sequence: 0, hold_fsync: false };
             cluster.nodes.push(node);
             cluster.boot(at, false);
         }
@@ -114,7 +114,7 @@ impl Cluster {
 
     /// The owners of a partition, in the order in which they are asked to coordinate.
     pub(super) fn owners(&self, partition: PartitionId) -> Vec<u16> {
-        let view = &self.view[0];
+        let view = &self.views[0];
         view.layout.owners(partition).filter_map(|node| view.peer_of(node)).map(PeerIndex::as_u16).collect()
     }
 
@@ -129,7 +129,7 @@ impl Cluster {
             unverified,
             hint_bytes_max: HINT_BYTES_MAX,
             log_bytes_max: LOG_BYTES_MAX,
-            settling: SETTLING,
+            reap_delay: REAP_DELAY,
             absent_after: ABSENT_AFTER,
             accept_loss: self.accept_loss,
             skew_max: HLC_AHEAD_MAX,
@@ -137,18 +137,23 @@ impl Cluster {
         let node = &mut self.nodes[at];
         let mut seed = [0; 32];
         Xoshiro256PlusPlus::seed_from_u64(u64::from(self.boots)).fill_bytes(&mut seed);
-        let mut shard = Shard::new(config, self.view[at].clone(), seed, &mut node.disk).unwrap();
-        let (mut walls, now) = (Walls::default(), self.now);
-        self.view[at].others().for_each(|other| {
-            walls.hear(NodeId::new(u128::from(other.as_u16()) + 1), now.wall, now.instant, now.instant);
+        let mut shard = Shard::new(config, self.views[at].clone(), seed, &mut node.disk).unwrap();
+        let (mut clock_skew, now) = (ClockSkew::default(), self.now);
+        self.views[at].others().for_each(|other| {
+            clock_skew.record_sample(
+                NodeId::new(u128::from(other.as_u16()) + 1),
+                now.wall_time,
+                now.instant,
+                now.instant,
+            );
         });
-        shard.set_wall_bounds(walls.bounds());
+        shard.set_clock_bounds(clock_skew.bounds());
         node.shard = Some(shard);
         for peer in (0..self.nodes.len()).filter(|peer| *peer != at) {
             // Of one that is off nobody tells a process that begins.
             if self.nodes[peer].shard.is_some() {
-                self.peer(at, peer, true);
-                self.peer(peer, at, true);
+                self.set_peer_up(at, peer, true);
+                self.set_peer_up(peer, at, true);
             }
         }
     }
@@ -168,38 +173,38 @@ impl Cluster {
     }
 
     /// All nodes that run break a rule from here on.
-    pub(super) fn break_rule(&mut self, rule: Option<Broken>) {
+    pub(super) fn inject_bug(&mut self, bug: Option<InjectedBug>) {
         for shard in self.nodes.iter_mut().filter_map(|node| node.shard.as_mut()) {
-            shard.ground.broken = rule;
+            shard.env.injected_bug = bug;
         }
     }
 
     pub(super) fn crash(&mut self, at: usize) {
         self.nodes[at].shard = None;
-        self.flights.retain(|flight| flight.from != at && flight.to != at);
+        self.network.retain(|packet| packet.from != at && packet.to != at);
         for other in (0..self.nodes.len()).filter(|other| *other != at) {
-            self.peer(other, at, false);
+            self.set_peer_up(other, at, false);
         }
     }
 
     /// Starts a node again on an old disk or an empty one, of which it knows that it is not the last.
-    pub(super) fn swap_disk(&mut self, at: usize, disk: Disk) {
+    pub(super) fn swap_disk(&mut self, at: usize, disk: TestDisk) {
         self.crash(at);
         self.nodes[at].disk = disk;
         self.boot(at, true);
     }
 
-    pub(super) fn peer(&mut self, at: usize, peer: usize, up: bool) {
+    pub(super) fn set_peer_up(&mut self, at: usize, peer: usize, up: bool) {
         let now = self.now;
         let node = &mut self.nodes[at];
         if let Some(shard) = &mut node.shard {
             shard.handle_peer(now, PeerIndex::new(u16::try_from(peer).unwrap()), up, &mut node.disk);
-            self.turn(at);
+            self.run_turn(at);
         }
     }
 
     /// Commits what a node wrote and carries out what it said.
-    pub(super) fn turn(&mut self, at: usize) {
+    pub(super) fn run_turn(&mut self, at: usize) {
         let now = self.now;
         loop {
             let node = &mut self.nodes[at];
@@ -214,23 +219,23 @@ impl Cluster {
                 }
             }
             let outputs: Vec<Output> = shard.drain().collect();
-            let pages = if node.disk.holds_pages { Vec::new() } else { std::mem::take(&mut node.disk.pages) };
+            let pages = if node.disk.hold_hint_reads { Vec::new() } else { std::mem::take(&mut node.disk.hint_reads) };
             for (id, range) in pages {
-                let page = node.disk.page(&range);
+                let page = node.disk.hint_page(&range);
                 shard.handle_hints(now, id, Ok(page), &mut node.disk);
             }
-            for (id, range) in std::mem::take(&mut node.disk.lists) {
-                let page = node.disk.list(&range);
+            for (id, range) in std::mem::take(&mut node.disk.item_reads) {
+                let page = node.disk.item_page(&range);
                 shard.handle_items(now, id, Ok(page), &mut node.disk);
             }
-            for (id, range) in std::mem::take(&mut node.disk.ranges) {
-                let page = node.disk.page_of_key(&range);
+            for (id, range) in std::mem::take(&mut node.disk.range_reads) {
+                let page = node.disk.range_page(&range);
                 shard.handle_range(now, id, Ok(page), &mut node.disk);
             }
             node.disk.scans.drain(..).for_each(|(id, page)| shard.handle_scan(id, Ok(page)));
             let more = shard.has_turn();
             for output in outputs {
-                self.carry_out(at, output);
+                self.handle_output(at, output);
             }
             if !more {
                 return;
@@ -244,181 +249,187 @@ impl Cluster {
         if let Some(shard) = &mut node.shard {
             shard.handle_durable(now, node.sequence, &mut node.disk);
         }
-        self.turn(at);
+        self.run_turn(at);
     }
 
-    pub(super) fn disk_answers(&mut self, at: usize) {
+    pub(super) fn complete_disk_reads(&mut self, at: usize) {
         let now = self.now;
         let node = &mut self.nodes[at];
-        for (id, partition, key) in std::mem::take(&mut node.disk.pending) {
+        for (id, partition, key) in std::mem::take(&mut node.disk.pending_reads) {
             let result = node.disk.lookup(partition, &key);
             if let Some(shard) = &mut node.shard {
                 shard.handle_read(now, id, result, &mut node.disk);
             }
         }
-        self.turn(at);
+        self.run_turn(at);
     }
 
-    fn carry_out(&mut self, at: usize, output: Output) {
+    fn handle_output(&mut self, at: usize, output: Output) {
         match output {
-            Output::Send { peer, bytes, .. } => self.fly(at, peer.as_index(), &bytes),
+            Output::Send { peer, bytes, .. } => self.enqueue(at, peer.as_index(), &bytes),
             Output::Create(partition) => {
                 let (now, node) = (self.now, &mut self.nodes[at]);
                 node.disk.partitions.insert(partition);
                 node.shard.as_mut().unwrap().handle_created(now, partition, &mut node.disk).unwrap();
             }
-            Output::Drop(partition) => self.nodes[at].disk.give_back(partition),
-            Output::Reply { source, bytes } if source.id.as_u64() >= CLIENT => {
+            Output::Drop(partition) => self.nodes[at].disk.drop_partition(partition),
+            Output::Reply { source, bytes } if source.id.as_u64() >= CLIENT_ID_BASE => {
                 let frame = decode(&bytes);
-                let told = match frame.kind() {
-                    Some(Kind::GetReply) => Told::Got(GetReply::decode(frame.body.clone()).unwrap()),
-                    Some(Kind::PutReply) => Told::Put(PutReply::decode(frame.body.clone()).unwrap()),
-                    Some(Kind::InspectReply) => Told::Inspected(InspectReply::decode(frame.body.clone()).unwrap()),
-                    Some(Kind::RangeReply) => Told::Ranged(RangeReply::decode(frame.body.clone()).unwrap()),
-                    Some(Kind::ScanReply) => Told::Scanned(ScanReply::decode(frame.body.clone()).unwrap()),
-                    Some(Kind::Error) => Told::Failed(decode_control(&frame.body, "error").unwrap()),
-                    kind => Told::Other(kind.unwrap()),
+                let response = match frame.kind() {
+                    Some(Kind::GetReply) => Response::Get(GetReply::decode(frame.body.clone()).unwrap()),
+                    Some(Kind::PutReply) => Response::Put(PutReply::decode(frame.body.clone()).unwrap()),
+                    Some(Kind::InspectReply) => Response::Inspect(InspectReply::decode(frame.body.clone()).unwrap()),
+                    Some(Kind::RangeReply) => Response::Range(RangeReply::decode(frame.body.clone()).unwrap()),
+                    Some(Kind::ScanReply) => Response::Scan(ScanReply::decode(frame.body.clone()).unwrap()),
+                    Some(Kind::Error) => Response::Failed(decode_control(&frame.body, "error").unwrap()),
+                    kind => Response::Other(kind.unwrap()),
                 };
-                let before = self.told.insert(frame.header.correlation, told);
+                let before = self.responses.insert(frame.header.correlation, response);
                 assert!(before.is_none(), "a request is answered once");
             }
             Output::Reply { source, bytes } => {
-                self.fly(at, usize::try_from(source.id.as_u64()).unwrap(), &bytes);
+                self.enqueue(at, usize::try_from(source.id.as_u64()).unwrap(), &bytes);
             }
             Output::Forward { .. } => panic!("one shard a node here"),
         }
     }
 
-    fn fly(&mut self, from: usize, to: usize, bytes: &Bytes) {
-        self.flights.push_back(Flight { from, to, frame: decode(bytes) });
+    fn enqueue(&mut self, from: usize, to: usize, bytes: &Bytes) {
+        self.network.push_back(Packet { from, to, frame: decode(bytes) });
     }
 
     /// Hands over one frame.
-    pub(super) fn deliver(&mut self, flight: Flight) {
+    pub(super) fn deliver(&mut self, packet: Packet) {
         let now = self.now;
-        if (self.lose)(&flight) {
+        if (self.drop_filter)(&packet) {
             return;
         }
-        let node = &mut self.nodes[flight.to];
+        let node = &mut self.nodes[packet.to];
         let Some(shard) = &mut node.shard else { return };
-        let from = u16::try_from(flight.from).unwrap();
-        if flight.frame.kind().unwrap().is_reply() {
-            shard.handle_answer(now, PeerIndex::new(from), flight.frame, &mut node.disk);
+        let from = u16::try_from(packet.from).unwrap();
+        if packet.frame.kind().unwrap().is_reply() {
+            shard.handle_response(now, PeerIndex::new(from), packet.frame, &mut node.disk);
         } else {
             let source = Source { id: SourceId::new(u64::from(from)), arrived: now.instant };
-            shard.handle_request(now, source, flight.frame, &mut node.disk);
+            shard.handle_request(now, source, packet.frame, &mut node.disk);
         }
-        self.turn(flight.to);
+        self.run_turn(packet.to);
     }
 
     /// Delivers until nothing is on its way.
-    pub(super) fn settle(&mut self) {
-        while let Some(flight) = self.flights.pop_front() {
-            self.deliver(flight);
+    pub(super) fn deliver_all(&mut self) {
+        while let Some(packet) = self.network.pop_front() {
+            self.deliver(packet);
         }
     }
 
-    pub(super) fn pass(&mut self, time: Duration) {
+    pub(super) fn advance(&mut self, time: Duration) {
         self.now.instant = self.now.instant.after(time);
-        let millis = self.now.wall.as_millis() + u64::try_from(time.as_millis()).unwrap();
-        self.now.wall = WallTime::from_millis(millis);
+        let millis = self.now.wall_time.as_millis() + u64::try_from(time.as_millis()).unwrap();
+        self.now.wall_time = WallTime::from_millis(millis);
         for at in 0..self.nodes.len() {
             let now = self.now;
             let node = &mut self.nodes[at];
             if let Some(shard) = &mut node.shard {
                 shard.handle_tick(now, &mut node.disk);
             }
-            self.turn(at);
+            self.run_turn(at);
         }
     }
 
-    pub(super) fn request(&mut self, at: usize, kind: Kind, body: Vec<u8>) -> u64 {
-        self.late_request(at, self.now.instant, kind, body)
+    pub(super) fn send_request(&mut self, at: usize, kind: Kind, body: Vec<u8>) -> u64 {
+        self.send_late_request(at, self.now.instant, kind, body)
     }
 
     /// A request that was in the node's inbox for a while.
-    pub(super) fn late_request(&mut self, at: usize, arrived: Instant, kind: Kind, body: Vec<u8>) -> u64 {
-        self.request_with(at, arrived, kind, body, |header| header)
+    pub(super) fn send_late_request(&mut self, at: usize, arrived: Instant, kind: Kind, body: Vec<u8>) -> u64 {
+        self.submit(at, arrived, kind, body, |header| header)
     }
 
     /// A request whose header says something else than this program would.
-    pub(super) fn request_of(&mut self, at: usize, kind: Kind, body: Vec<u8>, says: fn(Header) -> Header) -> u64 {
-        self.request_with(at, self.now.instant, kind, body, says)
+    pub(super) fn send_with_header(
+        &mut self,
+        at: usize,
+        kind: Kind,
+        body: Vec<u8>,
+        edit_header: fn(Header) -> Header,
+    ) -> u64 {
+        self.submit(at, self.now.instant, kind, body, edit_header)
     }
 
-    fn request_with(
+    fn submit(
         &mut self,
         at: usize,
         arrived: Instant,
         kind: Kind,
         body: Vec<u8>,
-        says: fn(Header) -> Header,
+        edit_header: fn(Header) -> Header,
     ) -> u64 {
         self.next_request += 1;
-        let id = CLIENT + self.next_request;
+        let id = CLIENT_ID_BASE + self.next_request;
         let now = self.now;
-        let header = says(Header::new(kind, id, self.budget_ms, self.view[at].layout.id()));
+        let header = edit_header(Header::new(kind, id, self.budget_ms, self.views[at].layout.id()));
         let node = &mut self.nodes[at];
         if let Some(shard) = &mut node.shard {
             let source = Source { id: SourceId::new(id), arrived };
             shard.handle_request(now, source, Frame::new(header, body.into()), &mut node.disk);
         }
-        self.turn(at);
+        self.run_turn(at);
         id
     }
 
     /// A read that was in the node's inbox for a while.
-    pub(super) fn request_that_arrived(&mut self, at: usize, arrived: Instant, address: &Address) -> u64 {
+    pub(super) fn send_late_get(&mut self, at: usize, arrived: Instant, address: &Address) -> u64 {
         let mut body = Vec::new();
         GetRequest { address: address.clone(), r: 2, strictness: Strictness::Strict }.encode(&mut body);
-        self.late_request(at, arrived, Kind::Get, body)
+        self.send_late_request(at, arrived, Kind::Get, body)
     }
 
-    pub(super) fn ask_put(&mut self, at: usize, put: &PutRequest) -> u64 {
+    pub(super) fn send_put(&mut self, at: usize, put: &PutRequest) -> u64 {
         let mut body = Vec::new();
         put.encode(&mut body);
-        self.request(at, Kind::Put, body)
+        self.send_request(at, Kind::Put, body)
     }
 
-    pub(super) fn ask_get(&mut self, at: usize, address: &Address, r: u8) -> u64 {
+    pub(super) fn send_get(&mut self, at: usize, address: &Address, r: u8) -> u64 {
         let mut body = Vec::new();
         GetRequest { address: address.clone(), r, strictness: Strictness::Strict }.encode(&mut body);
-        self.request(at, Kind::Get, body)
+        self.send_request(at, Kind::Get, body)
     }
 
-    pub(super) fn ask_inspect(&mut self, at: usize, address: &Address) -> u64 {
+    pub(super) fn send_inspect(&mut self, at: usize, address: &Address) -> u64 {
         let mut body = Vec::new();
         InspectRequest { address: address.clone() }.encode(&mut body);
-        self.request(at, Kind::Inspect, body)
+        self.send_request(at, Kind::Inspect, body)
     }
 
-    pub(super) fn put(&mut self, at: usize, put: &PutRequest) -> Told {
-        let id = self.ask_put(at, put);
-        self.settle();
-        self.told_now(id)
+    pub(super) fn put(&mut self, at: usize, put: &PutRequest) -> Response {
+        let id = self.send_put(at, put);
+        self.deliver_all();
+        self.wait_response(id)
     }
 
-    pub(super) fn get(&mut self, at: usize, address: &Address, r: u8) -> Told {
-        let id = self.ask_get(at, address, r);
-        self.settle();
-        self.told_now(id)
+    pub(super) fn get(&mut self, at: usize, address: &Address, r: u8) -> Response {
+        let id = self.send_get(at, address, r);
+        self.deliver_all();
+        self.wait_response(id)
     }
 
     /// What a client was told; when nothing yet, time passes until its budget is over.
-    pub(super) fn told_now(&mut self, id: u64) -> Told {
+    pub(super) fn wait_response(&mut self, id: u64) -> Response {
         for _ in 0..60 {
-            if let Some(told) = self.told.remove(&id) {
-                return told;
+            if let Some(response) = self.responses.remove(&id) {
+                return response;
             }
-            self.pass(Duration::from_millis(10));
-            self.settle();
+            self.advance(Duration::from_millis(10));
+            self.deliver_all();
         }
         panic!("the request was never answered");
     }
 
     /// A node's stored copy.
-    pub(super) fn copy(&self, at: usize, address: &Address) -> Siblings {
-        let layout = &self.view[at].layout;
+    pub(super) fn stored_item(&self, at: usize, address: &Address) -> Siblings {
+        let layout = &self.views[at].layout;
         let hash = KeyHash::of(address, layout.parameters().hash_seed);
         let key = ItemKey::new(address, hash);
         let partition = partition_of(hash, layout.partition_bits());
@@ -427,7 +438,7 @@ impl Cluster {
     }
 
     pub(super) fn item_key(&self, address: &Address) -> Bytes {
-        let hash = KeyHash::of(address, self.view[0].layout.parameters().hash_seed);
+        let hash = KeyHash::of(address, self.views[0].layout.parameters().hash_seed);
         ItemKey::new(address, hash).as_bytes().clone()
     }
 }
@@ -449,13 +460,13 @@ pub(super) fn table_address(table: &str, key: &str) -> Address {
     Address::new(bytes(table), bytes(key), Bytes::new()).unwrap()
 }
 
-pub(super) fn put_of(address: &Address, id: u128, value: &str, token: &Bytes) -> PutRequest {
+pub(super) fn put_request(address: &Address, id: u128, value: &str, token: &Bytes) -> PutRequest {
     let write_id = WriteId::new(id);
     let value = Bytes::copy_from_slice(value.as_bytes());
     PutRequest {
         address: address.clone(),
         write_id,
-        want: Want::Value,
+        mode: WriteMode::Put,
         w: 0,
         strictness: Strictness::Strict,
         token: token.clone(),
@@ -465,29 +476,29 @@ pub(super) fn put_of(address: &Address, id: u128, value: &str, token: &Bytes) ->
     }
 }
 
-impl Told {
-    pub(super) fn put(self) -> PutReply {
+impl Response {
+    pub(super) fn unwrap_put(self) -> PutReply {
         match self {
             Self::Put(reply) => reply,
             other => panic!("expected a stored write, got {other:?}"),
         }
     }
 
-    pub(super) fn got(self) -> GetReply {
+    pub(super) fn unwrap_get(self) -> GetReply {
         match self {
-            Self::Got(reply) => reply,
+            Self::Get(reply) => reply,
             other => panic!("expected an answer, got {other:?}"),
         }
     }
 
-    pub(super) fn inspected(self) -> InspectReply {
+    pub(super) fn unwrap_inspect(self) -> InspectReply {
         match self {
-            Self::Inspected(reply) => reply,
+            Self::Inspect(reply) => reply,
             other => panic!("expected an account, got {other:?}"),
         }
     }
 
-    pub(super) fn failed(self) -> Failure {
+    pub(super) fn unwrap_failure(self) -> Failure {
         match self {
             Self::Failed(failure) => failure,
             other => panic!("expected a failure, got {other:?}"),

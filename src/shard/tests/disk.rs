@@ -3,42 +3,43 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{Listed, item_hash};
+use quorate_protocol::merkle::{ListedItem, item_hash};
 use quorate_protocol::replica::{
-    Batch, Digest, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, PartitionImage, RANGE_ROWS_MAX,
-    RangePage, ReadError, ReadId, ScanPage, ScanRange, Storage, hint_prefix, holding_key, intact_head, lies_with_hints,
+    Batch, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, PartitionImage, RANGE_ROWS_MAX,
+    RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage, hint_prefix, is_in_hints_family,
+    replica_config_key, verified_header,
 };
-use quorate_protocol::ring::{Crew, Holding};
+use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::PartitionId;
-use quorate_protocol::version::{first_expiry, is_reapable, shows_nothing};
+use quorate_protocol::version::{first_expiry, has_no_live_value, is_reapable};
 use quorate_protocol::view::View;
 
 /// An ordered map per partition.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Disk {
+pub(super) struct TestDisk {
     pub(super) items: BTreeMap<(PartitionId, Bytes), Bytes>,
     /// Those that have a place here.
     pub(super) partitions: BTreeSet<PartitionId>,
     /// Answer lookups later, by these ids.
     pub(super) slow: bool,
-    pub(super) pending: Vec<(ReadId, PartitionId, ItemKey)>,
+    pub(super) pending_reads: Vec<(ReadId, PartitionId, ItemKey)>,
     /// Pages of hints to be answered.
-    pub(super) pages: Vec<(ReadId, HintRange)>,
+    pub(super) hint_reads: Vec<(ReadId, HintRange)>,
     /// And are not yet.
-    pub(super) holds_pages: bool,
+    pub(super) hold_hint_reads: bool,
     /// Lists of items to be answered.
-    pub(super) lists: Vec<(ReadId, ItemRange)>,
+    pub(super) item_reads: Vec<(ReadId, ItemRange)>,
     /// Ranges to be answered.
-    pub(super) ranges: Vec<(ReadId, KeyRange)>,
+    pub(super) range_reads: Vec<(ReadId, KeyRange)>,
     pub(super) scans: Vec<(ReadId, ScanPage)>,
     /// Keys whose reads fail.
-    pub(super) broken: Vec<Bytes>,
+    pub(super) failing_keys: Vec<Bytes>,
     /// How often it was told that what it holds is not what was written.
-    pub(super) distrusted: u64,
-    pub(super) has_heads_in_memory: bool,
+    pub(super) cache_invalidations: u64,
+    pub(super) caches_headers: bool,
 }
 
-impl Disk {
+impl TestDisk {
     pub(super) fn commit(&mut self, batch: &Batch) {
         for mutation in &batch.mutations {
             let key = (mutation.partition, mutation.key.clone());
@@ -50,22 +51,22 @@ impl Disk {
     }
 
     /// That of a node on its cluster's first day: there is nothing on it, and it knows what it owns.
-    pub(super) fn founded(view: &View) -> Self {
+    pub(super) fn bootstrapped(view: &View) -> Self {
         let mut disk = Self { partitions: view.layout.owned_by(view.me).collect(), ..Self::default() };
         for partition in view.layout.partitions() {
-            let record = Holding::new(Crew::of(&view.layout, partition)).to_record();
-            disk.items.insert((partition, holding_key(partition)), record.into());
+            let record = ReplicaConfig::new(ReplicaSet::of(&view.layout, partition)).to_record();
+            disk.items.insert((partition, replica_config_key(partition)), record.into());
         }
         disk
     }
 
-    pub(super) fn give_back(&mut self, partition: PartitionId) {
+    pub(super) fn drop_partition(&mut self, partition: PartitionId) {
         self.partitions.remove(&partition);
-        self.items.retain(|(at, key), _| *at != partition || lies_with_hints(key));
+        self.items.retain(|(at, key), _| *at != partition || is_in_hints_family(key));
     }
 
     pub(super) fn lookup(&self, partition: PartitionId, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
-        if self.broken.contains(key.as_bytes()) {
+        if self.failing_keys.contains(key.as_bytes()) {
             return Err(ReadError("injected".to_owned()));
         }
         Ok(self.items.get(&(partition, key.as_bytes().clone())).cloned())
@@ -79,7 +80,7 @@ impl Disk {
         self.items.iter().filter_map(hint).collect()
     }
 
-    pub(super) fn list(&self, range: &ItemRange) -> ItemPage {
+    pub(super) fn item_page(&self, range: &ItemRange) -> ItemPage {
         let fits = |key: &Bytes| {
             key[0] == 1
                 && *key >= range.from
@@ -87,17 +88,17 @@ impl Disk {
                 && range.until.as_ref().is_none_or(|until| key < until)
         };
         let rows = self.items.iter().filter(|((partition, key), _)| *partition == range.partition && fits(key));
-        let mut items: Vec<Listed> = rows
-            .map(|((_, key), record)| Listed {
+        let mut items: Vec<ListedItem> = rows
+            .map(|((_, key), record)| ListedItem {
                 key: key.clone(),
                 hash: item_hash(key, record),
                 reapable: is_reapable(record),
                 expires_at: first_expiry(record),
             })
             .collect();
-        let record = |listed: &Listed| self.items[&(range.partition, listed.key.clone())].clone();
+        let record = |listed: &ListedItem| self.items[&(range.partition, listed.key.clone())].clone();
         let mut bytes = 0;
-        let fits = |listed: &&Listed| {
+        let fits = |listed: &&ListedItem| {
             bytes += record(listed).len();
             range.record_bytes == 0 || bytes <= range.record_bytes
         };
@@ -109,7 +110,7 @@ impl Disk {
     }
 
     /// As the store does it, and simpler.
-    pub(super) fn page_of_key(&self, range: &KeyRange) -> RangePage {
+    pub(super) fn range_page(&self, range: &KeyRange) -> RangePage {
         let fits = |key: &Bytes| *key >= range.from && *key < range.until;
         let rows = self.items.iter().filter(|((partition, key), _)| *partition == range.partition && fits(key));
         let mut rows: Vec<_> = rows.map(|((_, key), record)| (key.clone(), record.clone())).collect();
@@ -117,21 +118,21 @@ impl Disk {
             rows.reverse();
         }
         let mut page = RangePage::default();
-        let (mut shown, mut bytes) = (0, 0);
+        let (mut visible, mut bytes) = (0, 0);
         for (key, record) in rows {
-            if shown == range.limit || page.len() == RANGE_ROWS_MAX || bytes > 0 && bytes >= range.bytes {
+            if visible == range.limit || page.len() == RANGE_ROWS_MAX || bytes > 0 && bytes >= range.bytes {
                 page.more = true;
                 break;
             }
-            shown += usize::from(!shows_nothing(&record, range.now));
+            visible += usize::from(!has_no_live_value(&record, range.now));
             bytes += if range.only_hashes { 0 } else { record.len() };
             page.push(&key, &record, range.only_hashes);
         }
         page
     }
 
-    pub(super) fn page(&self, range: &HintRange) -> HintPage {
-        let prefix = hint_prefix(range.home, range.partition);
+    pub(super) fn hint_page(&self, range: &HintRange) -> HintPage {
+        let prefix = hint_prefix(range.target, range.partition);
         let after = |key: &ItemKey| range.after.as_ref().is_none_or(|after| key > after);
         let mut hints = self.hints();
         hints.retain(|(key, _)| key.as_bytes().starts_with(&prefix) && after(key));
@@ -141,22 +142,22 @@ impl Disk {
     }
 }
 
-impl Storage for Disk {
+impl Storage for TestDisk {
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup {
         if self.slow {
-            self.pending.push((id, partition, key.clone()));
+            self.pending_reads.push((id, partition, key.clone()));
             return Lookup::Pending;
         }
         Lookup::Ready(self.lookup(partition, key))
     }
 
-    fn head(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, Digest)> {
-        let record = self.items.get(&(partition, key.as_bytes().clone())).filter(|_| self.has_heads_in_memory)?;
-        Some((intact_head(key.as_bytes(), record)?, Digest::of(key.as_bytes(), record)))
+    fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)> {
+        let record = self.items.get(&(partition, key.as_bytes().clone())).filter(|_| self.caches_headers)?;
+        Some((verified_header(key.as_bytes(), record)?, RecordDigest::of(key.as_bytes(), record)))
     }
 
-    fn distrust_memory(&mut self) {
-        self.distrusted += 1;
+    fn invalidate_cache(&mut self) {
+        self.cache_invalidations += 1;
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
@@ -166,16 +167,16 @@ impl Storage for Disk {
             .push((id, ScanPage { keys: keys.by_ref().take(range.limit).collect(), more: keys.next().is_some() }));
     }
 
-    fn items(&mut self, id: ReadId, range: ItemRange) {
-        self.lists.push((id, range));
+    fn list_items(&mut self, id: ReadId, range: ItemRange) {
+        self.item_reads.push((id, range));
     }
 
-    fn range(&mut self, id: ReadId, range: KeyRange) {
-        self.ranges.push((id, range));
+    fn read_range(&mut self, id: ReadId, range: KeyRange) {
+        self.range_reads.push((id, range));
     }
 
-    fn hints(&mut self, id: ReadId, range: HintRange) {
-        self.pages.push((id, range));
+    fn list_hints(&mut self, id: ReadId, range: HintRange) {
+        self.hint_reads.push((id, range));
     }
 
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {
@@ -185,13 +186,13 @@ impl Storage for Disk {
         Ok(())
     }
 
-    fn has(&mut self, partition: PartitionId) -> bool {
+    fn has_partition(&mut self, partition: PartitionId) -> bool {
         self.partitions.contains(&partition)
     }
 
-    fn load_holdings(&mut self, visit: &mut dyn FnMut(PartitionId, &Bytes)) -> Result<(), ReadError> {
-        let holdings = self.items.iter().filter(|((_, key), _)| key[0] == 9);
-        holdings.for_each(|((partition, _), record)| visit(*partition, record));
+    fn load_replica_configs(&mut self, visit: &mut dyn FnMut(PartitionId, &Bytes)) -> Result<(), ReadError> {
+        let configs = self.items.iter().filter(|((_, key), _)| key[0] == 9);
+        configs.for_each(|((partition, _), record)| visit(*partition, record));
         Ok(())
     }
 
@@ -201,7 +202,7 @@ impl Storage for Disk {
             match (*at == partition, key.first()) {
                 (true, Some(2)) => image.clock = Some(value.clone()),
                 (true, Some(4)) => image.tree = Some(value.clone()),
-                (true, Some(10)) => image.filled = Some(value.clone()),
+                (true, Some(10)) => image.transfer_progress = Some(value.clone()),
                 (true, Some(3)) => {
                     let sequence = u64::from_be_bytes(key[1..].try_into().unwrap());
                     image.log.push((sequence, value.clone()));

@@ -93,48 +93,48 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::types::{Durability, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{FailureCode, Kind, PutRequest, Want};
+use quorate_protocol::wire::{FailureCode, Kind, PutRequest, WriteMode};
 
-use super::cluster::{Cluster, Disk, address, put_of, table_address, values};
-use super::hinted_handoff::{Place, five, hints, quieten, sloppy};
+use super::cluster::{TestCluster, TestDisk, address, put_request, table_address, values};
+use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_put};
 
-fn three() -> Cluster {
-    Cluster::new(3, 3, Durability::Os)
+fn three_nodes() -> TestCluster {
+    TestCluster::new(3, 3, Durability::Os)
 }
 
-fn none() -> Bytes {
+fn no_context() -> Bytes {
     Bytes::new()
 }
 
 /// Turns all wall clocks by so many minutes.
-pub(super) fn turn_clocks(cluster: &mut Cluster, minutes: i64) {
-    let millis = i64::try_from(cluster.now.wall.as_millis()).unwrap() + minutes * 60_000;
-    cluster.now.wall = WallTime::from_millis(u64::try_from(millis).unwrap());
+pub(super) fn shift_clocks(cluster: &mut TestCluster, minutes: i64) {
+    let millis = i64::try_from(cluster.now.wall_time.as_millis()).unwrap() + minutes * 60_000;
+    cluster.now.wall_time = WallTime::from_millis(u64::try_from(millis).unwrap());
 }
 
 /// Riak 2013 (aphyr 285): 30 to 70 % of the acknowledged writes of racing clients were gone, though every write had
 /// asked for all replicas. Here that is a table's own choice.
 #[test]
 fn writers_that_race_lose_nothing_unless_their_table_asked_for_last_writer_wins() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let (kept, latest) = (address("k"), table_address("latest", "k"));
     for round in 0..4 {
-        let mut asked = Vec::new();
+        let mut request_ids = Vec::new();
         for at in 0..3_usize {
             let id = 1 + round * 6 + at as u128 * 2;
-            for (place, id) in [(&kept, id), (&latest, id + 1)] {
-                let put = PutRequest { w: 3, ..put_of(place, id, &format!("v{id}"), &none()) };
-                asked.push(cluster.ask_put(at, &put));
+            for (key, id) in [(&kept, id), (&latest, id + 1)] {
+                let put = PutRequest { w: 3, ..put_request(key, id, &format!("v{id}"), &no_context()) };
+                request_ids.push(cluster.send_put(at, &put));
             }
         }
-        cluster.settle();
-        for id in asked {
-            assert_eq!(cluster.told_now(id).put().stored.primaries(), 3);
+        cluster.deliver_all();
+        for id in request_ids {
+            assert_eq!(cluster.wait_response(id).unwrap_put().stored.primaries(), 3);
         }
     }
     for at in 0..3 {
-        assert_eq!(cluster.get(at, &kept, 3).got().versions.len(), 12, "twelve writers, twelve values");
-        assert_eq!(cluster.get(at, &latest, 3).got().versions.len(), 1, "as its table asked");
+        assert_eq!(cluster.get(at, &kept, 3).unwrap_get().versions.len(), 12, "twelve writers, twelve values");
+        assert_eq!(cluster.get(at, &latest, 3).unwrap_get().versions.len(), 1, "as its table asked");
     }
 }
 
@@ -143,17 +143,17 @@ fn writers_that_race_lose_nothing_unless_their_table_asked_for_last_writer_wins(
 #[test]
 fn restored_backup_does_not_repeat_names() {
     for noticed in [true, false] {
-        let mut cluster = three();
+        let mut cluster = three_nodes();
         let k = address("k");
-        cluster.put(0, &put_of(&k, 1, "backed up", &none())).put();
+        cluster.put(0, &put_request(&k, 1, "backed up", &no_context())).unwrap_put();
         let backup = cluster.nodes[0].disk.clone();
-        let second = cluster.put(0, &put_of(&k, 2, "after the backup", &none())).put();
+        let second = cluster.put(0, &put_request(&k, 2, "after the backup", &no_context())).unwrap_put();
         cluster.crash(0);
         cluster.nodes[0].disk = backup;
         cluster.boot(0, noticed);
-        let third = cluster.put(0, &put_of(&k, 3, "after the restore", &none())).put();
+        let third = cluster.put(0, &put_request(&k, 3, "after the restore", &no_context())).unwrap_put();
         assert_ne!(second.dot, third.dot);
-        let all = values(&cluster.get(1, &k, 2).got());
+        let all = values(&cluster.get(1, &k, 2).unwrap_get());
         assert_eq!(all, ["after the backup", "after the restore", "backed up"], "restore noticed: {noticed}");
     }
 }
@@ -162,17 +162,17 @@ fn restored_backup_does_not_repeat_names() {
 /// counted on from below what all others had seen: its next acknowledged write was theirs to drop.
 #[test]
 fn replica_that_got_a_forgotten_item_back_gives_its_next_write_a_new_name() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    let first = cluster.put(0, &put_of(&k, 1, "a", &none())).put();
-    cluster.swap_disk(0, Disk::founded(&cluster.view[0]));
-    cluster.put(1, &put_of(&k, 2, "b", &none())).put();
-    assert!(cluster.copy(0, &k).knows(first.dot), "it has its own old write back, and did not ask for it");
-    let seen = cluster.get(1, &k, 2).got().token;
-    let third = cluster.put(0, &put_of(&k, 3, "c", &seen)).put();
+    let first = cluster.put(0, &put_request(&k, 1, "a", &no_context())).unwrap_put();
+    cluster.swap_disk(0, TestDisk::bootstrapped(&cluster.views[0]));
+    cluster.put(1, &put_request(&k, 2, "b", &no_context())).unwrap_put();
+    assert!(cluster.stored_item(0, &k).knows(first.dot), "it has its own old write back, and did not ask for it");
+    let seen = cluster.get(1, &k, 2).unwrap_get().token;
+    let third = cluster.put(0, &put_request(&k, 3, "c", &seen)).unwrap_put();
     assert_ne!(first.dot.actor(), third.dot.actor());
     for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 2).got()), ["c"], "at n{}", at + 1);
+        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["c"], "at n{}", at + 1);
     }
 }
 
@@ -180,28 +180,28 @@ fn replica_that_got_a_forgotten_item_back_gives_its_next_write_a_new_name() {
 /// later the old value came home and took the place of what had replaced it.
 #[test]
 fn hint_that_comes_home_late_overwrites_nothing_and_needs_no_restart() {
-    let Place { mut cluster, k, owners, fallbacks } = five();
-    let (keeper, home) = (fallbacks[0], owners[2]);
-    cluster.crash(home);
-    cluster.put(owners[0], &sloppy(&k, 1, "old", &none())).put();
-    assert_eq!(cluster.nodes[keeper].disk.hints().len(), 1);
-    cluster.lose = Box::new(move |flight| flight.from == keeper && flight.to == home);
-    cluster.boot(home, false);
-    let seen = cluster.get(owners[0], &k, 2).got().token;
-    cluster.put(owners[0], &put_of(&k, 2, "new", &seen)).put();
+    let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
+    let (fallback, target) = (fallbacks[0], owners[2]);
+    cluster.crash(target);
+    cluster.put(owners[0], &sloppy_put(&k, 1, "old", &no_context())).unwrap_put();
+    assert_eq!(cluster.nodes[fallback].disk.hints().len(), 1);
+    cluster.drop_filter = Box::new(move |packet| packet.from == fallback && packet.to == target);
+    cluster.boot(target, false);
+    let seen = cluster.get(owners[0], &k, 2).unwrap_get().token;
+    cluster.put(owners[0], &put_request(&k, 2, "new", &seen)).unwrap_put();
     for _ in 0..12 {
-        cluster.pass(Duration::from_secs(600));
-        cluster.settle();
+        cluster.advance(Duration::from_secs(600));
+        cluster.deliver_all();
     }
-    assert_eq!(hints(&cluster), 1, "hours of failed deliveries lose nothing");
-    cluster.lose = Box::new(|_| false);
+    assert_eq!(hint_count(&cluster), 1, "hours of failed deliveries lose nothing");
+    cluster.drop_filter = Box::new(|_| false);
     for _ in 0..10 {
-        cluster.pass(Duration::from_secs(60));
-        quieten(&mut cluster);
+        cluster.advance(Duration::from_secs(60));
+        run_handoff(&mut cluster);
     }
-    assert_eq!(hints(&cluster), 0, "it was tried again, by the process that had failed");
+    assert_eq!(hint_count(&cluster), 0, "it was tried again, by the process that had failed");
     for at in owners {
-        assert_eq!(values(&cluster.get(at, &k, 3).got()), ["new"], "at n{}", at + 1);
+        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["new"], "at n{}", at + 1);
     }
 }
 
@@ -209,29 +209,29 @@ fn hint_that_comes_home_late_overwrites_nothing_and_needs_no_restart() {
 /// older stamp vanished.
 #[test]
 fn wall_clock_decides_nothing_in_a_table_of_siblings() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "ahead", &none())).put();
-    let seen = cluster.get(1, &k, 2).got().token;
-    turn_clocks(&mut cluster, -600);
-    cluster.put(1, &put_of(&k, 2, "behind", &none())).put();
-    assert_eq!(values(&cluster.get(2, &k, 3).got()), ["ahead", "behind"], "nobody had seen the other");
-    cluster.put(2, &put_of(&k, 3, "after", &seen)).put();
-    assert_eq!(values(&cluster.get(0, &k, 3).got()), ["after", "behind"], "who had seen it replaces it");
+    cluster.put(0, &put_request(&k, 1, "ahead", &no_context())).unwrap_put();
+    let seen = cluster.get(1, &k, 2).unwrap_get().token;
+    shift_clocks(&mut cluster, -600);
+    cluster.put(1, &put_request(&k, 2, "behind", &no_context())).unwrap_put();
+    assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["ahead", "behind"], "nobody had seen the other");
+    cluster.put(2, &put_request(&k, 3, "after", &seen)).unwrap_put();
+    assert_eq!(values(&cluster.get(0, &k, 3).unwrap_get()), ["after", "behind"], "who had seen it replaces it");
 }
 
 /// The same where the table asked for one winner: a client that had read a value and wrote another lost, because its
 /// node's clock was behind.
 #[test]
 fn write_after_a_read_wins_in_a_last_writer_wins_table_whatever_the_clocks_say() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = table_address("latest", "k");
-    cluster.put(0, &put_of(&k, 1, "old", &none())).put();
-    let seen = cluster.get(1, &k, 2).got().token;
-    turn_clocks(&mut cluster, -4);
-    cluster.put(1, &put_of(&k, 2, "new", &seen)).put();
+    cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
+    let seen = cluster.get(1, &k, 2).unwrap_get().token;
+    shift_clocks(&mut cluster, -4);
+    cluster.put(1, &put_request(&k, 2, "new", &seen)).unwrap_put();
     for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).got()), ["new"], "at n{}", at + 1);
+        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["new"], "at n{}", at + 1);
     }
 }
 
@@ -239,26 +239,26 @@ fn write_after_a_read_wins_in_a_last_writer_wins_table_whatever_the_clocks_say()
 /// meanwhile; and a write that was said to have failed was there.
 #[test]
 fn coordinator_that_slept_confirms_nothing_and_drops_nothing() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "old", &none())).put();
-    let seen = cluster.get(0, &k, 3).got().token;
-    let slept = cluster.ask_put(0, &put_of(&k, 2, "slept", &seen));
+    cluster.put(0, &put_request(&k, 1, "old", &no_context())).unwrap_put();
+    let seen = cluster.get(0, &k, 3).unwrap_get().token;
+    let slept = cluster.send_put(0, &put_request(&k, 2, "slept", &seen));
     // What it sent is still in its socket when it falls asleep.
-    let unsent = std::mem::take(&mut cluster.flights);
+    let unsent = std::mem::take(&mut cluster.network);
     assert!(!unsent.is_empty());
-    cluster.lose = Box::new(|flight| flight.to == 0 || flight.from == 0);
-    cluster.put(1, &put_of(&k, 3, "awake", &seen)).put();
-    assert_eq!(values(&cluster.get(2, &k, 2).got()), ["awake"]);
-    cluster.pass(Duration::from_secs(30));
-    let failure = cluster.told_now(slept).failed();
+    cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
+    cluster.put(1, &put_request(&k, 3, "awake", &seen)).unwrap_put();
+    assert_eq!(values(&cluster.get(2, &k, 2).unwrap_get()), ["awake"]);
+    cluster.advance(Duration::from_secs(30));
+    let failure = cluster.wait_response(slept).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     assert!(failure.message.contains("may still surface"), "indeterminate, and said so: {failure}");
-    cluster.lose = Box::new(|_| false);
-    cluster.flights.extend(unsent);
-    cluster.settle();
+    cluster.drop_filter = Box::new(|_| false);
+    cluster.network.extend(unsent);
+    cluster.deliver_all();
     for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).got()), ["awake", "slept"], "at n{}", at + 1);
+        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["awake", "slept"], "at n{}", at + 1);
     }
 }
 
@@ -266,7 +266,7 @@ fn coordinator_that_slept_confirms_nothing_and_drops_nothing() {
 /// one, and their writes took each other's place without end.
 #[test]
 fn nodes_that_start_at_the_same_moment_draw_different_actors() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let moment = cluster.now.instant;
     let mut actors = BTreeSet::new();
     let mut id = 0;
@@ -277,7 +277,7 @@ fn nodes_that_start_at_the_same_moment_draw_different_actors() {
         }
         for at in 0..3 {
             id += 1;
-            let reply = cluster.put(at, &put_of(&address(&format!("k{at}")), id, "v", &none())).put();
+            let reply = cluster.put(at, &put_request(&address(&format!("k{at}")), id, "v", &no_context())).unwrap_put();
             assert!(actors.insert(reply.dot.actor()), "{} was drawn before", reply.dot);
         }
     }
@@ -288,38 +288,38 @@ fn nodes_that_start_at_the_same_moment_draw_different_actors() {
 /// sent it back and forth for ever.
 #[test]
 fn delete_keeps_its_name_on_every_way_and_comes_to_rest() {
-    let Place { mut cluster, k, owners, .. } = five();
-    cluster.put(owners[0], &put_of(&k, 1, "v", &none())).put();
-    let seen = cluster.get(owners[0], &k, 3).got().token;
+    let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
+    cluster.put(owners[0], &put_request(&k, 1, "v", &no_context())).unwrap_put();
+    let seen = cluster.get(owners[0], &k, 3).unwrap_get().token;
     cluster.crash(owners[2]);
     let write_id = WriteId::new(2);
     let delete = PutRequest {
-        want: Want::Delete,
+        mode: WriteMode::Delete,
         strictness: Strictness::Sloppy,
         checksum: checksum(&k, write_id, true, b""),
-        value: none(),
-        ..put_of(&k, 2, "", &seen)
+        value: no_context(),
+        ..put_request(&k, 2, "", &seen)
     };
-    let deleted = cluster.put(owners[0], &delete).put().dot;
-    assert_eq!(hints(&cluster), 1, "one copy goes home by a hint");
+    let deleted = cluster.put(owners[0], &delete).unwrap_put().dot;
+    assert_eq!(hint_count(&cluster), 1, "one copy goes home by a hint");
     cluster.boot(owners[2], false);
-    quieten(&mut cluster);
-    assert_eq!(hints(&cluster), 0);
+    run_handoff(&mut cluster);
+    assert_eq!(hint_count(&cluster), 0);
     let carried = Rc::new(Cell::new(0));
     let counter = carried.clone();
-    cluster.lose = Box::new(move |flight| {
-        let tells = matches!(flight.frame.kind(), Some(Kind::Merge | Kind::Hint | Kind::Put));
-        counter.set(counter.get() + u32::from(tells));
+    cluster.drop_filter = Box::new(move |packet| {
+        let carries_write = matches!(packet.frame.kind(), Some(Kind::Merge | Kind::Hint | Kind::Put));
+        counter.set(counter.get() + u32::from(carries_write));
         false
     });
     for _ in 0..6 {
-        quieten(&mut cluster);
+        run_handoff(&mut cluster);
     }
     assert_eq!(carried.get(), 0, "nobody has anything to tell anybody");
     for at in owners {
-        let copy = cluster.copy(at, &k);
+        let copy = cluster.stored_item(at, &k);
         assert!(copy.versions().iter().all(|version| version.dot == deleted), "at n{}: {copy:?}", at + 1);
-        assert!(cluster.get(at, &k, 3).got().versions.is_empty());
+        assert!(cluster.get(at, &k, 3).unwrap_get().versions.is_empty());
     }
 }
 
@@ -327,43 +327,43 @@ fn delete_keeps_its_name_on_every_way_and_comes_to_rest() {
 /// client stood beside itself as two siblings, which no client could tell apart.
 #[test]
 fn write_that_is_passed_on_is_named_once() {
-    let Place { mut cluster, k, owners, fallbacks } = five();
-    let asked = cluster.ask_put(fallbacks[0], &put_of(&k, 1, "v", &none()));
-    let passed = cluster.flights.front().cloned().unwrap();
+    let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
+    let request_id = cluster.send_put(fallbacks[0], &put_request(&k, 1, "v", &no_context()));
+    let passed = cluster.network.front().cloned().unwrap();
     assert_eq!(passed.frame.kind(), Some(Kind::Put), "it is passed on to an owner");
     // The network doubles it, and a node that has no part in it gets it as well.
-    let mut astray = passed.clone();
-    astray.to = fallbacks[1];
-    cluster.flights.push_back(passed);
-    cluster.flights.push_back(astray);
-    cluster.settle();
-    let reply = cluster.told_now(asked).put();
+    let mut misrouted = passed.clone();
+    misrouted.to = fallbacks[1];
+    cluster.network.push_back(passed);
+    cluster.network.push_back(misrouted);
+    cluster.deliver_all();
+    let reply = cluster.wait_response(request_id).unwrap_put();
     for at in owners {
-        let dots: Vec<_> = cluster.copy(at, &k).versions().iter().map(|version| version.dot).collect();
+        let dots: Vec<_> = cluster.stored_item(at, &k).versions().iter().map(|version| version.dot).collect();
         assert_eq!(dots, [reply.dot], "at n{}", at + 1);
     }
-    assert_eq!(hints(&cluster), 0, "what was passed on is not passed on again, nor stood in for");
+    assert_eq!(hint_count(&cluster), 0, "what was passed on is not passed on again, nor stood in for");
 }
 
 /// Riak drops vector entries beyond 50 or older than a day, Dynamo kept about ten: a context that lost an entry no
 /// longer covers what its client had read, and replaced values come back as siblings.
 #[test]
 fn vector_of_many_actors_is_kept_whole() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "v1", &none())).put();
-    let first = cluster.get(1, &k, 2).got().token;
+    cluster.put(0, &put_request(&k, 1, "v1", &no_context())).unwrap_put();
+    let first = cluster.get(1, &k, 2).unwrap_get().token;
     for id in 2..=120 {
         cluster.crash(0);
         cluster.boot(0, false);
-        let seen = cluster.get(1, &k, 2).got().token;
-        cluster.put(0, &put_of(&k, id, &format!("v{id}"), &seen)).put();
+        let seen = cluster.get(1, &k, 2).unwrap_get().token;
+        cluster.put(0, &put_request(&k, id, &format!("v{id}"), &seen)).unwrap_put();
     }
-    assert_eq!(values(&cluster.get(2, &k, 3).got()), ["v120"]);
-    assert!(cluster.copy(2, &k).vector().len() >= 119, "an actor for every life of its node");
-    cluster.put(1, &put_of(&k, 200, "from the first context", &first)).put();
-    let both = cluster.get(2, &k, 3).got();
+    assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["v120"]);
+    assert!(cluster.stored_item(2, &k).vector().len() >= 119, "an actor for every life of its node");
+    cluster.put(1, &put_request(&k, 200, "from the first context", &first)).unwrap_put();
+    let both = cluster.get(2, &k, 3).unwrap_get();
     assert_eq!(values(&both), ["from the first context", "v120"]);
-    cluster.put(1, &put_of(&k, 201, "all", &both.token)).put();
-    assert_eq!(values(&cluster.get(0, &k, 3).got()), ["all"]);
+    cluster.put(1, &put_request(&k, 201, "all", &both.token)).unwrap_put();
+    assert_eq!(values(&cluster.get(0, &k, 3).unwrap_get()), ["all"]);
 }

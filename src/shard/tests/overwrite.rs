@@ -5,82 +5,82 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, Durability, Strictness};
-use quorate_protocol::wire::{FailureCode, Kind, PutReply, PutRequest, Want};
+use quorate_protocol::wire::{FailureCode, Kind, PutReply, PutRequest, WriteMode};
 
-use super::cluster::{Cluster, Flight, address, put_of, table_address, values};
-use super::hinted_handoff::{Place, five};
-use super::reaping::until;
-use crate::Broken;
+use super::cluster::{Packet, TestCluster, address, put_request, table_address, values};
+use super::hinted_handoff::{KeyFixture, five_nodes};
+use super::reaping::run_until_packet;
+use crate::InjectedBug;
 
-fn none() -> Bytes {
+fn no_context() -> Bytes {
     Bytes::new()
 }
 
-fn replace(address: &Address, id: u128, value: &str) -> PutRequest {
-    PutRequest { want: Want::Replace, ..put_of(address, id, value, &none()) }
+fn overwrite_request(address: &Address, id: u128, value: &str) -> PutRequest {
+    PutRequest { mode: WriteMode::Replace, ..put_request(address, id, value, &no_context()) }
 }
 
-fn three() -> Cluster {
-    Cluster::new(3, 3, Durability::Os)
+fn three_nodes() -> TestCluster {
+    TestCluster::new(3, 3, Durability::Os)
 }
 
 #[test]
 fn write_without_a_context_replaces_what_a_quorum_shows() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    cluster.lose = Box::new(|flight| flight.to == 2 || flight.from == 2);
-    cluster.put(0, &replace(&k, 1, "a")).put();
-    cluster.lose = Box::new(|_| false);
-    assert!(cluster.copy(2, &k).is_empty(), "n3 has not heard of it");
-    assert_eq!(cluster.put(2, &replace(&k, 2, "b")).put().versions, 1);
+    cluster.drop_filter = Box::new(|packet| packet.to == 2 || packet.from == 2);
+    cluster.put(0, &overwrite_request(&k, 1, "a")).unwrap_put();
+    cluster.drop_filter = Box::new(|_| false);
+    assert!(cluster.stored_item(2, &k).is_empty(), "n3 has not heard of it");
+    assert_eq!(cluster.put(2, &overwrite_request(&k, 2, "b")).unwrap_put().versions, 1);
     for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).got()), ["b"], "at n{}", at + 1);
+        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["b"], "at n{}", at + 1);
     }
 }
 
 #[test]
 fn two_writes_without_a_context_that_race_leave_two_siblings() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &replace(&k, 1, "old")).put();
-    let first = cluster.ask_put(0, &replace(&k, 2, "mine"));
-    let second = cluster.ask_put(1, &replace(&k, 3, "yours"));
-    cluster.settle();
-    cluster.told_now(first).put();
-    cluster.told_now(second).put();
-    assert_eq!(values(&cluster.get(2, &k, 3).got()), ["mine", "yours"]);
-    cluster.put(2, &replace(&k, 4, "both")).put();
-    assert_eq!(values(&cluster.get(0, &k, 3).got()), ["both"]);
+    cluster.put(0, &overwrite_request(&k, 1, "old")).unwrap_put();
+    let first = cluster.send_put(0, &overwrite_request(&k, 2, "mine"));
+    let second = cluster.send_put(1, &overwrite_request(&k, 3, "yours"));
+    cluster.deliver_all();
+    cluster.wait_response(first).unwrap_put();
+    cluster.wait_response(second).unwrap_put();
+    assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["mine", "yours"]);
+    cluster.put(2, &overwrite_request(&k, 4, "both")).unwrap_put();
+    assert_eq!(values(&cluster.get(0, &k, 3).unwrap_get()), ["both"]);
 }
 
 /// Two clients make the same cart at once, each after a get that found nothing: neither loses what it put in.
 #[test]
 fn write_with_the_context_of_a_get_that_found_nothing_stands_beside_what_came_meanwhile() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("cart");
-    let found = cluster.get(0, &k, 2).got();
+    let found = cluster.get(0, &k, 2).unwrap_get();
     assert!(found.versions.is_empty());
     assert!(!found.token.is_empty(), "nothing is something to have seen");
-    cluster.put(0, &put_of(&k, 1, "bread", &found.token)).put();
-    cluster.put(1, &put_of(&k, 2, "milk", &found.token)).put();
-    assert_eq!(values(&cluster.get(2, &k, 3).got()), ["bread", "milk"]);
+    cluster.put(0, &put_request(&k, 1, "bread", &found.token)).unwrap_put();
+    cluster.put(1, &put_request(&k, 2, "milk", &found.token)).unwrap_put();
+    assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["bread", "milk"]);
 }
 
 /// The first attempt is confirmed and replaced. Its retry comes to an owner that never saw it, and that reads what
 /// replaced it: written over, an acknowledged value would be gone that nobody wanted to replace.
 #[test]
 fn late_retry_at_an_owner_that_never_saw_the_first_attempt_replaces_nothing_that_came_since() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    let first = replace(&k, 1, "first");
-    cluster.lose = Box::new(|flight| flight.to == 2 && flight.frame.kind() == Some(Kind::Merge));
-    let told = cluster.put(0, &first).put();
-    cluster.lose = Box::new(|_| false);
-    cluster.put(0, &replace(&k, 2, "since")).put();
-    assert_eq!(cluster.copy(2, &k).versions().len(), 1, "n3 has what came since, and never had the first");
+    let first = overwrite_request(&k, 1, "first");
+    cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge));
+    let response = cluster.put(0, &first).unwrap_put();
+    cluster.drop_filter = Box::new(|_| false);
+    cluster.put(0, &overwrite_request(&k, 2, "since")).unwrap_put();
+    assert_eq!(cluster.stored_item(2, &k).versions().len(), 1, "n3 has what came since, and never had the first");
     for at in [2, 1, 0] {
-        assert_eq!(cluster.put(at, &first).put().dot, told.dot, "the retry is known at n{}", at + 1);
-        assert_eq!(values(&cluster.get(at, &k, 3).got()), ["since"]);
+        assert_eq!(cluster.put(at, &first).unwrap_put().dot, response.dot, "the retry is known at n{}", at + 1);
+        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["since"]);
     }
 }
 
@@ -88,109 +88,109 @@ fn late_retry_at_an_owner_that_never_saw_the_first_attempt_replaces_nothing_that
 /// nothing to store, and must know it all the same.
 #[test]
 fn late_retry_is_known_by_an_owner_that_got_the_first_attempt_after_its_successor() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    let first = replace(&k, 1, "first");
-    let asked = cluster.ask_put(0, &first);
+    let first = overwrite_request(&k, 1, "first");
+    let asked = cluster.send_put(0, &first);
     // n1 has read and written; its copies for the others are under way.
-    while !cluster.flights.iter().any(|flight| flight.frame.kind() == Some(Kind::Merge)) {
-        let flight = cluster.flights.pop_front().expect("the write goes on");
-        cluster.deliver(flight);
+    while !cluster.network.iter().any(|packet| packet.frame.kind() == Some(Kind::Merge)) {
+        let packet = cluster.network.pop_front().expect("the write goes on");
+        cluster.deliver(packet);
     }
-    let late: Vec<_> = cluster.flights.drain(..).collect();
-    cluster.put(0, &replace(&k, 2, "since")).put();
-    for flight in late.into_iter().filter(|flight| flight.to == 1) {
-        cluster.deliver(flight);
+    let late: Vec<_> = cluster.network.drain(..).collect();
+    cluster.put(0, &overwrite_request(&k, 2, "since")).unwrap_put();
+    for packet in late.into_iter().filter(|packet| packet.to == 1) {
+        cluster.deliver(packet);
     }
-    cluster.settle();
-    let told = cluster.told_now(asked).put();
+    cluster.deliver_all();
+    let response = cluster.wait_response(asked).unwrap_put();
     // n1, which coordinated it, is not asked.
-    cluster.lose = Box::new(|flight| flight.to == 0 || flight.from == 0);
-    assert_eq!(cluster.put(2, &first).put().dot, told.dot);
-    assert_eq!(values(&cluster.get(1, &k, 2).got()), ["since"]);
+    cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
+    assert_eq!(cluster.put(2, &first).unwrap_put().dot, response.dot);
+    assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["since"]);
 }
 
 /// The first attempt reaches no other owner and is replaced; the second is confirmed by copies that have only what
 /// replaced it. They took a third one for a new write, over an acknowledged value that nobody wanted to replace.
 #[test]
 fn late_retry_is_known_by_owners_that_confirmed_the_write_when_it_was_replaced_already() {
-    for (broken, shown) in [(None, "since"), (Some(Broken::ConfirmNameless), "first")] {
-        let mut cluster = three();
-        cluster.break_rule(broken);
+    for (broken, visible) in [(None, "since"), (Some(InjectedBug::ConfirmNameless), "first")] {
+        let mut cluster = three_nodes();
+        cluster.inject_bug(broken);
         let k = address("k");
-        let first = replace(&k, 1, "first");
-        cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Merge));
-        assert_eq!(cluster.put(0, &first).failed().code, FailureCode::QuorumNotMet);
-        cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Compare));
-        cluster.put(0, &replace(&k, 2, "between")).put();
-        cluster.put(0, &first).put();
-        cluster.put(0, &replace(&k, 3, "since")).put();
-        cluster.lose = Box::new(|flight| flight.to == 0 || flight.from == 0);
-        cluster.put(1, &first).put();
-        assert_eq!(values(&cluster.get(2, &k, 2).got()), [shown]);
+        let first = overwrite_request(&k, 1, "first");
+        cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
+        assert_eq!(cluster.put(0, &first).unwrap_failure().code, FailureCode::QuorumNotMet);
+        cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Compare));
+        cluster.put(0, &overwrite_request(&k, 2, "between")).unwrap_put();
+        cluster.put(0, &first).unwrap_put();
+        cluster.put(0, &overwrite_request(&k, 3, "since")).unwrap_put();
+        cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
+        cluster.put(1, &first).unwrap_put();
+        assert_eq!(values(&cluster.get(2, &k, 2).unwrap_get()), [visible]);
     }
 }
 
 /// Confirmed before it is fsynced, the write's id would go with the power of that owner.
 #[test]
 fn retry_of_a_replaced_write_is_confirmed_when_its_id_is_fsynced() {
-    let mut cluster = Cluster::new(3, 3, Durability::Sync);
+    let mut cluster = TestCluster::new(3, 3, Durability::Sync);
     let k = address("k");
-    let first = replace(&k, 1, "first");
-    cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Merge));
-    cluster.put(0, &first).failed();
-    cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Compare));
-    cluster.put(0, &replace(&k, 2, "between")).put();
+    let first = overwrite_request(&k, 1, "first");
+    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
+    cluster.put(0, &first).unwrap_failure();
+    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Compare));
+    cluster.put(0, &overwrite_request(&k, 2, "between")).unwrap_put();
 
-    let retry = cluster.ask_put(0, &first);
-    let repeat = until(&mut cluster, Kind::Repeat, 1);
-    cluster.flights.clear();
+    let retry = cluster.send_put(0, &first);
+    let repeat = run_until_packet(&mut cluster, Kind::Repeat, 1);
+    cluster.network.clear();
     cluster.nodes[1].hold_fsync = true;
     cluster.deliver(repeat);
-    assert!(cluster.flights.is_empty(), "it is only committed: {:?}", cluster.flights);
+    assert!(cluster.network.is_empty(), "it is only committed: {:?}", cluster.network);
     cluster.fsync(1);
-    cluster.settle();
-    assert!(cluster.told_now(retry).put().stored.copies.iter().all(|copy| copy.fsynced));
+    cluster.deliver_all();
+    assert!(cluster.wait_response(retry).unwrap_put().stored.copies.iter().all(|copy| copy.fsynced));
 }
 
 #[test]
 fn retry_of_a_replaced_write_is_confirmed_by_owners_of_an_older_program() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    let first = replace(&k, 1, "first");
-    let told = cluster.put(0, &first).put();
-    cluster.put(0, &replace(&k, 2, "since")).put();
-    let retry = cluster.ask_put(0, &first);
-    until(&mut cluster, Kind::Repeat, 1);
+    let first = overwrite_request(&k, 1, "first");
+    let response = cluster.put(0, &first).unwrap_put();
+    cluster.put(0, &overwrite_request(&k, 2, "since")).unwrap_put();
+    let retry = cluster.send_put(0, &first);
+    run_until_packet(&mut cluster, Kind::Repeat, 1);
     // What a shard does not know it answers in one way.
-    cluster.flights.iter_mut().for_each(|flight| flight.frame.header.kind = Kind::Status.as_u8());
-    cluster.settle();
-    assert_eq!(cluster.told_now(retry).put().dot, told.dot);
+    cluster.network.iter_mut().for_each(|packet| packet.frame.header.kind = Kind::Status.as_u8());
+    cluster.deliver_all();
+    assert_eq!(cluster.wait_response(retry).unwrap_put().dot, response.dot);
 }
 
 /// The second copy of a last write meets a later one there, loses, and is confirmed. Its retry then was a new write to
 /// that owner, and won over all that was acknowledged since.
 #[test]
 fn late_retry_is_known_by_an_owner_at_which_its_first_attempt_lost_to_a_later_write() {
-    for (broken, shown) in [(None, "since"), (Some(Broken::ConfirmNameless), "first")] {
-        let mut cluster = three();
-        cluster.break_rule(broken);
+    for (broken, visible) in [(None, "since"), (Some(InjectedBug::ConfirmNameless), "first")] {
+        let mut cluster = three_nodes();
+        cluster.inject_bug(broken);
         let k = table_address("latest", "k");
-        let first = replace(&k, 1, "first");
-        let asked = cluster.ask_put(0, &first);
-        let late = until(&mut cluster, Kind::Merge, 1);
-        cluster.flights.clear();
-        cluster.lose = Box::new(|flight| flight.to == 0 || flight.from == 0);
-        cluster.pass(Duration::from_millis(2));
-        cluster.put(1, &replace(&k, 2, "raced")).put();
-        cluster.lose = Box::new(|_| false);
+        let first = overwrite_request(&k, 1, "first");
+        let asked = cluster.send_put(0, &first);
+        let late = run_until_packet(&mut cluster, Kind::Merge, 1);
+        cluster.network.clear();
+        cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
+        cluster.advance(Duration::from_millis(2));
+        cluster.put(1, &overwrite_request(&k, 2, "raced")).unwrap_put();
+        cluster.drop_filter = Box::new(|_| false);
         cluster.deliver(late);
-        cluster.settle();
-        cluster.told_now(asked).put();
-        cluster.put(1, &replace(&k, 3, "since")).put();
-        cluster.lose = Box::new(|flight| flight.to == 0 || flight.from == 0);
-        cluster.put(2, &first).put();
-        assert_eq!(values(&cluster.get(2, &k, 2).got()), [shown]);
+        cluster.deliver_all();
+        cluster.wait_response(asked).unwrap_put();
+        cluster.put(1, &overwrite_request(&k, 3, "since")).unwrap_put();
+        cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
+        cluster.put(2, &first).unwrap_put();
+        assert_eq!(values(&cluster.get(2, &k, 2).unwrap_get()), [visible]);
     }
 }
 
@@ -199,51 +199,51 @@ fn late_retry_is_known_by_an_owner_at_which_its_first_attempt_lost_to_a_later_wr
 /// and the acknowledged one after it was gone.
 #[test]
 fn attempt_that_is_overtaken_by_another_one_does_not_win_over_what_came_after_that() {
-    for (broken, shown) in [(None, "since"), (Some(Broken::ConsultOnce), "first")] {
-        let mut cluster = three();
-        cluster.break_rule(broken);
+    for (broken, visible) in [(None, "since"), (Some(InjectedBug::ConsultOnce), "first")] {
+        let mut cluster = three_nodes();
+        cluster.inject_bug(broken);
         let k = table_address("latest", "k");
-        let first = replace(&k, 1, "first");
-        let slow = cluster.ask_put(2, &first);
-        let question = cluster.flights.pop_front().expect("it asks before it writes");
-        cluster.deliver(question);
-        let answers: Vec<Flight> = cluster.flights.drain(..).collect();
+        let first = overwrite_request(&k, 1, "first");
+        let slow = cluster.send_put(2, &first);
+        let request = cluster.network.pop_front().expect("it asks before it writes");
+        cluster.deliver(request);
+        let answers: Vec<Packet> = cluster.network.drain(..).collect();
 
-        cluster.lose = Box::new(|flight| flight.to == 2 && flight.frame.kind() == Some(Kind::Merge));
-        let told = cluster.put(0, &first).put();
-        cluster.lose = Box::new(|_| false);
-        cluster.put(0, &put_of(&k, 2, "since", &told.token)).put();
-        cluster.flights.extend(answers);
-        cluster.settle();
-        assert_eq!(cluster.told_now(slow).put().dot == told.dot, broken.is_none());
-        assert_eq!(values(&cluster.get(1, &k, 3).got()), [shown]);
+        cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge));
+        let response = cluster.put(0, &first).unwrap_put();
+        cluster.drop_filter = Box::new(|_| false);
+        cluster.put(0, &put_request(&k, 2, "since", &response.token)).unwrap_put();
+        cluster.network.extend(answers);
+        cluster.deliver_all();
+        assert_eq!(cluster.wait_response(slow).unwrap_put().dot == response.dot, broken.is_none());
+        assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), [visible]);
     }
 }
 
 /// The same among siblings: the answer is a head, and with its value comes all that was written since.
 #[test]
 fn attempt_that_is_overtaken_while_it_fetches_a_value_does_not_replace_what_came_after_that() {
-    for (broken, shown) in [(None, "since"), (Some(Broken::ConsultOnce), "first")] {
-        let mut cluster = three();
-        cluster.break_rule(broken);
+    for (broken, visible) in [(None, "since"), (Some(InjectedBug::ConsultOnce), "first")] {
+        let mut cluster = three_nodes();
+        cluster.inject_bug(broken);
         let k = address("k");
-        cluster.lose = Box::new(|flight| flight.to == 2);
-        cluster.put(0, &replace(&k, 1, &"large".repeat(100))).put();
-        cluster.lose = Box::new(|_| false);
-        let first = replace(&k, 2, "first");
-        let slow = cluster.ask_put(2, &first);
-        let asked = cluster.flights[0].to;
-        let fetch = until(&mut cluster, Kind::Read, asked);
-        cluster.flights.clear();
+        cluster.drop_filter = Box::new(|packet| packet.to == 2);
+        cluster.put(0, &overwrite_request(&k, 1, &"large".repeat(100))).unwrap_put();
+        cluster.drop_filter = Box::new(|_| false);
+        let first = overwrite_request(&k, 2, "first");
+        let slow = cluster.send_put(2, &first);
+        let asked = cluster.network[0].to;
+        let fetch = run_until_packet(&mut cluster, Kind::Read, asked);
+        cluster.network.clear();
 
-        cluster.lose = Box::new(|flight| flight.to == 2);
-        cluster.put(0, &first).put();
-        cluster.put(0, &replace(&k, 3, "since")).put();
-        cluster.lose = Box::new(|_| false);
+        cluster.drop_filter = Box::new(|packet| packet.to == 2);
+        cluster.put(0, &first).unwrap_put();
+        cluster.put(0, &overwrite_request(&k, 3, "since")).unwrap_put();
+        cluster.drop_filter = Box::new(|_| false);
         cluster.deliver(fetch);
-        cluster.settle();
-        cluster.told_now(slow).put();
-        assert_eq!(values(&cluster.get(1, &k, 3).got()), [shown]);
+        cluster.deliver_all();
+        cluster.wait_response(slow).unwrap_put();
+        assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), [visible]);
     }
 }
 
@@ -251,57 +251,58 @@ fn attempt_that_is_overtaken_while_it_fetches_a_value_does_not_replace_what_came
 /// the copies which it sends have that write.
 #[test]
 fn late_news_of_the_first_attempt_does_not_confirm_copies_that_lack_it() {
-    let mut cluster = three();
-    for view in &mut cluster.view {
+    let mut cluster = three_nodes();
+    for view in &mut cluster.views {
         Arc::make_mut(view).read_quorum = 1;
     }
     let k = table_address("latest", "k");
     (0..3).for_each(|at| cluster.boot(at, at == 2));
-    cluster.put(0, &PutRequest { w: 3, ..replace(&k, 1, "old") }).put();
-    let retried = replace(&k, 2, "new");
-    cluster.lose = Box::new(|flight| flight.from == 0);
-    cluster.put(0, &retried).failed();
-    cluster.lose = Box::new(|_| false);
+    cluster.put(0, &PutRequest { w: 3, ..overwrite_request(&k, 1, "old") }).unwrap_put();
+    let retried = overwrite_request(&k, 2, "new");
+    cluster.drop_filter = Box::new(|packet| packet.from == 0);
+    cluster.put(0, &retried).unwrap_failure();
+    cluster.drop_filter = Box::new(|_| false);
 
     // n3 believes its own copy of nothing, asks one of the others, and after a while the second.
     cluster.nodes[2].disk.slow = true;
-    let asked = cluster.ask_put(2, &retried);
-    while cluster.flights.len() < 2 {
-        cluster.pass(Duration::from_millis(5));
+    let asked = cluster.send_put(2, &retried);
+    while cluster.network.len() < 2 {
+        cluster.advance(Duration::from_millis(5));
     }
-    let questions: Vec<_> = cluster.flights.drain(..).collect();
-    assert!(questions.iter().all(|question| question.frame.kind() == Some(Kind::Consult)), "{questions:?}");
-    for flight in questions {
-        cluster.deliver(flight);
+    let requests: Vec<_> = cluster.network.drain(..).collect();
+    assert!(requests.iter().all(|request| request.frame.kind() == Some(Kind::Consult)), "{requests:?}");
+    for packet in requests {
+        cluster.deliver(packet);
     }
-    cluster.flights.make_contiguous().sort_by_key(|answer| answer.from == 0);
-    cluster.settle();
+    cluster.network.make_contiguous().sort_by_key(|answer| answer.from == 0);
+    cluster.deliver_all();
     cluster.nodes[2].disk.slow = false;
-    cluster.disk_answers(2);
-    cluster.settle();
-    let told = cluster.told_now(asked).put();
-    is_where_it_is_said_to_be(&cluster, &k, &told);
+    cluster.complete_disk_reads(2);
+    cluster.deliver_all();
+    let response = cluster.wait_response(asked).unwrap_put();
+    assert_stored_as_reported(&cluster, &k, &response);
 }
 
 /// The head of the first attempt comes, and its value does not: no copy that is sent has it.
 #[test]
 fn first_attempt_whose_value_does_not_come_is_not_confirmed() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &PutRequest { w: 3, ..replace(&k, 1, "old") }).put();
-    let retried = PutRequest { strictness: Strictness::Sloppy, ..replace(&k, 2, &"x".repeat(9_000)) };
-    cluster.lose = Box::new(|flight| flight.from == 0);
-    cluster.put(0, &retried).failed();
-    let is_value = |flight: &Flight| flight.frame.kind() == Some(Kind::ReadReply);
-    cluster.lose = Box::new(move |flight| flight.to == 2 || flight.from == 2 || flight.from == 0 && is_value(flight));
-    let told = cluster.put(1, &retried).put();
-    is_where_it_is_said_to_be(&cluster, &k, &told);
+    cluster.put(0, &PutRequest { w: 3, ..overwrite_request(&k, 1, "old") }).unwrap_put();
+    let retried = PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&k, 2, &"x".repeat(9_000)) };
+    cluster.drop_filter = Box::new(|packet| packet.from == 0);
+    cluster.put(0, &retried).unwrap_failure();
+    let is_value = |packet: &Packet| packet.frame.kind() == Some(Kind::ReadReply);
+    cluster.drop_filter =
+        Box::new(move |packet| packet.to == 2 || packet.from == 2 || packet.from == 0 && is_value(packet));
+    let response = cluster.put(1, &retried).unwrap_put();
+    assert_stored_as_reported(&cluster, &k, &response);
 }
 
-fn is_where_it_is_said_to_be(cluster: &Cluster, address: &Address, told: &PutReply) {
-    for copy in &told.stored.copies {
-        let at = cluster.view[0].layout.nodes().iter().position(|node| *node == copy.node).unwrap();
-        assert!(cluster.copy(at, address).knows(told.dot), "n{} was said to have {}", at + 1, told.dot);
+fn assert_stored_as_reported(cluster: &TestCluster, address: &Address, response: &PutReply) {
+    for copy in &response.stored.copies {
+        let at = cluster.views[0].layout.nodes().iter().position(|node| *node == copy.node).unwrap();
+        assert!(cluster.stored_item(at, address).knows(response.dot), "n{} was said to have {}", at + 1, response.dot);
     }
 }
 
@@ -309,89 +310,91 @@ fn is_where_it_is_said_to_be(cluster: &Cluster, address: &Address, told: &PutRep
 /// the spot for ever.
 #[test]
 fn write_that_waits_for_its_own_disk_lets_time_pass() {
-    let mut cluster = three();
-    for view in &mut cluster.view {
+    let mut cluster = three_nodes();
+    for view in &mut cluster.views {
         Arc::make_mut(view).read_quorum = 1;
     }
     (0..3).for_each(|at| cluster.boot(at, false));
     cluster.nodes[0].disk.slow = true;
-    let put = PutRequest { strictness: Strictness::Sloppy, ..replace(&address("k"), 1, "v") };
-    let asked = cluster.ask_put(0, &put);
+    let put = PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&address("k"), 1, "v") };
+    let asked = cluster.send_put(0, &put);
     let now = cluster.now.instant;
-    assert!(cluster.nodes[0].shard.as_mut().unwrap().machines.requests.ledger.operations.next_timer().unwrap() > now);
+    assert!(
+        cluster.nodes[0].shard.as_mut().unwrap().dispatcher.requests.replicator.in_flight.next_timer().unwrap() > now
+    );
     cluster.nodes[0].disk.slow = false;
-    cluster.disk_answers(0);
-    cluster.settle();
-    cluster.told_now(asked).put();
+    cluster.complete_disk_reads(0);
+    cluster.deliver_all();
+    cluster.wait_response(asked).unwrap_put();
 }
 
 #[test]
 fn write_without_a_read_quorum_replaces_what_it_can_read_and_stands_beside_the_rest() {
-    let Place { mut cluster, k, owners, .. } = five();
-    let sloppy = |id, value| PutRequest { strictness: Strictness::Sloppy, ..replace(&k, id, value) };
-    cluster.put(owners[0], &PutRequest { w: 3, ..replace(&k, 1, "seen") }).put();
+    let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
+    let sloppy = |id, value| PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&k, id, value) };
+    cluster.put(owners[0], &PutRequest { w: 3, ..overwrite_request(&k, 1, "seen") }).unwrap_put();
     let cut = owners[0];
-    cluster.lose = Box::new(move |flight| flight.to == cut || flight.from == cut);
-    cluster.put(owners[1], &replace(&k, 2, "unseen")).put();
+    cluster.drop_filter = Box::new(move |packet| packet.to == cut || packet.from == cut);
+    cluster.put(owners[1], &overwrite_request(&k, 2, "unseen")).unwrap_put();
     let (one, other) = (owners[1], owners[2]);
     cluster.crash(one);
     cluster.crash(other);
-    cluster.lose = Box::new(|_| false);
-    let strict = cluster.put(owners[0], &replace(&k, 3, "strict")).failed();
+    cluster.drop_filter = Box::new(|_| false);
+    let strict = cluster.put(owners[0], &overwrite_request(&k, 3, "strict")).unwrap_failure();
     assert_eq!(strict.code, FailureCode::QuorumNotMet);
     assert_eq!(strict.stored.iter().filter(|copy| copy.primary).count(), 1, "as it would be with a context: {strict}");
-    cluster.put(owners[0], &sloppy(4, "alone")).put();
-    assert_eq!(cluster.copy(owners[0], &k).versions().len(), 1, "in place of what it could read");
+    cluster.put(owners[0], &sloppy(4, "alone")).unwrap_put();
+    assert_eq!(cluster.stored_item(owners[0], &k).versions().len(), 1, "in place of what it could read");
     cluster.boot(one, false);
     cluster.boot(other, false);
-    assert_eq!(values(&cluster.get(one, &k, 3).got()), ["alone", "unseen"]);
+    assert_eq!(values(&cluster.get(one, &k, 3).unwrap_get()), ["alone", "unseen"]);
 }
 
 /// Owners that are cut off without a word: the write waits for them for a while, and not until its time is over.
 #[test]
 fn sloppy_write_does_not_wait_for_silent_owners_until_its_time_is_over() {
-    let Place { mut cluster, k, owners, .. } = five();
+    let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.budget_ms = 400;
     let (one, other) = (owners[1], owners[2]);
-    cluster.lose = Box::new(move |flight| [one, other].iter().any(|at| flight.to == *at || flight.from == *at));
-    let put = PutRequest { strictness: Strictness::Sloppy, ..replace(&k, 1, "v") };
-    let stored = cluster.put(owners[0], &put).put().stored;
+    cluster.drop_filter = Box::new(move |packet| [one, other].iter().any(|at| packet.to == *at || packet.from == *at));
+    let put = PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&k, 1, "v") };
+    let stored = cluster.put(owners[0], &put).unwrap_put().stored;
     assert_eq!((stored.primaries(), stored.fallbacks()), (1, 1));
     let counters = cluster.nodes[owners[0]].shard.as_ref().unwrap().counters().clone();
-    assert_eq!(counters.unread_replaces, 1);
+    assert_eq!(counters.overwrites_without_read_quorum, 1);
 }
 
 /// Owners that were slow already before they fell silent: the write waited for one after the other, each time for half
 /// of what was left, until there was no time for a stand-in.
 #[test]
 fn sloppy_write_leaves_time_for_stand_ins_of_owners_that_were_slow_before() {
-    let Place { mut cluster, k, owners, .. } = five();
+    let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.budget_ms = 1_000;
     for id in 1..=3 {
-        let asked = cluster.ask_put(owners[0], &PutRequest { w: 3, ..put_of(&k, id, "slow", &none()) });
-        cluster.pass(Duration::from_millis(300));
-        cluster.settle();
-        cluster.told_now(asked).put();
+        let asked = cluster.send_put(owners[0], &PutRequest { w: 3, ..put_request(&k, id, "slow", &no_context()) });
+        cluster.advance(Duration::from_millis(300));
+        cluster.deliver_all();
+        cluster.wait_response(asked).unwrap_put();
     }
     let (one, other) = (owners[1], owners[2]);
-    cluster.lose = Box::new(move |flight| [one, other].iter().any(|at| flight.to == *at || flight.from == *at));
-    let put = PutRequest { strictness: Strictness::Sloppy, ..replace(&k, 9, "v") };
-    assert_eq!(cluster.put(owners[0], &put).put().stored.fallbacks(), 1);
+    cluster.drop_filter = Box::new(move |packet| [one, other].iter().any(|at| packet.to == *at || packet.from == *at));
+    let put = PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&k, 9, "v") };
+    assert_eq!(cluster.put(owners[0], &put).unwrap_put().stored.fallbacks(), 1);
 }
 
 /// What is replaced is not moved to be replaced: the others send heads of a large item.
 #[test]
 fn large_value_is_replaced_without_being_sent_around() {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &PutRequest { w: 3, ..replace(&k, 1, &"x".repeat(9_000)) }).put();
-    let request = cluster.ask_put(0, &replace(&k, 2, "small"));
+    cluster.put(0, &PutRequest { w: 3, ..overwrite_request(&k, 1, &"x".repeat(9_000)) }).unwrap_put();
+    let request = cluster.send_put(0, &overwrite_request(&k, 2, "small"));
     let mut bytes = 0;
-    while let Some(flight) = cluster.flights.pop_front() {
-        bytes += flight.frame.body.len();
-        cluster.deliver(flight);
+    while let Some(packet) = cluster.network.pop_front() {
+        bytes += packet.frame.body.len();
+        cluster.deliver(packet);
     }
-    cluster.told_now(request).put();
+    cluster.wait_response(request).unwrap_put();
     assert!(bytes < 2_000, "{bytes} bytes for a small write");
-    assert_eq!(values(&cluster.get(1, &k, 3).got()), ["small"]);
+    assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["small"]);
 }

@@ -7,40 +7,40 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::replica::PartitionClock;
-use quorate_protocol::ring::{Holding, Layout, Part, Seat};
+use quorate_protocol::ring::{Layout, LayoutNode, ReplicaConfig, ReplicaRole};
 use quorate_protocol::types::{Address, Durability, NodeId, PartitionId};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PageRequest, PutRequest, SettleRequest};
 
-use super::anti_entropy::{clock, place, shard};
-use super::cluster::{Cluster, Disk, Flight, address, put_of, values};
-use super::hinted_handoff::{Place, five, hints, quieten, sloppy};
-use super::reaping::delete_of;
-use crate::env::Broken;
+use super::anti_entropy::{clock, locate, shard};
+use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, values};
+use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_put};
+use super::reaping::delete_request;
+use crate::env::InjectedBug;
 
 /// Every member hears that these nodes are to own everything.
-pub(super) fn want(cluster: &mut Cluster, nodes: &[u16]) {
-    let seat = |at: &u16| Seat { node: NodeId::new(u128::from(*at) + 1), zone: String::new(), weight: 1 };
-    let newest = cluster.view.iter().map(|view| &view.layout).max_by_key(|layout| layout.id()).unwrap();
-    let layout = newest.next(nodes.iter().map(seat).collect(), Vec::new(), "ann").unwrap();
-    (0..cluster.nodes.len()).for_each(|at| hear(cluster, at, &layout));
+pub(super) fn change_layout(cluster: &mut TestCluster, nodes: &[u16]) {
+    let layout_node = |at: &u16| LayoutNode { node: NodeId::new(u128::from(*at) + 1), zone: String::new(), weight: 1 };
+    let newest = cluster.views.iter().map(|view| &view.layout).max_by_key(|layout| layout.id()).unwrap();
+    let layout = newest.next(nodes.iter().map(layout_node).collect(), Vec::new(), "ann").unwrap();
+    (0..cluster.nodes.len()).for_each(|at| apply_layout(cluster, at, &layout));
 }
 
-pub(super) fn hear(cluster: &mut Cluster, at: usize, layout: &Layout) {
-    let view = Arc::new((*cluster.view[at]).clone().going_by(layout.clone()));
-    cluster.view[at] = view.clone();
+pub(super) fn apply_layout(cluster: &mut TestCluster, at: usize, layout: &Layout) {
+    let view = Arc::new((*cluster.views[at]).clone().with_new_layout(layout.clone()));
+    cluster.views[at] = view.clone();
     let (now, node) = (cluster.now, &mut cluster.nodes[at]);
     if let Some(shard) = &mut node.shard {
-        shard.adopt_view(now, view, &mut node.disk);
-        cluster.turn(at);
+        shard.set_view(now, view, &mut node.disk);
+        cluster.run_turn(at);
     }
 }
 
 /// Lets partitions move until nothing does any more.
-pub(super) fn settle(cluster: &mut Cluster) {
+pub(super) fn finish_rebalance(cluster: &mut TestCluster) {
     for _ in 0..1_200 {
-        cluster.pass(Duration::from_millis(250));
-        cluster.settle();
+        cluster.advance(Duration::from_millis(250));
+        cluster.deliver_all();
         if cluster.nodes.iter().filter_map(|node| node.shard.as_ref()).all(|shard| shard.moves().is_empty()) {
             return;
         }
@@ -50,168 +50,168 @@ pub(super) fn settle(cluster: &mut Cluster) {
 }
 
 /// Nodes of which the first three own everything.
-pub(super) fn three_of(nodes: u16) -> Cluster {
-    let mut cluster = Cluster::new(nodes, 3, Durability::Os);
-    want(&mut cluster, &[0, 1, 2]);
-    settle(&mut cluster);
+pub(super) fn three_owners_of(nodes: u16) -> TestCluster {
+    let mut cluster = TestCluster::new(nodes, 3, Durability::Os);
+    change_layout(&mut cluster, &[0, 1, 2]);
+    finish_rebalance(&mut cluster);
     cluster
 }
 
-pub(super) fn owners(cluster: &Cluster, at: usize, partition: PartitionId) -> Vec<u128> {
-    let holding: &Holding = shard(cluster, at).holding(partition);
-    let mut owners: Vec<u128> = holding.owners().iter().map(|node| node.as_u128() - 1).collect();
+pub(super) fn owners(cluster: &TestCluster, at: usize, partition: PartitionId) -> Vec<u128> {
+    let config: &ReplicaConfig = shard(cluster, at).replica_config(partition);
+    let mut owners: Vec<u128> = config.owners().iter().map(|node| node.as_u128() - 1).collect();
     owners.sort_unstable();
     owners
 }
 
 #[test]
 fn partition_moves_with_all_that_it_has_and_leaves_nothing_behind() {
-    let mut cluster = three_of(4);
+    let mut cluster = three_owners_of(4);
     let keys: Vec<_> = (0..40).map(|at| address(&format!("k{at}"))).collect();
     for (id, key) in (1..).zip(&keys) {
-        cluster.put(0, &put_of(key, id, "v", &Bytes::new())).put();
+        cluster.put(0, &put_request(key, id, "v", &Bytes::new())).unwrap_put();
     }
-    want(&mut cluster, &[0, 1, 3]);
-    settle(&mut cluster);
+    change_layout(&mut cluster, &[0, 1, 3]);
+    finish_rebalance(&mut cluster);
     for key in &keys {
-        let (partition, _) = place(&cluster, key);
+        let (partition, _) = locate(&cluster, key);
         assert_eq!(owners(&cluster, 3, partition), [0, 1, 3]);
-        assert_eq!(cluster.copy(3, key), cluster.copy(0, key));
-        assert_eq!(values(&cluster.get(2, key, 2).got()), ["v"], "who owns nothing passes requests on");
+        assert_eq!(cluster.stored_item(3, key), cluster.stored_item(0, key));
+        assert_eq!(values(&cluster.get(2, key, 2).unwrap_get()), ["v"], "who owns nothing passes requests on");
     }
     assert!(cluster.nodes[2].disk.partitions.is_empty(), "n3 has given its places back");
-    assert!(shard(&cluster, 3).counters().items_filled >= 40, "they came in pages");
+    assert!(shard(&cluster, 3).counters().transfer_received_items >= 40, "they came in pages");
 }
 
 /// Membership is an administrator's word: a node that does not answer keeps what it owns, however long.
 #[test]
 fn rule_10_unreachability_moves_nothing() {
-    let mut cluster = three_of(4);
-    let before: Vec<_> = (0..8).map(|at| shard(&cluster, 0).holding(PartitionId::new(at)).clone()).collect();
+    let mut cluster = three_owners_of(4);
+    let before: Vec<_> = (0..8).map(|at| shard(&cluster, 0).replica_config(PartitionId::new(at)).clone()).collect();
     cluster.crash(2);
     for _ in 0..40 {
-        cluster.pass(Duration::from_secs(60));
-        cluster.settle();
+        cluster.advance(Duration::from_secs(60));
+        cluster.deliver_all();
     }
     for at in [0, 1, 3] {
-        let after: Vec<_> = (0..8).map(|of| shard(&cluster, at).holding(PartitionId::new(of)).clone()).collect();
+        let after: Vec<_> = (0..8).map(|of| shard(&cluster, at).replica_config(PartitionId::new(of)).clone()).collect();
         assert!(after == before && shard(&cluster, at).moves().is_empty(), "at n{}", at + 1);
     }
 }
 
 #[test]
 fn one_absent_owner_does_not_stop_the_others() {
-    let mut cluster = three_of(4);
+    let mut cluster = three_owners_of(4);
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(2);
-    want(&mut cluster, &[0, 1, 3]);
-    settle(&mut cluster);
-    assert_eq!(owners(&cluster, 0, place(&cluster, &k).0), [0, 1, 3]);
-    assert_eq!(cluster.copy(3, &k), cluster.copy(0, &k));
+    change_layout(&mut cluster, &[0, 1, 3]);
+    finish_rebalance(&mut cluster);
+    assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 1, 3]);
+    assert_eq!(cluster.stored_item(3, &k), cluster.stored_item(0, &k));
     // It comes back to a cluster that has moved on: it learns that, and gives back what it held.
     cluster.boot(2, false);
-    settle(&mut cluster);
+    finish_rebalance(&mut cluster);
     assert!(cluster.nodes[2].disk.partitions.is_empty());
-    assert_eq!(values(&cluster.get(2, &k, 2).got()), ["v"]);
+    assert_eq!(values(&cluster.get(2, &k, 2).unwrap_get()), ["v"]);
 }
 
 /// A node is added while a member is off, and stays so: nobody had ever reached that one, so nobody went on without it,
 /// and it never vouched for the new disk.
 #[test]
 fn node_is_added_while_a_member_is_off() {
-    let mut cluster = three_of(4);
+    let mut cluster = three_owners_of(4);
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(2);
     for at in [3, 0] {
         cluster.crash(at);
         cluster.boot(at, at == 3);
     }
-    want(&mut cluster, &[0, 1, 3]);
-    settle(&mut cluster);
-    quieten(&mut cluster);
-    assert_eq!(owners(&cluster, 0, place(&cluster, &k).0), [0, 1, 3]);
-    assert!(cluster.copy(3, &k) == cluster.copy(0, &k) && !shard(&cluster, 3).is_unverified());
+    change_layout(&mut cluster, &[0, 1, 3]);
+    finish_rebalance(&mut cluster);
+    run_handoff(&mut cluster);
+    assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 1, 3]);
+    assert!(cluster.stored_item(3, &k) == cluster.stored_item(0, &k) && !shard(&cluster, 3).is_unverified());
 }
 
 /// The one that is off stays an owner beside the new one, whose disk is in doubt until both have met. Were the
 /// partition opened to the new one, strict reads would have one answer of two for as long as the other is away.
 #[test]
 fn partition_is_not_opened_to_a_newcomer_that_would_not_count_in_it() {
-    let mut cluster = three_of(4);
+    let mut cluster = three_owners_of(4);
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(2);
     cluster.crash(3);
     cluster.boot(3, true);
-    want(&mut cluster, &[0, 2, 3]);
-    (0..5).for_each(|_| quieten(&mut cluster));
-    assert_eq!(values(&cluster.get(0, &k, 2).got()), ["v"]);
+    change_layout(&mut cluster, &[0, 2, 3]);
+    (0..5).for_each(|_| run_handoff(&mut cluster));
+    assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), ["v"]);
     cluster.boot(2, false);
-    settle(&mut cluster);
-    assert_eq!(owners(&cluster, 0, place(&cluster, &k).0), [0, 2, 3]);
-    assert_eq!(values(&cluster.get(0, &k, 2).got()), ["v"]);
+    finish_rebalance(&mut cluster);
+    assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 2, 3]);
+    assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), ["v"]);
 }
 
 #[test]
 fn two_joining_owners_do_not_wait_for_each_other() {
-    let mut cluster = three_of(5);
+    let mut cluster = three_owners_of(5);
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
-    want(&mut cluster, &[0, 3, 4]);
-    settle(&mut cluster);
-    assert_eq!(owners(&cluster, 4, place(&cluster, &k).0), [0, 3, 4]);
-    assert!([3, 4].iter().all(|at| cluster.copy(*at, &k) == cluster.copy(0, &k)));
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
+    change_layout(&mut cluster, &[0, 3, 4]);
+    finish_rebalance(&mut cluster);
+    assert_eq!(owners(&cluster, 4, locate(&cluster, &k).0), [0, 3, 4]);
+    assert!([3, 4].iter().all(|at| cluster.stored_item(*at, &k) == cluster.stored_item(0, &k)));
 }
 
 /// Two administrators who do not know of each other: the greater layout is what all end with.
 #[test]
 fn two_changes_at_once_end_as_one() {
-    let mut cluster = three_of(5);
+    let mut cluster = three_owners_of(5);
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
-    let seat = |at: &u128| Seat { node: NodeId::new(*at + 1), zone: String::new(), weight: 1 };
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
+    let layout_node = |at: &u128| LayoutNode { node: NodeId::new(*at + 1), zone: String::new(), weight: 1 };
     let of = |owners: [u128; 3], who: &str| {
-        cluster.view[0].layout.next(owners.iter().map(seat).collect(), Vec::new(), who).unwrap()
+        cluster.views[0].layout.next(owners.iter().map(layout_node).collect(), Vec::new(), who).unwrap()
     };
     let (a, b) = (of([0, 1, 3], "ann"), of([1, 2, 4], "bob"));
     for at in [0, 1, 3] {
-        hear(&mut cluster, at, &a);
+        apply_layout(&mut cluster, at, &a);
     }
     for at in [2, 4] {
-        hear(&mut cluster, at, &b);
+        apply_layout(&mut cluster, at, &b);
     }
     for _ in 0..20 {
-        cluster.pass(Duration::from_millis(250));
-        cluster.settle();
+        cluster.advance(Duration::from_millis(250));
+        cluster.deliver_all();
     }
     let newest = if a.id() > b.id() { a } else { b };
-    (0..5).for_each(|at| hear(&mut cluster, at, &newest));
-    settle(&mut cluster);
+    (0..5).for_each(|at| apply_layout(&mut cluster, at, &newest));
+    finish_rebalance(&mut cluster);
     let wanted: Vec<u128> = newest.nodes().iter().map(|node| node.as_u128() - 1).collect();
-    assert_eq!(owners(&cluster, 1, place(&cluster, &k).0), wanted);
+    assert_eq!(owners(&cluster, 1, locate(&cluster, &k).0), wanted);
     for at in 0..5 {
-        assert_eq!(values(&cluster.get(at, &k, 2).got()), ["v"], "asked at n{}", at + 1);
+        assert_eq!(values(&cluster.get(at, &k, 2).unwrap_get()), ["v"], "asked at n{}", at + 1);
         assert_eq!(cluster.nodes[at].disk.partitions.is_empty(), !wanted.contains(&(at as u128)));
     }
 }
 
 #[test]
 fn a_write_begun_before_the_move_ends_after_it_with_one_dot() {
-    let mut cluster = three_of(4);
+    let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.budget_ms = 60_000;
-    cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Merge));
-    let write = cluster.ask_put(0, &PutRequest { w: 3, ..put_of(&k, 1, "v", &Bytes::new()) });
-    cluster.settle();
-    let dot = cluster.copy(0, &k).versions()[0].dot;
-    cluster.lose = Box::new(|_| false);
-    want(&mut cluster, &[0, 1, 3]);
-    settle(&mut cluster);
-    assert_eq!(cluster.told_now(write).put().dot, dot);
+    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
+    let write = cluster.send_put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v", &Bytes::new()) });
+    cluster.deliver_all();
+    let dot = cluster.stored_item(0, &k).versions()[0].dot;
+    cluster.drop_filter = Box::new(|_| false);
+    change_layout(&mut cluster, &[0, 1, 3]);
+    finish_rebalance(&mut cluster);
+    assert_eq!(cluster.wait_response(write).unwrap_put().dot, dot);
     for at in [0, 1, 3] {
-        let dots: Vec<_> = cluster.copy(at, &k).versions().iter().map(|version| version.dot).collect();
+        let dots: Vec<_> = cluster.stored_item(at, &k).versions().iter().map(|version| version.dot).collect();
         assert_eq!(dots, [dot], "at n{}", at + 1);
     }
 }
@@ -220,24 +220,24 @@ fn a_write_begun_before_the_move_ends_after_it_with_one_dot() {
 /// throw it away.
 #[test]
 fn owner_that_was_away_gives_what_only_it_has_before_it_leaves() {
-    for broken in [None, Some(Broken::DropBeforeLastExchange)] {
-        let mut cluster = three_of(4);
+    for broken in [None, Some(InjectedBug::DropBeforeLastExchange)] {
+        let mut cluster = three_owners_of(4);
         let k = address("k");
-        cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Merge));
-        cluster.put(2, &PutRequest { w: 1, ..put_of(&k, 1, "v", &Bytes::new()) }).put();
+        cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
+        cluster.put(2, &PutRequest { w: 1, ..put_request(&k, 1, "v", &Bytes::new()) }).unwrap_put();
         cluster.crash(2);
-        cluster.lose = Box::new(|_| false);
-        want(&mut cluster, &[0, 1, 3]);
-        settle(&mut cluster);
-        assert!(cluster.copy(3, &k).is_empty(), "nobody else has it");
+        cluster.drop_filter = Box::new(|_| false);
+        change_layout(&mut cluster, &[0, 1, 3]);
+        finish_rebalance(&mut cluster);
+        assert!(cluster.stored_item(3, &k).is_empty(), "nobody else has it");
         cluster.boot(2, false);
         if let Some(rule) = broken {
-            cluster.nodes[2].shard.as_mut().unwrap().break_rule(rule);
+            cluster.nodes[2].shard.as_mut().unwrap().inject_bug(rule);
         }
-        settle(&mut cluster);
+        finish_rebalance(&mut cluster);
         assert!(cluster.nodes[2].disk.partitions.is_empty(), "it has left");
         for at in [0, 1, 3] {
-            assert_eq!(cluster.copy(at, &k).is_empty(), broken.is_some(), "at n{}", at + 1);
+            assert_eq!(cluster.stored_item(at, &k).is_empty(), broken.is_some(), "at n{}", at + 1);
         }
     }
 }
@@ -245,22 +245,22 @@ fn owner_that_was_away_gives_what_only_it_has_before_it_leaves() {
 /// Nobody who has the item is left, and none of them would take it back: neither may whoever came after them.
 #[test]
 fn a_new_owner_refuses_what_was_reaped_before_it_came() {
-    let mut cluster = three_of(4);
+    let mut cluster = three_owners_of(4);
     let k = address("k");
-    let first = cluster.put(0, &put_of(&k, 1, "deleted", &Bytes::new())).put();
-    let record = cluster.copy(0, &k).to_record();
-    cluster.put(0, &delete_of(&k, 2, &first.token)).put();
-    quieten(&mut cluster);
-    assert!((0..3).all(|at| cluster.copy(at, &k).is_empty()), "it is reaped");
-    want(&mut cluster, &[0, 1, 3]);
-    settle(&mut cluster);
+    let first = cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
+    let record = cluster.stored_item(0, &k).to_record();
+    cluster.put(0, &delete_request(&k, 2, &first.token)).unwrap_put();
+    run_handoff(&mut cluster);
+    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "it is reaped");
+    change_layout(&mut cluster, &[0, 1, 3]);
+    finish_rebalance(&mut cluster);
     let mut body = Vec::new();
     MergeRequest { address: k.clone(), record }.encode(&mut body);
-    let name = shard(&cluster, 3).holding(place(&cluster, &k).0).name();
+    let name = shard(&cluster, 3).replica_config(locate(&cluster, &k).0).id();
     let frame = Frame::new(Header::new(Kind::Merge, 5, 500, name), body.into());
-    cluster.deliver(Flight { from: 0, to: 3, frame });
-    cluster.settle();
-    assert!(cluster.copy(3, &k).is_dead(), "{:?}", cluster.copy(3, &k));
+    cluster.deliver(Packet { from: 0, to: 3, frame });
+    cluster.deliver_all();
+    assert!(cluster.stored_item(3, &k).is_deleted(), "{:?}", cluster.stored_item(3, &k));
 }
 
 /// An exchange with a node's earlier copy of a partition may end when the partition has left the node and come back.
@@ -268,25 +268,25 @@ fn a_new_owner_refuses_what_was_reaped_before_it_came() {
 /// had yet to be given, and the write was refused as obsolete.
 #[test]
 fn settlement_with_an_earlier_copy_of_a_partition_is_refused() {
-    for broken in [None, Some(Broken::TakeLateSettle)] {
-        let mut cluster = three_of(4);
-        cluster.break_rule(broken);
+    for broken in [None, Some(InjectedBug::TakeLateSettle)] {
+        let mut cluster = three_owners_of(4);
+        cluster.inject_bug(broken);
         let k = address("k");
-        let written = cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
-        let (partition, _) = place(&cluster, &k);
-        let life = shard(&cluster, 2).held.lives.of(partition);
+        let written = cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
+        let (partition, _) = locate(&cluster, &k);
+        let epoch = shard(&cluster, 2).local.epochs.get(partition);
         for nodes in [[0, 1, 3], [0, 1, 2]] {
-            want(&mut cluster, &nodes);
-            settle(&mut cluster);
+            change_layout(&mut cluster, &nodes);
+            finish_rebalance(&mut cluster);
         }
         let missed = Dot::new(written.dot.actor(), 77);
         let mut theirs = PartitionClock::default();
         theirs.add(missed);
         let mut body = Vec::new();
-        SettleRequest { partition, life, clock: theirs.to_record(0) }.encode(&mut body);
-        let header = Header::new(Kind::Settle, 9, 100, shard(&cluster, 0).holding(partition).name());
-        cluster.deliver(Flight { from: 0, to: 2, frame: Frame::new(header, body.into()) });
-        let answer = cluster.flights.pop_back().unwrap();
+        SettleRequest { partition, epoch, clock: theirs.to_record(0) }.encode(&mut body);
+        let header = Header::new(Kind::Settle, 9, 100, shard(&cluster, 0).replica_config(partition).id());
+        cluster.deliver(Packet { from: 0, to: 2, frame: Frame::new(header, body.into()) });
+        let answer = cluster.network.pop_back().unwrap();
         assert_eq!(answer.frame.kind() == Some(Kind::Error), broken.is_none());
         assert_eq!(clock(&cluster, 2, &k).covers(missed), broken.is_some());
     }
@@ -294,47 +294,47 @@ fn settlement_with_an_earlier_copy_of_a_partition_is_refused() {
 
 #[test]
 fn a_hint_for_a_former_owner_finds_the_present_ones() {
-    let Place { mut cluster, k, owners: before, .. } = five();
+    let KeyFixture { mut cluster, k, owners: before, .. } = five_nodes();
     let lost = before[2];
     cluster.crash(lost);
-    cluster.put(before[0], &PutRequest { w: 3, ..sloppy(&k, 1, "v", &Bytes::new()) }).put();
-    assert_eq!(hints(&cluster), 1);
+    cluster.put(before[0], &PutRequest { w: 3, ..sloppy_put(&k, 1, "v", &Bytes::new()) }).unwrap_put();
+    assert_eq!(hint_count(&cluster), 1);
     let left: Vec<u16> = (0..5).filter(|at| usize::from(*at) != lost).collect();
-    want(&mut cluster, &left);
-    settle(&mut cluster);
-    quieten(&mut cluster);
-    assert_eq!(hints(&cluster), 0);
-    for at in owners(&cluster, before[0], place(&cluster, &k).0) {
+    change_layout(&mut cluster, &left);
+    finish_rebalance(&mut cluster);
+    run_handoff(&mut cluster);
+    assert_eq!(hint_count(&cluster), 0);
+    for at in owners(&cluster, before[0], locate(&cluster, &k).0) {
         let at = usize::try_from(at).unwrap();
-        assert!(at != lost && cluster.copy(at, &k) == cluster.copy(before[0], &k), "at n{}", at + 1);
+        assert!(at != lost && cluster.stored_item(at, &k) == cluster.stored_item(before[0], &k), "at n{}", at + 1);
     }
 }
 
 /// A disk that was lost has forgotten what its node owns, too.
 #[test]
 fn owner_that_lost_its_disk_is_told_what_it_owns_and_is_not_believed_before_it_has_it() {
-    let mut cluster = three_of(4);
+    let mut cluster = three_owners_of(4);
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(1);
-    cluster.nodes[1].disk = Disk::default();
-    cluster.lose = Box::new(|flight| {
-        flight.frame.kind() == Some(Kind::PageReply) || flight.frame.kind() == Some(Kind::CompareReply)
+    cluster.nodes[1].disk = TestDisk::default();
+    cluster.drop_filter = Box::new(|packet| {
+        packet.frame.kind() == Some(Kind::PageReply) || packet.frame.kind() == Some(Kind::CompareReply)
     });
     cluster.boot(1, true);
-    quieten(&mut cluster);
-    let (partition, _) = place(&cluster, &k);
+    run_handoff(&mut cluster);
+    let (partition, _) = locate(&cluster, &k);
     assert_eq!(owners(&cluster, 1, partition), [0, 1, 2]);
     assert!(shard(&cluster, 1).is_unverified());
     cluster.crash(0);
-    let failed = cluster.get(2, &k, 2).failed();
+    let failed = cluster.get(2, &k, 2).unwrap_failure();
     assert!(failed.message.contains("unverified"), "{}", failed.message);
     cluster.boot(0, false);
-    cluster.lose = Box::new(|_| false);
-    quieten(&mut cluster);
-    quieten(&mut cluster);
-    assert!(!shard(&cluster, 1).is_unverified() && cluster.copy(1, &k) == cluster.copy(0, &k));
-    assert!(shard(&cluster, 1).moves().iter().all(|of| of.part != Part::Guest));
+    cluster.drop_filter = Box::new(|_| false);
+    run_handoff(&mut cluster);
+    run_handoff(&mut cluster);
+    assert!(!shard(&cluster, 1).is_unverified() && cluster.stored_item(1, &k) == cluster.stored_item(0, &k));
+    assert!(shard(&cluster, 1).moves().iter().all(|of| of.role != ReplicaRole::Learner));
 }
 
 /// The others told a node with a new disk that it owns a partition only when its disk was believed already. Then the
@@ -342,74 +342,74 @@ fn owner_that_lost_its_disk_is_told_what_it_owns_and_is_not_believed_before_it_h
 /// that one other owner alone still had (seed 5100010160).
 #[test]
 fn rule_4_a_partition_that_was_forgotten_is_in_doubt_over_restarts_until_it_is_compared() {
-    let mut cluster = three_of(4);
+    let mut cluster = three_owners_of(4);
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     cluster.crash(1);
-    cluster.nodes[1].disk = Disk::default();
+    cluster.nodes[1].disk = TestDisk::default();
     cluster.boot(1, false);
-    cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::CompareReply));
-    quieten(&mut cluster);
-    assert_eq!(owners(&cluster, 1, place(&cluster, &k).0), [0, 1, 2]);
+    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::CompareReply));
+    run_handoff(&mut cluster);
+    assert_eq!(owners(&cluster, 1, locate(&cluster, &k).0), [0, 1, 2]);
     for _ in 0..2 {
         assert!(shard(&cluster, 1).is_unverified());
         cluster.crash(1);
         cluster.boot(1, true);
         cluster.nodes[1].shard.as_mut().unwrap().set_unverified(false);
-        quieten(&mut cluster);
+        run_handoff(&mut cluster);
     }
-    cluster.lose = Box::new(|_| false);
-    quieten(&mut cluster);
+    cluster.drop_filter = Box::new(|_| false);
+    run_handoff(&mut cluster);
     assert!(!shard(&cluster, 1).is_unverified());
     cluster.crash(1);
     cluster.boot(1, false);
     assert!(!shard(&cluster, 1).is_unverified(), "it was compared, and that is written down");
-    assert_eq!(cluster.copy(1, &k), cluster.copy(0, &k));
+    assert_eq!(cluster.stored_item(1, &k), cluster.stored_item(0, &k));
 }
 
 /// Its filling ended, with nobody to ask yet, and wrote "whole" over the doubt that was waiting for its fsync.
 #[test]
 fn rule_4_a_doubt_that_is_being_written_down_outlasts_the_end_of_the_filling() {
-    let mut cluster = three_of(4);
+    let mut cluster = three_owners_of(4);
     cluster.crash(1);
-    (cluster.nodes[1].disk, cluster.nodes[1].hold_fsync) = (Disk::default(), true);
+    (cluster.nodes[1].disk, cluster.nodes[1].hold_fsync) = (TestDisk::default(), true);
     cluster.boot(1, false);
-    quieten(&mut cluster);
+    run_handoff(&mut cluster);
     cluster.crash(1);
     cluster.boot(1, false);
     let partition = PartitionId::new(0);
     assert_eq!(owners(&cluster, 1, partition), [0, 1, 2]);
-    assert!(shard(&cluster, 1).held.unverified.contains_key(&partition));
+    assert!(shard(&cluster, 1).local.unverified.contains_key(&partition));
 }
 
 /// Whoever goes by other owners applies nothing, and is not counted: its copy may be compared with nobody any more.
 #[test]
 fn an_answer_under_another_name_does_not_count() {
-    for broken in [None, Some(Broken::AnswerUnderAnyName)] {
-        let mut cluster = three_of(4);
+    for broken in [None, Some(InjectedBug::AnswerUnderAnyName)] {
+        let mut cluster = three_owners_of(4);
         let k = address("k");
-        let old = cluster.view[0].clone();
+        let old = cluster.views[0].clone();
         cluster.crash(0);
-        want(&mut cluster, &[1, 2, 3]);
-        settle(&mut cluster);
+        change_layout(&mut cluster, &[1, 2, 3]);
+        finish_rebalance(&mut cluster);
         // It comes back, and is told of nothing.
-        cluster.view[0] = old;
-        cluster.lose = Box::new(|flight| matches!(flight.frame.kind(), Some(Kind::Hold | Kind::Held)));
+        cluster.views[0] = old;
+        cluster.drop_filter = Box::new(|packet| matches!(packet.frame.kind(), Some(Kind::Hold | Kind::Held)));
         cluster.boot(0, false);
         for (at, rule) in (1..3).zip(broken.into_iter().cycle()) {
-            cluster.nodes[at].shard.as_mut().unwrap().break_rule(rule);
+            cluster.nodes[at].shard.as_mut().unwrap().inject_bug(rule);
         }
-        let write = cluster.ask_put(0, &put_of(&k, 1, "v", &Bytes::new()));
-        cluster.settle();
-        cluster.pass(Duration::from_secs(5));
-        cluster.settle();
+        let write = cluster.send_put(0, &put_request(&k, 1, "v", &Bytes::new()));
+        cluster.deliver_all();
+        cluster.advance(Duration::from_secs(5));
+        cluster.deliver_all();
         if broken.is_some() {
-            cluster.told_now(write).put();
+            cluster.wait_response(write).unwrap_put();
             continue;
         }
-        let failed = cluster.told_now(write).failed();
+        let failed = cluster.wait_response(write).unwrap_failure();
         assert!(failed.message.contains("1 of 2 copies"), "{}", failed.message);
-        assert!((1..4).all(|at| cluster.copy(at, &k).is_empty()));
+        assert!((1..4).all(|at| cluster.stored_item(at, &k).is_empty()));
     }
 }
 
@@ -417,75 +417,75 @@ fn an_answer_under_another_name_does_not_count() {
 /// who are sure of nothing, and these waited for it: the partition was on the move for ever (seed 7000000150).
 #[test]
 fn value_that_one_settled_owner_alone_has_does_not_hold_up_a_move() {
-    let mut cluster = three_of(5);
+    let mut cluster = three_owners_of(5);
     let k = address("k");
-    cluster.put(0, &put_of(&k, 1, "v", &Bytes::new())).put();
-    let place = place(&cluster, &k);
-    cluster.lose = Box::new(|flight| flight.frame.kind() == Some(Kind::Log));
-    want(&mut cluster, &[2, 3, 4]);
-    while owners(&cluster, 2, place.0) != [0, 1, 2, 3, 4] {
-        cluster.pass(Duration::from_millis(100));
-        cluster.settle();
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
+    let location = locate(&cluster, &k);
+    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Log));
+    change_layout(&mut cluster, &[2, 3, 4]);
+    while owners(&cluster, 2, location.0) != [0, 1, 2, 3, 4] {
+        cluster.advance(Duration::from_millis(100));
+        cluster.deliver_all();
     }
     for at in [0, 1] {
         cluster.crash(at);
-        assert!(cluster.nodes[at].disk.items.remove(&place).is_some(), "it is lost without a word");
+        assert!(cluster.nodes[at].disk.items.remove(&location).is_some(), "it is lost without a word");
         cluster.boot(at, false);
     }
-    cluster.lose = Box::new(|_| false);
-    settle(&mut cluster);
-    assert_eq!(owners(&cluster, 2, place.0), [2, 3, 4]);
+    cluster.drop_filter = Box::new(|_| false);
+    finish_rebalance(&mut cluster);
+    assert_eq!(owners(&cluster, 2, location.0), [2, 3, 4]);
 }
 
 /// A node that has kept a hint for an owner becomes one itself. What it keeps may be older than the delete, and is on
 /// its way: it must not be the one that forgets the delete.
 #[test]
 fn rule_8_an_owner_that_keeps_a_hint_itself_does_not_reap() {
-    for broken in [None, Some(Broken::ReapDespiteHints)] {
-        let Place { mut cluster, k, owners: before, fallbacks } = five();
-        let (away, keeper) = (before[2], fallbacks[0]);
+    for broken in [None, Some(InjectedBug::ReapDespiteHints)] {
+        let KeyFixture { mut cluster, k, owners: before, fallbacks } = five_nodes();
+        let (away, fallback) = (before[2], fallbacks[0]);
         cluster.crash(away);
-        cluster.put(before[0], &PutRequest { w: 3, ..sloppy(&k, 1, "old", &Bytes::new()) }).put();
-        assert_eq!(cluster.nodes[keeper].disk.hints().len(), 1);
+        cluster.put(before[0], &PutRequest { w: 3, ..sloppy_put(&k, 1, "old", &Bytes::new()) }).unwrap_put();
+        assert_eq!(cluster.nodes[fallback].disk.hints().len(), 1);
         // Its hint does not get home for now.
-        let (from, to) = (keeper, away);
-        cluster.lose =
-            Box::new(move |flight| flight.frame.kind() == Some(Kind::Merge) && (flight.from, flight.to) == (from, to));
+        let (from, to) = (fallback, away);
+        cluster.drop_filter =
+            Box::new(move |packet| packet.frame.kind() == Some(Kind::Merge) && (packet.from, packet.to) == (from, to));
         cluster.boot(away, false);
-        want(&mut cluster, &[before[0], away, keeper].map(|at| u16::try_from(at).unwrap()));
-        settle(&mut cluster);
-        assert_eq!(owners(&cluster, keeper, place(&cluster, &k).0).len(), 3);
-        let seen = cluster.get(before[0], &k, 2).got().token;
-        cluster.put(before[0], &delete_of(&k, 2, &seen)).put();
+        change_layout(&mut cluster, &[before[0], away, fallback].map(|at| u16::try_from(at).unwrap()));
+        finish_rebalance(&mut cluster);
+        assert_eq!(owners(&cluster, fallback, locate(&cluster, &k).0).len(), 3);
+        let seen = cluster.get(before[0], &k, 2).unwrap_get().token;
+        cluster.put(before[0], &delete_request(&k, 2, &seen)).unwrap_put();
         if let Some(rule) = broken {
-            cluster.nodes[keeper].shard.as_mut().unwrap().break_rule(rule);
+            cluster.nodes[fallback].shard.as_mut().unwrap().inject_bug(rule);
         }
-        (0..6).for_each(|_| quieten(&mut cluster));
-        assert_eq!(cluster.copy(keeper, &k).is_empty(), broken.is_some());
-        cluster.lose = Box::new(|_| false);
-        (0..6).for_each(|_| quieten(&mut cluster));
-        assert!(cluster.copy(keeper, &k).is_empty() && hints(&cluster) == 0);
+        (0..6).for_each(|_| run_handoff(&mut cluster));
+        assert_eq!(cluster.stored_item(fallback, &k).is_empty(), broken.is_some());
+        cluster.drop_filter = Box::new(|_| false);
+        (0..6).for_each(|_| run_handoff(&mut cluster));
+        assert!(cluster.stored_item(fallback, &k).is_empty() && hint_count(&cluster) == 0);
     }
 }
 
 /// Who begins with one node has three copies when there are three, and none is lost on the way back (H14).
 #[test]
 fn cluster_grows_from_one_node_to_three_and_back() {
-    let mut cluster = Cluster::new(3, 3, Durability::Os);
+    let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let keys: Vec<_> = (0..20).map(|at| address(&format!("k{at}"))).collect();
     let mut id = 0;
     for nodes in [&[0][..], &[0, 1, 2], &[2], &[1, 2]] {
-        want(&mut cluster, nodes);
-        settle(&mut cluster);
+        change_layout(&mut cluster, nodes);
+        finish_rebalance(&mut cluster);
         for (at, key) in keys.iter().enumerate() {
             id += 1;
-            let seen = if id > 20 { cluster.get(at % 3, key, 2).got().token } else { Bytes::new() };
-            cluster.put(at % 3, &put_of(key, id, &format!("v{id}"), &seen)).put();
+            let seen = if id > 20 { cluster.get(at % 3, key, 2).unwrap_get().token } else { Bytes::new() };
+            cluster.put(at % 3, &put_request(key, id, &format!("v{id}"), &seen)).unwrap_put();
             for node in 0..3 {
                 let is_there = nodes.contains(&u16::try_from(node).unwrap());
-                assert_eq!(!cluster.copy(node, key).is_empty(), is_there, "{nodes:?}, n{}", node + 1);
+                assert_eq!(!cluster.stored_item(node, key).is_empty(), is_there, "{nodes:?}, n{}", node + 1);
             }
-            assert_eq!(values(&cluster.get((at + 1) % 3, key, 2).got()), [format!("v{id}")]);
+            assert_eq!(values(&cluster.get((at + 1) % 3, key, 2).unwrap_get()), [format!("v{id}")]);
         }
     }
 }
@@ -493,51 +493,51 @@ fn cluster_grows_from_one_node_to_three_and_back() {
 /// A node that is filled is started again in the middle: it goes on where it was.
 #[test]
 fn filling_goes_on_where_the_last_process_was() {
-    let mut cluster = three_of(4);
+    let mut cluster = three_owners_of(4);
     let item = |sort: usize| {
         let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         Address::new(bytes("items"), bytes("k"), bytes(&format!("{sort:03}"))).unwrap()
     };
     let value = "v".repeat(9_000);
     for sort in 0..120 {
-        cluster.put(0, &put_of(&item(sort), 1 + sort as u128, &value, &Bytes::new())).put();
+        cluster.put(0, &put_request(&item(sort), 1 + sort as u128, &value, &Bytes::new())).unwrap_put();
     }
     let pages = Rc::new(RefCell::new(Vec::new()));
     let asked = pages.clone();
     // After the second page nobody answers.
-    cluster.lose = Box::new(move |flight| {
+    cluster.drop_filter = Box::new(move |packet| {
         let mut asked = asked.borrow_mut();
-        if flight.frame.kind() == Some(Kind::Page) && flight.from == 3 {
-            asked.push(PageRequest::decode(flight.frame.body.clone()).unwrap());
+        if packet.frame.kind() == Some(Kind::Page) && packet.from == 3 {
+            asked.push(PageRequest::decode(packet.frame.body.clone()).unwrap());
         }
         asked.iter().filter(|page| !page.after.is_empty()).count() > 1
     });
-    want(&mut cluster, &[0, 1, 3]);
+    change_layout(&mut cluster, &[0, 1, 3]);
     for _ in 0..20 {
-        cluster.pass(Duration::from_millis(10));
-        cluster.settle();
+        cluster.advance(Duration::from_millis(10));
+        cluster.deliver_all();
     }
     let after = pages.borrow().iter().map(|page| page.after.clone()).max().unwrap();
     assert!(!after.is_empty());
     cluster.crash(3);
     pages.borrow_mut().clear();
     let asked = pages.clone();
-    cluster.lose = Box::new(move |flight| {
-        if flight.frame.kind() == Some(Kind::Page) && flight.from == 3 {
-            asked.borrow_mut().push(PageRequest::decode(flight.frame.body.clone()).unwrap());
+    cluster.drop_filter = Box::new(move |packet| {
+        if packet.frame.kind() == Some(Kind::Page) && packet.from == 3 {
+            asked.borrow_mut().push(PageRequest::decode(packet.frame.body.clone()).unwrap());
         }
         false
     });
     cluster.boot(3, false);
-    settle(&mut cluster);
-    let partition = place(&cluster, &item(0)).0;
+    finish_rebalance(&mut cluster);
+    let partition = locate(&cluster, &item(0)).0;
     let first = pages.borrow().iter().find(|page| page.partition == partition).unwrap().after.clone();
     assert_eq!(first, after);
-    assert!((0..120).all(|sort| cluster.copy(3, &item(sort)) == cluster.copy(0, &item(sort))));
+    assert!((0..120).all(|sort| cluster.stored_item(3, &item(sort)) == cluster.stored_item(0, &item(sort))));
     // All of it is here: one more start asks for nothing.
     cluster.crash(3);
     pages.borrow_mut().clear();
     cluster.boot(3, false);
-    quieten(&mut cluster);
+    run_handoff(&mut cluster);
     assert!(pages.borrow().is_empty(), "{:?}", pages.borrow());
 }

@@ -3,26 +3,26 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{Listable, Listing};
+use quorate_protocol::replica::{Listing, ListingStep};
 use quorate_protocol::types::{Address, Durability};
 use quorate_protocol::wire::{Body, Failure, FailureCode, Kind, ScanRequest};
 
-use super::cluster::{Cluster, Told, address, put_of};
-use super::rebalance::{settle, three_of, want};
+use super::cluster::{Response, TestCluster, address, put_request};
+use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
 
 /// All items, as a client goes through them, in pages of two.
-fn list(cluster: &mut Cluster, node: usize) -> Result<Vec<Address>, Failure> {
-    let (mut listing, mut found) = (Listing::new(&cluster.view[0].layout, None), Vec::new());
+fn list(cluster: &mut TestCluster, node: usize) -> Result<Vec<Address>, Failure> {
+    let (mut listing, mut found) = (Listing::new(&cluster.views[0].layout, None), Vec::new());
     loop {
         match listing.take_next() {
-            Listable::End => return Ok(found),
-            Listable::Item(address) => found.push(address),
-            Listable::Ask(request) => {
-                let id = cluster.request(node, Kind::Scan, ScanRequest { limit: 2, ..request }.to_body().into());
-                cluster.settle();
-                match cluster.told_now(id) {
-                    Told::Scanned(page) => listing.add_page(page),
-                    other => return Err(other.failed()),
+            ListingStep::End => return Ok(found),
+            ListingStep::Item(address) => found.push(address),
+            ListingStep::Fetch(request) => {
+                let id = cluster.send_request(node, Kind::Scan, ScanRequest { limit: 2, ..request }.to_body().into());
+                cluster.deliver_all();
+                match cluster.wait_response(id) {
+                    Response::Scan(page) => listing.add_page(page),
+                    other => return Err(other.unwrap_failure()),
                 }
             }
         }
@@ -30,21 +30,21 @@ fn list(cluster: &mut Cluster, node: usize) -> Result<Vec<Address>, Failure> {
 }
 
 /// Forty items in the order of a scan, each of which one of the first three nodes has missed.
-fn gappy(cluster: &mut Cluster) -> Vec<Address> {
+fn write_with_gaps(cluster: &mut TestCluster) -> Vec<Address> {
     let mut items: Vec<_> = (0..40).map(|at| address(&format!("k{at}"))).collect();
     for (at, item) in items.iter().enumerate() {
-        cluster.lose = Box::new(move |flight| flight.to == (at + 1) % 3);
-        cluster.put(at % 3, &put_of(item, at as u128 + 1, "v", &Bytes::new())).put();
+        cluster.drop_filter = Box::new(move |packet| packet.to == (at + 1) % 3);
+        cluster.put(at % 3, &put_request(item, at as u128 + 1, "v", &Bytes::new())).unwrap_put();
     }
-    cluster.lose = Box::new(|_| false);
+    cluster.drop_filter = Box::new(|_| false);
     items.sort_by_key(|item| cluster.item_key(item));
     items
 }
 
 #[test]
 fn what_one_owner_lacks_is_listed_once_and_in_order() {
-    let mut cluster = three_of(4);
-    let items = gappy(&mut cluster);
+    let mut cluster = three_owners_of(4);
+    let items = write_with_gaps(&mut cluster);
     for node in 0..4 {
         assert_eq!(list(&mut cluster, node).unwrap(), items, "at n{}", node + 1);
     }
@@ -54,14 +54,14 @@ fn what_one_owner_lacks_is_listed_once_and_in_order() {
 #[test]
 fn partition_on_the_move_is_listed_by_those_who_own_it_now() {
     for wanted in [&[3, 4, 5][..], &[0]] {
-        let mut cluster = three_of(6);
-        let items = gappy(&mut cluster);
-        want(&mut cluster, wanted);
+        let mut cluster = three_owners_of(6);
+        let items = write_with_gaps(&mut cluster);
+        change_layout(&mut cluster, wanted);
         for step in 0..12 {
             assert_eq!(list(&mut cluster, step % 6).unwrap(), items, "step {step} to {wanted:?}");
-            cluster.pass(Duration::from_millis(250));
+            cluster.advance(Duration::from_millis(250));
         }
-        settle(&mut cluster);
+        finish_rebalance(&mut cluster);
         assert_eq!(list(&mut cluster, 1).unwrap(), items);
     }
 }
@@ -69,9 +69,9 @@ fn partition_on_the_move_is_listed_by_those_who_own_it_now() {
 /// Two of three lists are counted as having every acknowledged item among them: one that may lack some would hide them.
 #[test]
 fn too_few_owners_that_count_are_an_error_and_not_a_short_list() {
-    let mut cluster = Cluster::new(3, 3, Durability::Os);
+    let mut cluster = TestCluster::new(3, 3, Durability::Os);
     cluster.nodes[2].shard.as_mut().unwrap().set_unverified(true);
-    cluster.lose = Box::new(|flight| flight.to == 1 || flight.from == 1);
+    cluster.drop_filter = Box::new(|packet| packet.to == 1 || packet.from == 1);
     for node in [0, 2] {
         let failure = list(&mut cluster, node).unwrap_err();
         assert_eq!(failure.code, FailureCode::QuorumNotMet);

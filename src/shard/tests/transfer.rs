@@ -6,41 +6,41 @@ use bytes::Bytes;
 use quorate_protocol::types::{Address, Durability};
 use quorate_protocol::wire::Kind;
 
-use super::cluster::{Cluster, Disk, Flight, address, put_of};
+use super::cluster::{Packet, TestCluster, TestDisk, address, put_request};
 use crate::Shard;
 
 /// Of one key: nine pages.
 const ITEMS: u64 = 240;
 
-fn shard(cluster: &Cluster, at: usize) -> &Shard {
+fn shard(cluster: &TestCluster, at: usize) -> &Shard {
     cluster.nodes[at].shard.as_ref().unwrap()
 }
 
 /// Node 2 comes back with nothing. Pages with items take as many tenths of a second as `delay` says by their number.
 /// How many items came in pages, and how many were given one by one.
 fn restore(delay: impl Fn(u32) -> u32) -> (u64, u64) {
-    let mut cluster = Cluster::new(3, 3, Durability::Os);
+    let mut cluster = TestCluster::new(3, 3, Durability::Os);
     for sort in 0..ITEMS {
         let item = Address::new("items".into(), "k".into(), format!("{sort:03}").into()).unwrap();
-        cluster.put(0, &put_of(&item, 1 + u128::from(sort), &"v".repeat(9_000), &Bytes::new())).put();
+        cluster.put(0, &put_request(&item, 1 + u128::from(sort), &"v".repeat(9_000), &Bytes::new())).unwrap_put();
     }
-    cluster.swap_disk(2, Disk::founded(&cluster.view[2]));
-    let (mut pages, mut late) = (0, Vec::<(u32, Flight)>::new());
+    cluster.swap_disk(2, TestDisk::bootstrapped(&cluster.views[2]));
+    let (mut pages, mut late) = (0, Vec::<(u32, Packet)>::new());
     for now in 0..600 {
-        cluster.pass(Duration::from_millis(100));
-        late.extract_if(.., |(due, _)| *due <= now).for_each(|(_, flight)| cluster.deliver(flight));
-        while let Some(flight) = cluster.flights.pop_front() {
-            if flight.frame.kind() == Some(Kind::PageReply) && flight.frame.body.len() > 9_000 {
+        cluster.advance(Duration::from_millis(100));
+        late.extract_if(.., |(due, _)| *due <= now).for_each(|(_, packet)| cluster.deliver(packet));
+        while let Some(packet) = cluster.network.pop_front() {
+            if packet.frame.kind() == Some(Kind::PageReply) && packet.frame.body.len() > 9_000 {
                 pages += 1;
-                late.push((now + delay(pages), flight));
+                late.push((now + delay(pages), packet));
             } else {
-                cluster.deliver(flight);
+                cluster.deliver(packet);
             }
         }
     }
     assert!(!shard(&cluster, 2).is_unverified());
-    let given = (0..2).map(|at| shard(&cluster, at).counters().items_given).sum();
-    (shard(&cluster, 2).counters().items_filled, given)
+    let given = (0..2).map(|at| shard(&cluster, at).counters().exchange_items_sent).sum();
+    (shard(&cluster, 2).counters().transfer_received_items, given)
 }
 
 #[test]
@@ -60,18 +60,18 @@ fn pages_that_are_lost_now_and_then_do_not_add_up() {
 
 #[test]
 fn partitions_whose_owners_are_away_hold_up_no_others() {
-    let mut cluster = Cluster::new(3, 2, Durability::Os);
+    let mut cluster = TestCluster::new(3, 2, Durability::Os);
     let items: Vec<Address> = (0..200).map(|key| address(&format!("k{key}"))).collect();
     for (id, item) in (1..).zip(&items) {
-        cluster.put(0, &put_of(item, id, "v", &Bytes::new())).put();
+        cluster.put(0, &put_request(item, id, "v", &Bytes::new())).unwrap_put();
     }
-    let shared = items.iter().filter(|item| cluster.copy(1, item).is_empty()).count() as u64;
+    let shared = items.iter().filter(|item| cluster.stored_item(1, item).is_empty()).count() as u64;
     assert!(shared > 0);
     cluster.crash(1);
-    cluster.swap_disk(2, Disk::founded(&cluster.view[2]));
+    cluster.swap_disk(2, TestDisk::bootstrapped(&cluster.views[2]));
     for _ in 0..100 {
-        cluster.pass(Duration::from_millis(100));
-        cluster.settle();
+        cluster.advance(Duration::from_millis(100));
+        cluster.deliver_all();
     }
-    assert_eq!(shard(&cluster, 2).counters().items_filled, shared);
+    assert_eq!(shard(&cluster, 2).counters().transfer_received_items, shared);
 }

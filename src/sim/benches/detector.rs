@@ -14,9 +14,9 @@
 mod foca;
 
 use clap::Parser;
-use quorate_sim::detector::{Detector, Figure, Ours, Scenario, death};
+use quorate_sim::detector::{Detector, DetectorScenario, SwimDetector, TargetResult, measure_detection};
 
-use self::foca::Baseline;
+use self::foca::FocaDetector;
 
 #[derive(Debug, Parser)]
 struct Options {
@@ -31,18 +31,30 @@ struct Options {
 fn main() {
     let options = Options::parse();
     for seed in 1..=options.seeds {
-        beside(seed, Scenario::Slander.measure::<Ours>(seed), Scenario::Slander.measure::<Baseline>(seed));
+        print_comparison(
+            seed,
+            DetectorScenario::FalsePositives.measure::<SwimDetector>(seed),
+            DetectorScenario::FalsePositives.measure::<FocaDetector>(seed),
+        );
     }
     for seed in 1..=options.seeds {
-        beside(seed, vec![death::<Ours>(seed, 100, 10)], vec![death::<Baseline>(seed, 100, 10)]);
+        print_comparison(
+            seed,
+            vec![measure_detection::<SwimDetector>(seed, 100, 10)],
+            vec![measure_detection::<FocaDetector>(seed, 100, 10)],
+        );
     }
-    beside(1, Scenario::Spread.measure::<Ours>(1), Scenario::Spread.measure::<Baseline>(1));
+    print_comparison(
+        1,
+        DetectorScenario::Dissemination.measure::<SwimDetector>(1),
+        DetectorScenario::Dissemination.measure::<FocaDetector>(1),
+    );
 }
 
-fn beside(seed: u64, ours: Vec<Figure>, theirs: Vec<Figure>) {
+fn print_comparison(seed: u64, ours: Vec<TargetResult>, theirs: Vec<TargetResult>) {
     for (ours, theirs) in ours.into_iter().zip(theirs) {
-        println!("{} (seed {seed})", ours.goal);
-        println!("  {:<5} {}", Ours::NAME, ours.found);
-        println!("  {:<5} {}", Baseline::NAME, theirs.found);
+        println!("{} (seed {seed})", ours.target);
+        println!("  {:<5} {}", SwimDetector::NAME, ours.measured);
+        println!("  {:<5} {}", FocaDetector::NAME, theirs.measured);
     }
 }

@@ -2,37 +2,38 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::replica::{ItemKey, KeyKind, Mutation, open_copy};
-use quorate_protocol::ring::Holding;
+use quorate_protocol::replica::{ItemKey, KeyKind, Mutation, decode_verified};
+use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::types::{NodeId, PartitionId, WriteId};
 use quorate_protocol::version::{Dot, VersionVector};
 use quorate_protocol::wire::{Frame, Kind, PutReply};
 
-use super::history::Item;
-use super::violation::{Checker, Finding};
-use crate::cluster::World;
+use super::history::ItemHistory;
+use super::violation::{Checker, Violation};
+use crate::cluster::SimCluster;
 use crate::event::MS;
 use crate::network::NOTICE_NS_MAX;
-use crate::node::{Node, shard_of};
+use crate::node::{SimNode, shard_of};
 use crate::options::Fault;
-use crate::workload::sessions::Wish;
+use crate::workload::sessions::OperationKind;
 
 /// After so long a shard has had its turn with the news that a peer's process has ended, however slow it is.
-const NOTICED_NS: u64 = NOTICE_NS_MAX + 100 * MS;
+const EXIT_NOTICED_NS: u64 = NOTICE_NS_MAX + 100 * MS;
 
 /// Checker 7: N distinct owners, and all nodes have one layout.
-pub(crate) fn check_owners(world: &mut World) {
-    let first = &world.nodes[0].view.layout;
-    let differs = world.nodes.iter().any(|node| node.view.layout != *first);
-    let short = first.partitions().find(|partition| {
+pub(crate) fn check_owners(sim: &mut SimCluster) {
+    let first = &sim.nodes[0].view.layout;
+    let differs = sim.nodes.iter().any(|node| node.view.layout != *first);
+    let underreplicated = first.partitions().find(|partition| {
         let mut owners = first.owner_indices(*partition).to_vec();
         owners.sort_unstable();
         owners.dedup();
-        owners.len() != usize::from(world.options.n)
+        owners.len() != usize::from(sim.options.n)
     });
-    if differs || short.is_some() {
-        let text = format!("the nodes' layouts differ ({differs}) or {short:?} has fewer than N distinct owners");
-        world.finding = Some(Finding::new(Checker::Owners, text));
+    if differs || underreplicated.is_some() {
+        let message =
+            format!("the nodes' layouts differ ({differs}) or {underreplicated:?} has fewer than N distinct owners");
+        sim.violation = Some(Violation::new(Checker::Owners, message));
     }
 }
 
@@ -41,65 +42,71 @@ pub(crate) fn check_owners(world: &mut World) {
 /// H5 leaves fewer than half of a crew behind, who make no majority. But R or W may be as few: those answer alone,
 /// under the old name, and nothing that they know could tell them not to. What such requests promise ends there
 /// (`deploy/README.md`, seed 9310036233). That no write is lost is checked all the same.
-pub(crate) fn note_outrun(world: &mut World, number: u16, Mutation { partition, key, value }: &Mutation) {
-    let few = usize::from(world.options.r.min(world.options.w));
-    if 2 * few >= usize::from(world.options.n) || key.first() != Some(&(KeyKind::Holding as u8)) {
+pub(crate) fn record_unsafe_partition(
+    sim: &mut SimCluster,
+    node_idx: u16,
+    Mutation { partition, key, value }: &Mutation,
+) {
+    let min_quorum = usize::from(sim.options.r.min(sim.options.w));
+    if 2 * min_quorum >= usize::from(sim.options.n) || key.first() != Some(&(KeyKind::ReplicaConfig as u8)) {
         return;
     }
-    let holding = |node: &Node| Holding::from_record(node.disk.held_durably(*partition, key)?).ok();
-    let after = value.as_ref().and_then(|record| Holding::from_record(record).ok());
-    let (Some(before), Some(after)) = (holding(&world.nodes[usize::from(number)]), after) else { return };
-    let is_behind = |node: &&Node| {
-        let is_old = |its: Holding| its.owners().contains(&node.view.me) && its.clone().join(before.clone()) != its;
-        !node.gone && holding(node).is_some_and(is_old)
+    let stored_config = |node: &SimNode| ReplicaConfig::from_record(node.disk.stored_durably(*partition, key)?).ok();
+    let after = value.as_ref().and_then(|record| ReplicaConfig::from_record(record).ok());
+    let (Some(before), Some(after)) = (stored_config(&sim.nodes[usize::from(node_idx)]), after) else { return };
+    let is_behind = |node: &&SimNode| {
+        let is_old = |config: ReplicaConfig| {
+            config.owners().contains(&node.view.me) && config.clone().join(before.clone()) != config
+        };
+        !node.removed && stored_config(node).is_some_and(is_old)
     };
-    if before.settled() != after.settled() && world.nodes.iter().filter(is_behind).count() >= few {
-        world.oracle.outrun.insert(*partition);
+    if before.current() != after.current() && sim.nodes.iter().filter(is_behind).count() >= min_quorum {
+        sim.oracle.unsafe_partitions.insert(*partition);
     }
 }
 
 /// Checkers 1 and 10, without asking the nodes: what was acknowledged is known to the owners together, and each
 /// owner that was named and lost nothing still has it.
-pub(crate) fn look_into_stores(world: &mut World) {
-    for (at, item) in world.oracle.items.iter().enumerate() {
-        let mut together = VersionVector::new();
+pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
+    for (at, item) in sim.oracle.items.iter().enumerate() {
+        let mut joined = VersionVector::new();
         for owner in &item.owners {
-            let node = &world.nodes[usize::from(*owner)];
-            together.join(&item.past_of(node.disk.held(item.partition, item.key.as_bytes())).unwrap_or_default());
+            let node = &sim.nodes[usize::from(*owner)];
+            joined.join(&item.vector_of(node.disk.stored(item.partition, item.key.as_bytes())).unwrap_or_default());
         }
-        let damaged = |node: u16| world.nodes[usize::from(node)].damaged;
-        if let Some((write, dot)) = world.oracle.lost(at, &together, usize::from(world.options.w), &damaged) {
-            let text = format!(
+        let lost_data = |node: u16| sim.nodes[usize::from(node)].lost_data;
+        if let Some((write, dot)) = sim.oracle.find_lost_write(at, &joined, usize::from(sim.options.w), &lost_data) {
+            let message = format!(
                 "acknowledged write {write} (dot {dot}) of {:?} is on no owner any more, and nothing replaced it; \
                  owners (counted from 0) {:?}, confirmed by {:?}, lost something {:?}",
                 item.address,
                 item.owners,
-                world.oracle.writes.get(&write).map(|write| &write.acked),
-                world.nodes.iter().enumerate().filter(|(_, node)| node.damaged).map(|(at, _)| at).collect::<Vec<_>>()
+                sim.oracle.writes.get(&write).map(|write| &write.acked),
+                sim.nodes.iter().enumerate().filter(|(_, node)| node.lost_data).map(|(at, _)| at).collect::<Vec<_>>()
             );
-            world.find(Checker::AckedWrites, text);
+            sim.report_violation(Checker::AckedWrites, message);
             return;
         }
     }
-    for (write_id, item, dot, copies) in world.oracle.acknowledged() {
-        for (number, fsynced) in copies {
+    for (write_id, item, dot, copies) in sim.oracle.acknowledged() {
+        for (node_idx, fsynced) in copies {
             // What a stand-in kept went home.
-            if !item.owners.contains(number) {
+            if !item.owners.contains(node_idx) {
                 continue;
             }
-            let node = &world.nodes[usize::from(*number)];
-            let record = node.disk.held(item.partition, item.key.as_bytes());
-            let knows = record.and_then(|record| open_copy(&item.address, record).ok());
-            if node.damaged || item.is_over(dot) || knows.is_some_and(|held| held.context().covers(dot)) {
+            let node = &sim.nodes[usize::from(*node_idx)];
+            let record = node.disk.stored(item.partition, item.key.as_bytes());
+            let decoded = record.and_then(|record| decode_verified(&item.address, record).ok());
+            if node.lost_data || item.is_forgotten(dot) || decoded.is_some_and(|stored| stored.context().covers(dot)) {
                 continue;
             }
-            let text = format!(
+            let message = format!(
                 "n{} confirmed write {write_id} (dot {dot}, fsynced: {fsynced}) of {:?}, lost nothing since, and \
                  does not know it",
-                number + 1,
+                node_idx + 1,
                 item.address
             );
-            world.finding.get_or_insert(Finding::new(Checker::Durability, text));
+            sim.violation.get_or_insert(Violation::new(Checker::Durability, message));
             return;
         }
     }
@@ -107,32 +114,33 @@ pub(crate) fn look_into_stores(world: &mut World) {
 
 /// Checker 9: what a node counts of its hints is what lies on its disk: reaping goes by that. And it keeps no more
 /// bytes of them for one node than it was told to.
-pub(crate) fn check_hint_stocks(world: &mut World) {
-    for (node, number) in world.nodes.iter().zip(1..) {
+pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
+    for (node, node_idx) in sim.nodes.iter().zip(1..) {
         let sizes = node.disk.stored_hints().map(|(_, record)| record.len() as u64);
         let (stored, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
-        let counted: u64 = node.seats.iter().filter_map(|seat| Some(seat.shard.as_ref()?.hint_stock().0)).sum();
+        let counted: u64 =
+            node.shards.iter().filter_map(|sim_shard| Some(sim_shard.shard.as_ref()?.hint_usage().0)).sum();
         if node.running && counted != stored {
-            let text = format!("n{number} counts {counted} hints, and has {stored}");
-            world.find(Checker::Bounds, text);
+            let message = format!("n{node_idx} counts {counted} hints, and has {stored}");
+            sim.report_violation(Checker::Bounds, message);
             return;
         }
-        let most = world.options.hint_bytes_max * node.seats.len() as u64;
+        let limit = sim.options.hint_bytes_max * node.shards.len() as u64;
         // What was kept for nodes that own a partition no more is kept for those who do, and never refused.
-        let most = if world.options.moves() { most * u64::from(world.options.nodes) } else { most };
+        let limit = if sim.options.has_rebalancing() { limit * u64::from(sim.options.nodes) } else { limit };
         // Mostly all of them together are within it, and no key has to be taken apart.
-        if bytes <= most {
+        if bytes <= limit {
             continue;
         }
-        let mut homes: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut targets: BTreeMap<NodeId, u64> = BTreeMap::new();
         for (key, record) in node.disk.stored_hints() {
             let parts = ItemKey::from_hint_bytes(key.clone()).and_then(|key| key.hint_parts());
-            let Some((home, _, _)) = parts else { continue };
-            *homes.entry(home).or_default() += record.len() as u64;
+            let Some((target, _, _)) = parts else { continue };
+            *targets.entry(target).or_default() += record.len() as u64;
         }
-        if let Some((home, bytes)) = homes.into_iter().find(|(_, bytes)| *bytes > most) {
-            let text = format!("n{number} keeps {bytes} bytes of hints for {home}; {most} are the limit");
-            world.find(Checker::Bounds, text);
+        if let Some((target, bytes)) = targets.into_iter().find(|(_, bytes)| *bytes > limit) {
+            let message = format!("n{node_idx} keeps {bytes} bytes of hints for {target}; {limit} are the limit");
+            sim.report_violation(Checker::Bounds, message);
             return;
         }
     }
@@ -140,101 +148,107 @@ pub(crate) fn check_hint_stocks(world: &mut World) {
 
 /// Checker 3, the other way round: what a clock covers is held here or was replaced. Rule 8 will refuse it
 /// otherwise.
-pub(crate) fn check_clocks(world: &mut World) {
-    let of_owners = |item: &Item| item.owners.iter().find_map(|owner| unfounded(world, *owner, item));
-    if let Some(text) = world.oracle.items.iter().find_map(of_owners) {
-        world.find(Checker::Convergence, text);
+pub(crate) fn check_clocks(sim: &mut SimCluster) {
+    let of_owners = |item: &ItemHistory| item.owners.iter().find_map(|owner| unfounded(sim, *owner, item));
+    if let Some(message) = sim.oracle.items.iter().find_map(of_owners) {
+        sim.report_violation(Checker::Convergence, message);
     }
 }
 
 /// The same of clocks that a node has just joined with another's. By the end of a run an exchange has mostly brought
 /// what such a clock lacks, or every owner has dropped it.
-pub(crate) fn check_joined_clocks(world: &mut World, number: u16, partitions: &[PartitionId]) {
-    let mut items = world.oracle.items.iter().filter(|item| partitions.contains(&item.partition));
-    if let Some(text) = items.find_map(|item| unfounded(world, number, item)) {
-        world.find(Checker::Convergence, text);
+pub(crate) fn check_joined_clocks(sim: &mut SimCluster, node_idx: u16, partitions: &[PartitionId]) {
+    let mut items = sim.oracle.items.iter().filter(|item| partitions.contains(&item.partition));
+    if let Some(message) = items.find_map(|item| unfounded(sim, node_idx, item)) {
+        sim.report_violation(Checker::Convergence, message);
     }
 }
 
 /// A write that a node's clock covers, and its copy does not know.
-fn unfounded(world: &World, number: u16, item: &Item) -> Option<String> {
-    let node = &world.nodes[usize::from(number)];
+fn unfounded(sim: &SimCluster, node_idx: u16, item: &ItemHistory) -> Option<String> {
+    let node = &sim.nodes[usize::from(node_idx)];
     let clock = shard_of(node, item.partition)?.clock(item.partition)?;
-    let held = item.past_of(node.disk.held(item.partition, item.key.as_bytes()))?;
-    let is_obsolete = |dot: Dot| item.is_over(dot) || item.is_buried(dot);
-    let dot = item.all_dots().find(|dot| !held.covers(*dot) && clock.covers(*dot) && !is_obsolete(*dot))?;
-    Some(format!("the clock of n{} covers {dot} of {:?}, which its copy does not know", number + 1, item.address))
+    let stored = item.vector_of(node.disk.stored(item.partition, item.key.as_bytes()))?;
+    let is_obsolete = |dot: Dot| item.is_forgotten(dot) || item.is_buried(dot);
+    let dot = item.all_dots().find(|dot| !stored.covers(*dot) && clock.covers(*dot) && !is_obsolete(*dot))?;
+    Some(format!("the clock of n{} covers {dot} of {:?}, which its copy does not know", node_idx + 1, item.address))
 }
 
 /// Checker 10: a node that counts again because it was compared has on its platter all that it once called fsynced. A
 /// power loss in this moment would not be held against it.
-pub(crate) fn check_restored(world: &mut World, number: u16) {
-    let node = &world.nodes[usize::from(number)];
+pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
+    let node = &sim.nodes[usize::from(node_idx)];
     // Whoever is compared gives what it can read of a partition that it owns.
-    if world.options.moves() || world.options.nemesis.kinds.contains(&Fault::ReadErrors) || node.split {
+    if sim.options.has_rebalancing() || sim.options.nemesis.kinds.contains(&Fault::ReadErrors) || node.cloned {
         return;
     }
-    let is_missing = |(_, item, dot, copies): &(WriteId, &Item, Dot, &Vec<(u16, bool)>)| {
-        let gives = |(other, _): &(u16, bool)| item.owners.contains(other) && !world.nodes[usize::from(*other)].damaged;
-        let is_owed = item.owners.contains(&number) && copies.contains(&(number, true)) && copies.iter().any(gives);
-        let held = || item.past_of(node.disk.held_durably(item.partition, item.key.as_bytes()));
-        is_owed && !item.is_over(*dot) && held().is_some_and(|held| !held.covers(*dot))
+    let is_missing = |(_, item, dot, copies): &(WriteId, &ItemHistory, Dot, &Vec<(u16, bool)>)| {
+        let is_intact_owner =
+            |(other, _): &(u16, bool)| item.owners.contains(other) && !sim.nodes[usize::from(*other)].lost_data;
+        let is_owed =
+            item.owners.contains(&node_idx) && copies.contains(&(node_idx, true)) && copies.iter().any(is_intact_owner);
+        let stored = || item.vector_of(node.disk.stored_durably(item.partition, item.key.as_bytes()));
+        is_owed && !item.is_forgotten(*dot) && stored().is_some_and(|stored| !stored.covers(*dot))
     };
-    let Some((_, item, dot, _)) = world.oracle.acknowledged().find(is_missing) else { return };
-    let text =
-        format!("n{} counts again, and {dot} of {:?}, which it called fsynced, is not", number + 1, item.address);
-    world.find(Checker::Durability, text);
+    let Some((_, item, dot, _)) = sim.oracle.acknowledged().find(is_missing) else { return };
+    let message =
+        format!("n{} counts again, and {dot} of {:?}, which it called fsynced, is not", node_idx + 1, item.address);
+    sim.report_violation(Checker::Durability, message);
 }
 
 /// Checker 10: a coordinator names no copy that went with a disk so long ago that it must have noticed
 /// the end of that process (rule 7). When the answer arrives nothing is asked of damaged nodes any more.
-pub(crate) fn check_named_disks(world: &mut World, number: u16, operation: u64, answer: &Frame) {
+pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operation: u64, response: &Frame) {
     // Who has given a partition away has no copy either.
-    if answer.kind() != Some(Kind::PutReply) || world.options.moves() {
+    if response.kind() != Some(Kind::PutReply) || sim.options.has_rebalancing() {
         return;
     }
-    let wish = world.crowd.operations.get(&operation).map(|operation| &operation.wish);
-    let Some(Wish::Put { item, write_id, .. }) = wish else { return };
-    let (item, coordinator) = (&world.oracle.items[*item], &world.nodes[usize::from(number)]);
-    let Ok(PutReply { dot, stored, .. }) = PutReply::decode(answer.body.clone()) else { return };
+    let op_kind = sim.workload.operations.get(&operation).map(|operation| &operation.kind);
+    let Some(OperationKind::Put { item, write_id, .. }) = op_kind else { return };
+    let (item, coordinator) = (&sim.oracle.items[*item], &sim.nodes[usize::from(node_idx)]);
+    let Ok(PutReply { dot, stored, .. }) = PutReply::decode(response.body.clone()) else { return };
     // Where another node was asked too, this one may pass on what that has said long before.
-    let is_coordinator = world.oracle.writes.get(write_id).is_some_and(|write| write.asked == [number]);
-    if !is_coordinator || item.is_over(dot) || item.is_buried(dot) {
+    let is_coordinator = sim.oracle.writes.get(write_id).is_some_and(|write| write.coordinators == [node_idx]);
+    if !is_coordinator || item.is_forgotten(dot) || item.is_buried(dot) {
         return;
     }
-    let is_named = |node: &&Node| stored.copies.iter().any(|copy| copy.primary && copy.node == node.view.me);
-    let is_known_to_have_ended = |node: &&Node| node.ended_at.max(coordinator.paused_until) + NOTICED_NS < world.now;
-    let lacks = |node: &&Node| {
-        let held = || item.past_of(node.disk.held(item.partition, item.key.as_bytes()));
-        node.damaged && !node.rotten && !node.split && held().is_some_and(|held| !held.covers(dot))
+    let is_reported = |node: &&SimNode| stored.copies.iter().any(|copy| copy.primary && copy.node == node.view.me);
+    let is_known_to_have_ended =
+        |node: &&SimNode| node.stopped_at.max(coordinator.paused_until) + EXIT_NOTICED_NS < sim.now;
+    let lacks = |node: &&SimNode| {
+        let stored_vector = || item.vector_of(node.disk.stored(item.partition, item.key.as_bytes()));
+        node.lost_data
+            && !node.corrupt
+            && !node.cloned
+            && stored_vector().is_some_and(|stored_vector| !stored_vector.covers(dot))
     };
-    let Some(node) = world.nodes.iter().filter(is_named).filter(is_known_to_have_ended).find(lacks) else { return };
-    let text = format!(
+    let Some(node) = sim.nodes.iter().filter(is_reported).filter(is_known_to_have_ended).find(lacks) else { return };
+    let message = format!(
         "n{} tells operation {operation} that {dot} of {:?} is on n{}, which lost it at {} ms",
-        number + 1,
+        node_idx + 1,
         item.address,
-        world.number_of(node.view.me) + 1,
-        node.ended_at / MS
+        sim.index_of(node.view.me) + 1,
+        node.stopped_at / MS
     );
-    world.find(Checker::Durability, text);
+    sim.report_violation(Checker::Durability, message);
 }
 
 /// Checker 3: what a process loads of its clock covers all that it holds, for both were written as one.
-pub(crate) fn check_loaded_clock(world: &mut World, number: u16) {
-    let node = &world.nodes[usize::from(number)];
+pub(crate) fn check_loaded_clock(sim: &mut SimCluster, node_idx: u16) {
+    let node = &sim.nodes[usize::from(node_idx)];
     // To cover less is always safe. A clock is forgotten where a record was damaged, and on an old disk as well:
     // that may hold what was replaced and stripped since, and whoever tells it so seems to have what it has lost.
-    if node.rotten || node.forgetful {
+    if node.corrupt || node.forgot_clock {
         return;
     }
-    let unfounded = |item: &Item| {
+    let unfounded = |item: &ItemHistory| {
         let clock = shard_of(node, item.partition)?.clock(item.partition)?;
-        let held = open_copy(&item.address, node.disk.held(item.partition, item.key.as_bytes())?).ok()?;
-        let known = held.versions().iter().map(|version| version.dot).chain(held.vector().iter());
+        let stored = decode_verified(&item.address, node.disk.stored(item.partition, item.key.as_bytes())?).ok()?;
+        let known = stored.versions().iter().map(|version| version.dot).chain(stored.vector().iter());
         let missing = known.into_iter().find(|dot| !clock.covers(*dot))?;
-        Some(format!("n{} starts with a clock without {missing} of {:?}, which it holds", number + 1, item.address))
+        Some(format!("n{} starts with a clock without {missing} of {:?}, which it holds", node_idx + 1, item.address))
     };
-    if let Some(text) = world.oracle.items.iter().find_map(unfounded) {
-        world.find(Checker::Convergence, text);
+    if let Some(message) = sim.oracle.items.iter().find_map(unfounded) {
+        sim.report_violation(Checker::Convergence, message);
     }
 }

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::replica::{ItemKey, open_copy};
+use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::types::{Address, Expiry, Hlc, PartitionId, WallTime, WriteId};
-use quorate_protocol::version::{ConflictPolicy, Context, Dot, Mark, Precedence, Siblings, Version, VersionVector};
+use quorate_protocol::version::{
+    CausalContext, ConflictPolicy, Dot, Precedence, RequestFingerprint, Siblings, Version, VersionVector,
+};
 
 /// What the nodes' clocks say.
 ///
@@ -13,68 +15,68 @@ use quorate_protocol::version::{ConflictPolicy, Context, Dot, Mark, Precedence, 
 /// which clocks may be off it may be shown or not. Before that it must be, and after that it must not; and nobody makes
 /// a tombstone of it while some clock still shows it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Walls {
+pub(crate) struct ClockRange {
     /// None says less.
     pub(crate) earliest: WallTime,
     /// None says more.
     pub(crate) latest: WallTime,
     /// By what a node knows of how far they are apart, none says less: it knows of no drift.
-    pub(crate) agreed: WallTime,
+    pub(crate) known_earliest: WallTime,
 }
 
 /// What a dot's client, or its coordinator, is known to have seen.
 #[derive(Debug)]
-pub(crate) struct Known {
-    pub(crate) context: Context,
+pub(crate) struct WriteContext {
+    pub(crate) context: CausalContext,
     /// Held beside the dot when it was first seen, so not replaced by it, whatever the vector's entries cover.
-    pub(crate) beside: Vec<Dot>,
+    pub(crate) concurrent: Vec<Dot>,
 }
 
-impl Known {
+impl WriteContext {
     pub(crate) fn covers(&self, dot: Dot) -> bool {
-        self.context.covers(dot) && !self.beside.contains(&dot)
+        self.context.covers(dot) && !self.concurrent.contains(&dot)
     }
 }
 
 #[derive(Debug)]
 /// A dot, and what is known of its write.
-pub(crate) struct Seen {
+pub(crate) struct ObservedVersion {
     pub(crate) dot: Dot,
     pub(crate) write_id: WriteId,
     pub(crate) hlc: Hlc,
     pub(crate) precedence: Precedence,
     pub(crate) tombstone: bool,
     /// It was written where the last write wins.
-    pub(crate) is_last: bool,
+    pub(crate) is_lww: bool,
     pub(crate) expires_at: Expiry,
-    pub(crate) mark: Mark,
+    pub(crate) fingerprint: RequestFingerprint,
     pub(crate) checksum: u64,
-    pub(crate) past: Known,
+    pub(crate) context: WriteContext,
     /// Dots that replace this one. One whose past has another of them is left out: it proves nothing more.
     pub(crate) replaced_by: Vec<usize>,
 }
 
 /// An item and all that happened to it.
 #[derive(Debug)]
-pub(crate) struct Item {
+pub(crate) struct ItemHistory {
     pub(crate) address: Address,
     pub(crate) key: ItemKey,
     pub(crate) partition: PartitionId,
     pub(crate) owners: Vec<u16>,
     /// What its table did with concurrent versions at first.
-    pub(crate) first: ConflictPolicy,
+    pub(crate) initial_policy: ConflictPolicy,
     /// The table may do something else by now.
-    pub(crate) turns: bool,
-    pub(crate) dots: Vec<Seen>,
-    pub(crate) places: BTreeMap<Dot, usize>,
+    pub(crate) policy_changes: bool,
+    pub(crate) versions: Vec<ObservedVersion>,
+    pub(crate) index_by_dot: BTreeMap<Dot, usize>,
     /// What a strict read that begins now must know.
-    pub(crate) floor: VersionVector,
+    pub(crate) required: VersionVector,
     /// What some owner has reaped: deleted, and forgotten since (rule 8).
-    pub(crate) gone: VersionVector,
+    pub(crate) reaped: VersionVector,
     /// The pasts of copies that had nothing but tombstones, by the dots of those.
     pub(crate) graves: BTreeMap<Vec<Dot>, VersionVector>,
     /// What some owner has stripped from the item's past (rule 13).
-    pub(crate) stripped: VersionVector,
+    pub(crate) pruned: VersionVector,
     /// Some owner has stripped an entry, also one that a newer version of its actor stands in for.
     pub(crate) shortened: bool,
     /// Versions that lived on when an entry was stripped that covers them: an entry of an actor goes up to a write that
@@ -84,138 +86,153 @@ pub(crate) struct Item {
     /// What each node last wanted confirmed of it while partitions move: a record's hash, and who owned it then.
     pub(crate) rounds: BTreeMap<u16, (u64, Vec<u16>)>,
     /// Sessions that write it, when all of them read first.
-    pub(crate) modifiers: Option<usize>,
+    pub(crate) rmw_sessions: Option<usize>,
     /// Attempts of writes whose outcome no client knows.
-    pub(crate) unknown: usize,
+    pub(crate) indeterminate: usize,
 }
 
-impl Item {
-    pub(crate) fn take_in(&mut self, version: &Version, past: Known) {
-        let place = self.dots.len();
-        let is_last = version.policy(self.first) == ConflictPolicy::LastWriterWins;
-        for at in 0..place {
-            let dots = &self.dots;
-            if !past.covers(dots[at].dot) || dots[at].dot == version.dot {
+impl ItemHistory {
+    pub(crate) fn record(&mut self, version: &Version, context: WriteContext) {
+        let index = self.versions.len();
+        let is_lww = version.policy(self.initial_policy) == ConflictPolicy::LastWriterWins;
+        for at in 0..index {
+            let dots = &self.versions;
+            if !context.covers(dots[at].dot) || dots[at].dot == version.dot {
                 continue;
             }
             // A last write does not take its client's own last one into its past, where its coordinator does not know
             // it.
-            let shows = |dot: Dot| match is_last {
-                true => past.context.vector.covers(dot),
-                false => past.covers(dot),
+            let covers = |dot: Dot| match is_lww {
+                true => context.context.vector.covers(dot),
+                false => context.covers(dot),
             };
-            let proven = dots[at].replaced_by.iter().any(|by| shows(dots[*by].dot));
+            let proven = dots[at].replaced_by.iter().any(|by| covers(dots[*by].dot));
             if !proven {
-                self.dots[at].replaced_by.push(place);
+                self.versions[at].replaced_by.push(index);
             }
         }
         // A request that two owners coordinated, because the first was silent: either dot may be seen alone.
-        self.unknown += usize::from(self.dots.iter().any(|seen| seen.write_id == version.write_id));
-        self.places.insert(version.dot, place);
-        self.dots.push(Seen {
+        self.indeterminate += usize::from(self.versions.iter().any(|observed| observed.write_id == version.write_id));
+        self.index_by_dot.insert(version.dot, index);
+        self.versions.push(ObservedVersion {
             dot: version.dot,
             write_id: version.write_id,
             hlc: version.hlc,
             precedence: version.precedence(),
             tombstone: version.tombstone,
-            is_last,
+            is_lww,
             expires_at: version.expires_at,
-            mark: version.mark(),
+            fingerprint: version.fingerprint(),
             checksum: version.checksum,
-            past,
+            context,
             replaced_by: Vec::new(),
         });
     }
 
     /// A value that every read must show which begins when so much is known: nobody has replaced it, and it is no
     /// second name of a write that somebody may have replaced.
-    pub(crate) fn must_show(&self, floor: &VersionVector, walls: Walls) -> Option<Dot> {
-        let alone = |of: &Seen| self.dots.iter().filter(|seen| seen.write_id == of.write_id).count() == 1;
-        let lives = |seen: &Seen| !seen.tombstone && !seen.expires_at.is_over(walls.latest);
-        let stands = |seen: &Seen| lives(seen) && seen.replaced_by.is_empty() && !self.is_over(seen.dot);
-        let known = floor.iter().filter_map(|dot| self.seen(dot));
-        let keeps_all = self.first == ConflictPolicy::Siblings && !self.turns;
-        let shown = |seen: &&Seen| keeps_all && stands(seen) && alone(seen);
-        known.filter(shown).map(|seen| seen.dot).next()
+    pub(crate) fn required_dot(&self, required: &VersionVector, clock_range: ClockRange) -> Option<Dot> {
+        let has_one_dot = |of: &ObservedVersion| {
+            self.versions.iter().filter(|observed| observed.write_id == of.write_id).count() == 1
+        };
+        let is_live =
+            |observed: &ObservedVersion| !observed.tombstone && !observed.expires_at.is_expired(clock_range.latest);
+        let is_current = |observed: &ObservedVersion| {
+            is_live(observed) && observed.replaced_by.is_empty() && !self.is_forgotten(observed.dot)
+        };
+        let known = required.iter().filter_map(|dot| self.version(dot));
+        let is_always_siblings = self.initial_policy == ConflictPolicy::Siblings && !self.policy_changes;
+        let is_required =
+            |observed: &&ObservedVersion| is_always_siblings && is_current(observed) && has_one_dot(observed);
+        known.filter(is_required).map(|observed| observed.dot).next()
     }
 
     /// A delete among what is known that replaced a dot, and was reaped with it.
     pub(crate) fn reaped_delete_of(&self, dot: Dot, known: &VersionVector) -> Option<Dot> {
-        let of = self.seen(dot).filter(|_| self.gone.covers(dot))?;
-        let deletes = |by: &&Seen| by.tombstone && by.past.context.vector.covers(dot) && known.covers(by.dot);
-        of.replaced_by.iter().map(|by| &self.dots[*by]).find(deletes).map(|by| by.dot)
+        let of = self.version(dot).filter(|_| self.reaped.covers(dot))?;
+        let deletes =
+            |by: &&ObservedVersion| by.tombstone && by.context.context.vector.covers(dot) && known.covers(by.dot);
+        of.replaced_by.iter().map(|by| &self.versions[*by]).find(deletes).map(|by| by.dot)
     }
 
     /// Whether an owner may know nothing of a dot any more: it was deleted and reaped, or replaced and stripped.
-    pub(crate) fn is_over(&self, dot: Dot) -> bool {
-        self.gone.covers(dot) || self.is_stripped(dot)
+    pub(crate) fn is_forgotten(&self, dot: Dot) -> bool {
+        self.reaped.covers(dot) || self.is_pruned(dot)
     }
 
     /// Whether a dot gave way to tombstones that are all reaped, perhaps from copies that had not met it: a twin that
     /// came late (seed 772945588565414).
     ///
-    /// A clock may cover it without a copy. It was replaced, as `dominated` has checked of the copy that said so: to
+    /// A clock may cover it without a copy. It was replaced, as `check_dominance` has checked of the copy that said so: to
     /// refuse it is right. And who has reaped those tombstones refuses them as well (rule 8), so that nothing is left
-    /// there in whose past it could stand. It is not `gone`: an owner that has not heard of it may still take it.
+    /// there in whose past it could stand. It is not `reaped`: an owner that has not heard of it may still take it.
     pub(crate) fn is_buried(&self, dot: Dot) -> bool {
-        let are_reaped = |deletes: &[Dot]| !deletes.is_empty() && deletes.iter().all(|it| self.gone.covers(*it));
-        self.graves.iter().any(|(deletes, past)| past.covers(dot) && are_reaped(deletes))
+        let are_reaped = |deletes: &[Dot]| !deletes.is_empty() && deletes.iter().all(|it| self.reaped.covers(*it));
+        self.graves.iter().any(|(deletes, vector)| vector.covers(dot) && are_reaped(deletes))
     }
 
     /// Whether some owner has stripped a dot's entry from the item's past.
-    fn is_stripped(&self, dot: Dot) -> bool {
-        self.stripped.covers(dot) && !self.spared.contains(&dot)
+    fn is_pruned(&self, dot: Dot) -> bool {
+        self.pruned.covers(dot) && !self.spared.contains(&dot)
     }
 
     /// Whether a write replaces all that its coordinator sees, whatever its client has seen.
-    pub(crate) fn keeps_last_only(&self) -> bool {
-        self.first == ConflictPolicy::LastWriterWins && !self.turns
+    pub(crate) fn is_always_lww(&self) -> bool {
+        self.initial_policy == ConflictPolicy::LastWriterWins && !self.policy_changes
     }
 
     /// The policy under which a version was written.
     pub(crate) fn policy_of(&self, version: &Version) -> ConflictPolicy {
-        version.policy(self.first)
+        version.policy(self.initial_policy)
     }
 
     /// What a stored copy knows; where there is none, nothing. Of a damaged one nobody can tell.
-    pub(crate) fn past_of(&self, record: Option<&Bytes>) -> Option<VersionVector> {
-        record.map_or(Some(VersionVector::new()), |record| Some(open_copy(&self.address, record).ok()?.context()))
+    pub(crate) fn vector_of(&self, record: Option<&Bytes>) -> Option<VersionVector> {
+        record.map_or(Some(VersionVector::new()), |record| Some(decode_verified(&self.address, record).ok()?.context()))
     }
 
     /// Every dot that a commit ever showed.
     pub(crate) fn all_dots(&self) -> impl Iterator<Item = Dot> {
-        self.dots.iter().map(|seen| seen.dot)
+        self.versions.iter().map(|observed| observed.dot)
     }
 
     /// How many writes the item has seen.
-    pub(crate) fn writes(&self) -> usize {
-        self.dots.len()
+    pub(crate) fn write_count(&self) -> usize {
+        self.versions.len()
     }
 
-    pub(crate) fn seen(&self, dot: Dot) -> Option<&Seen> {
-        self.places.get(&dot).and_then(|place| self.dots.get(*place))
+    pub(crate) fn version(&self, dot: Dot) -> Option<&ObservedVersion> {
+        self.index_by_dot.get(&dot).and_then(|index| self.versions.get(*index))
     }
 
     /// A tombstone in the place of a value must be that of one whose time is over, whoever is asked.
-    pub(crate) fn swept(&self, version: &Version, of: Dot, walls: Walls) -> Result<(), String> {
-        let ended = self.seen(of).filter(|seen| !seen.tombstone && seen.expires_at == version.expires_at);
-        let Some(ended) = ended.filter(|seen| seen.hlc == version.hlc && version.is_intact(&self.address)) else {
+    pub(crate) fn check_expiry(&self, version: &Version, of: Dot, clock_range: ClockRange) -> Result<(), String> {
+        let expired =
+            self.version(of).filter(|observed| !observed.tombstone && observed.expires_at == version.expires_at);
+        let Some(expired) =
+            expired.filter(|observed| observed.hlc == version.hlc && version.has_valid_checksum(&self.address))
+        else {
             return Err(format!("{:?} with {} for the end of {of}, which has no such end", self.address, version.dot));
         };
-        if ended.expires_at.is_over(walls.agreed) {
+        if expired.expires_at.is_expired(clock_range.known_earliest) {
             return Ok(());
         }
-        let (end, agreed) = (ended.expires_at.as_millis(), walls.agreed.as_millis());
+        let (end, known_earliest) = (expired.expires_at.as_millis(), clock_range.known_earliest.as_millis());
         Err(format!(
-            "{:?} with {} in place of {of}, which lives until {end} ms: some clock may say {agreed} ms",
+            "{:?} with {} in place of {of}, which lives until {end} ms: some clock may say {known_earliest} ms",
             self.address, version.dot
         ))
     }
 
     /// A write that replaces what a quorum shows has seen what was known before it was sent.
-    pub(crate) fn replaces(&self, version: &Version, state: &Siblings, shown: &VersionVector) -> Result<(), String> {
-        let missed = |dot: &Dot| !state.has_replaced(*dot) && !self.is_over(*dot);
-        match shown.iter().find(missed) {
+    pub(crate) fn check_overwrite(
+        &self,
+        version: &Version,
+        state: &Siblings,
+        required: &VersionVector,
+    ) -> Result<(), String> {
+        let missed = |dot: &Dot| !state.has_replaced(*dot) && !self.is_forgotten(*dot);
+        match required.iter().find(missed) {
             None => Ok(()),
             Some(missed) => Err(format!(
                 "{:?} with {} (write {}), which replaces what a strict quorum shows, and not {missed}, which was known \
@@ -228,11 +245,20 @@ impl Item {
     /// A late retry must not replace what came since its first attempt was confirmed. What another write has replaced,
     /// under any of its dots, is in the past of the copy without the retry's doing; and that other write came
     /// since as well, and is asked for. It may replace the first `raced` writes of the item.
-    pub(crate) fn repeats(&self, version: &Version, state: &Siblings, first: Dot, raced: usize) -> Result<(), String> {
-        let since =
-            |seen: &&Seen| seen.write_id != version.write_id && seen.past.covers(first) && state.has_replaced(seen.dot);
-        let stands = |of: &&Seen| self.dots.iter().all(|it| it.write_id != of.write_id || it.replaced_by.is_empty());
-        match self.dots.iter().skip(raced).filter(since).find(stands) {
+    pub(crate) fn check_late_retry(
+        &self,
+        version: &Version,
+        state: &Siblings,
+        first: Dot,
+        raced: usize,
+    ) -> Result<(), String> {
+        let is_later_write = |observed: &&ObservedVersion| {
+            observed.write_id != version.write_id && observed.context.covers(first) && state.has_replaced(observed.dot)
+        };
+        let is_current = |of: &&ObservedVersion| {
+            self.versions.iter().all(|it| it.write_id != of.write_id || it.replaced_by.is_empty())
+        };
+        match self.versions.iter().skip(raced).filter(is_later_write).find(is_current) {
             None => Ok(()),
             Some(lost) => Err(format!(
                 "{:?} with {} in place of {} (write {}): that replaced {first}, the confirmed first attempt of the \
@@ -243,21 +269,22 @@ impl Item {
     }
 
     /// No false concurrency.
-    pub(crate) fn concurrent(&self, held: &[Dot]) -> Result<(), String> {
-        let seen: Vec<&Seen> = held.iter().filter_map(|dot| self.seen(*dot)).collect();
-        let last_writes = seen.iter().filter(|seen| seen.is_last).count();
-        if last_writes > 1 {
-            return Err(format!("{:?} with {last_writes} versions of which the last wins", self.address));
+    pub(crate) fn check_concurrency(&self, stored_dots: &[Dot]) -> Result<(), String> {
+        let observed: Vec<&ObservedVersion> = stored_dots.iter().filter_map(|dot| self.version(*dot)).collect();
+        let lww_versions = observed.iter().filter(|observed| observed.is_lww).count();
+        if lww_versions > 1 {
+            return Err(format!("{:?} with {lww_versions} versions of which the last wins", self.address));
         }
-        for by in &seen {
+        for by in &observed {
             // A last write does not say that it replaces what its client wrote before, where its coordinator finds that
             // nowhere. It is shown in its place.
-            let unfounded = |of: &Seen| by.is_last && by.past.context.own == Some(of.dot);
-            let replaced = |of: &&&Seen| of.dot != by.dot && by.past.covers(of.dot) && !unfounded(of);
-            if let Some(of) = seen.iter().find(replaced) {
-                let stripped = if self.stripped.covers(of.dot) { ", and whose entry was stripped since" } else { "" };
+            let is_unknown_own_dot = |of: &ObservedVersion| by.is_lww && by.context.context.own == Some(of.dot);
+            let replaced =
+                |of: &&&ObservedVersion| of.dot != by.dot && by.context.covers(of.dot) && !is_unknown_own_dot(of);
+            if let Some(of) = observed.iter().find(replaced) {
+                let pruned_note = if self.pruned.covers(of.dot) { ", and whose entry was stripped since" } else { "" };
                 return Err(format!(
-                    "{:?} with {} (write {}{stripped}) beside {} (write {}), whose client had seen the former and \
+                    "{:?} with {} (write {}{pruned_note}) beside {} (write {}), whose client had seen the former and \
                      replaced it",
                     self.address, of.dot, of.write_id, by.dot, by.write_id
                 ));
@@ -267,34 +294,38 @@ impl Item {
     }
 
     /// No false dominance.
-    pub(crate) fn dominated(&self, past: &VersionVector, held: &[Dot]) -> Result<(), String> {
+    pub(crate) fn check_dominance(&self, vector: &VersionVector, stored_dots: &[Dot]) -> Result<(), String> {
         // A later last write that was replaced since is in the past, or stripped from it: that happens only where all
         // owners hold the same, whose past had it (rule 13).
-        let was_there = |dot: Dot| held.contains(&dot) || self.turns && (past.covers(dot) || self.is_stripped(dot));
-        let known = |seen: &&Seen| seen.is_last && was_there(seen.dot);
-        let winner = self.dots.iter().filter(known).map(|seen| seen.precedence).max();
-        let outlived = |of: &Seen| of.is_last && winner.is_some_and(|winner| winner > of.precedence);
-        let dropped = |seen: &&Seen| past.covers(seen.dot) && !held.contains(&seen.dot) && !self.gone.covers(seen.dot);
-        for seen in self.dots.iter().filter(dropped) {
-            let known = |by: &usize| past.covers(self.dots[*by].dot) || self.is_over(self.dots[*by].dot);
-            let over = |of: &Seen| of.replaced_by.iter().any(known);
+        let was_there =
+            |dot: Dot| stored_dots.contains(&dot) || self.policy_changes && (vector.covers(dot) || self.is_pruned(dot));
+        let known = |observed: &&ObservedVersion| observed.is_lww && was_there(observed.dot);
+        let winner = self.versions.iter().filter(known).map(|observed| observed.precedence).max();
+        let lost_to_lww = |of: &ObservedVersion| of.is_lww && winner.is_some_and(|winner| winner > of.precedence);
+        let dropped = |observed: &&ObservedVersion| {
+            vector.covers(observed.dot) && !stored_dots.contains(&observed.dot) && !self.reaped.covers(observed.dot)
+        };
+        for observed in self.versions.iter().filter(dropped) {
+            let known = |by: &usize| vector.covers(self.versions[*by].dot) || self.is_forgotten(self.versions[*by].dot);
+            let is_replaced = |of: &ObservedVersion| of.replaced_by.iter().any(known);
             // A delete that was reaped under one of its dots has nothing left to delete under the other.
-            let reaped = |of: &Seen| seen.tombstone && self.gone.covers(of.dot);
-            let twin = |of: &Seen| {
-                let ended = over(of) || reaped(of) || outlived(of);
-                of.write_id == seen.write_id && of.mark == seen.mark && ended
+            let reaped = |of: &ObservedVersion| observed.tombstone && self.reaped.covers(of.dot);
+            let is_replaced_duplicate = |of: &ObservedVersion| {
+                let ended = is_replaced(of) || reaped(of) || lost_to_lww(of);
+                of.write_id == observed.write_id && of.fingerprint == observed.fingerprint && ended
             };
             // Where nothing but last writes ever was, the stamps alone decide.
-            let has_twins = !seen.is_last || self.turns;
-            let replaced = over(seen) || has_twins && self.dots.iter().any(twin);
-            if !replaced && !outlived(seen) {
+            let allows_duplicates = !observed.is_lww || self.policy_changes;
+            let replaced =
+                is_replaced(observed) || allows_duplicates && self.versions.iter().any(is_replaced_duplicate);
+            if !replaced && !lost_to_lww(observed) {
                 return Err(format!(
-                    "{:?} without {} (write {}{}), though its past {past:?} claims to know that write and nothing in \
+                    "{:?} without {} (write {}{}), though its past {vector:?} claims to know that write and nothing in \
                      that past replaced it: the write is dropped, and no client wanted that",
                     self.address,
-                    seen.dot,
-                    seen.write_id,
-                    match (seen.tombstone, seen.is_last) {
+                    observed.dot,
+                    observed.write_id,
+                    match (observed.tombstone, observed.is_lww) {
                         (true, _) => ", a delete",
                         (false, true) => ", a last write",
                         (false, false) => "",

@@ -31,42 +31,42 @@ use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, Layout, partition_of};
 use quorate_protocol::types::limits::{MERGED_VERSIONS_MAX, VECTOR_ENTRIES_MAX};
 use quorate_protocol::types::{Address, Expiry, Hlc, PartitionId, WriteId};
-use quorate_protocol::version::{ConflictPolicy, Context, Dot, Siblings, Version, VersionVector};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, VersionVector};
 
-use super::history::{Item, Known, Seen, Walls};
-use super::violation::{Checker, Finding};
+use super::history::{ClockRange, ItemHistory, ObservedVersion, WriteContext};
+use super::violation::{Checker, Violation};
 use crate::node::owners_of;
 
 /// What a write had seen.
 #[derive(Debug, Clone)]
-pub(crate) enum Past {
+pub(crate) enum ContextSource {
     /// The context that its client sent.
-    Sent(Context),
+    Client(CausalContext),
     /// What its coordinator read.
-    ReadByCoordinator,
+    Coordinator,
 }
 
 /// What a client sent under a write id.
 #[derive(Debug)]
-pub(crate) struct Sent {
+pub(crate) struct SentWrite {
     pub(crate) tombstone: bool,
     pub(crate) checksum: u64,
     /// The fingerprint of the context that was sent.
-    pub(crate) seen: u16,
+    pub(crate) context_fingerprint: u16,
     pub(crate) expires_at: Expiry,
-    pub(crate) past: Past,
+    pub(crate) context: ContextSource,
     /// What its coordinator, which reads a strict quorum, must have seen: all that was known when it was sent.
-    pub(crate) shown: Option<VersionVector>,
+    pub(crate) must_replace: Option<VersionVector>,
 }
 
 /// A write id and what became of it.
 #[derive(Debug)]
-pub(crate) struct Write {
+pub(crate) struct WriteHistory {
     pub(crate) item: usize,
     /// One thing, unless its client used the id again.
-    pub(crate) sent: Vec<Sent>,
+    pub(crate) sent: Vec<SentWrite>,
     /// Nodes that were asked to coordinate it, by a client or by a peer. Nobody else may give it a name (rule 3).
-    pub(crate) asked: Vec<u16>,
+    pub(crate) coordinators: Vec<u16>,
     /// The dots that a client was told, and the copies that it was told of: node, fsynced.
     pub(crate) acked: Vec<(Dot, Vec<(u16, bool)>)>,
     /// When it was told last: how many of `asked` there were, and how many writes of its item.
@@ -76,47 +76,52 @@ pub(crate) struct Write {
 /// Everything that clients and disks showed.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
-    pub(crate) items: Vec<Item>,
+    pub(crate) items: Vec<ItemHistory>,
     by_address: BTreeMap<Address, usize>,
     by_key: BTreeMap<Bytes, usize>,
-    pub(crate) writes: BTreeMap<WriteId, Write>,
+    pub(crate) writes: BTreeMap<WriteId, WriteHistory>,
     /// Most versions ever held by one item.
     pub(crate) versions_max: usize,
     /// Dots that the newest commit showed for the first time.
     pub(crate) newest: Vec<Dot>,
     /// R owners always answer, and together remember each write that so many owners confirmed.
-    remembered: Option<usize>,
+    remembered_quorum: Option<usize>,
     /// Who owns what changes.
-    moves: bool,
+    rebalancing: bool,
     /// What tables do with concurrent versions changes.
-    turns: bool,
+    policy_changes: bool,
     /// Partitions that moved without so many owners as answer a request alone: there a read may miss a write.
-    pub(crate) outrun: BTreeSet<PartitionId>,
+    pub(crate) unsafe_partitions: BTreeSet<PartitionId>,
     /// What the nodes' clocks say.
-    pub(crate) walls: Walls,
+    pub(crate) clock_range: ClockRange,
 }
 
 /// What a node keeps of an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kept {
+pub(crate) enum CopyKind {
     /// An owner's copy.
-    Copy,
+    Owner,
     /// Something for an owner.
     Hint {
         /// The node has heard who owns the partition.
-        is_told: bool,
+        knows_config: bool,
     },
 }
 
 impl Oracle {
     /// One that knows nothing yet, but that R owners always answer, and together remember each write that so many
     /// confirmed; if they do.
-    pub(crate) fn new(remembered: Option<usize>, moves: bool, turns: bool) -> Self {
-        Self { remembered, moves, turns, ..Self::default() }
+    pub(crate) fn new(remembered_quorum: Option<usize>, rebalancing: bool, policy_changes: bool) -> Self {
+        Self { remembered_quorum, rebalancing, policy_changes, ..Self::default() }
     }
 
     /// The item at an address, taken in when it is new.
-    pub(crate) fn item(&mut self, address: &Address, layout: &Layout, first: ConflictPolicy) -> usize {
+    pub(crate) fn get_or_insert_item(
+        &mut self,
+        address: &Address,
+        layout: &Layout,
+        initial_policy: ConflictPolicy,
+    ) -> usize {
         if let Some(at) = self.by_address.get(address) {
             return *at;
         }
@@ -126,394 +131,432 @@ impl Oracle {
         let at = self.items.len();
         self.by_key.insert(key.as_bytes().clone(), at);
         self.by_address.insert(address.clone(), at);
-        self.items.push(Item {
+        self.items.push(ItemHistory {
             address: address.clone(),
             key,
             partition,
             owners: owners_of(layout, partition),
-            first,
-            turns: self.turns,
-            dots: Vec::new(),
-            places: BTreeMap::new(),
-            floor: VersionVector::new(),
-            gone: VersionVector::new(),
+            initial_policy,
+            policy_changes: self.policy_changes,
+            versions: Vec::new(),
+            index_by_dot: BTreeMap::new(),
+            required: VersionVector::new(),
+            reaped: VersionVector::new(),
             graves: BTreeMap::new(),
-            stripped: VersionVector::new(),
+            pruned: VersionVector::new(),
             shortened: false,
             spared: BTreeSet::new(),
             rounds: BTreeMap::new(),
-            modifiers: None,
-            unknown: 0,
+            rmw_sessions: None,
+            indeterminate: 0,
         });
         at
     }
 
     /// The place of the item with a storage key.
-    pub(crate) fn place_of(&self, key: &Bytes) -> Option<usize> {
+    pub(crate) fn index_of(&self, key: &Bytes) -> Option<usize> {
         self.by_key.get(key).copied()
     }
 
     /// The item with a storage key.
-    pub(crate) fn item_at(&self, key: &Bytes) -> Option<&Item> {
+    pub(crate) fn item_by_key(&self, key: &Bytes) -> Option<&ItemHistory> {
         self.by_key.get(key).and_then(|at| self.items.get(*at))
     }
 
     /// A node committed a record: every state that any replica ever holds passes here.
-    pub(crate) fn committed(
+    pub(crate) fn check_commit(
         &mut self,
-        (number, kept, old_disk): (u16, Kept, bool),
+        (node_idx, copy_kind, stale_disk): (u16, CopyKind, bool),
         partition: PartitionId,
         key: &Bytes,
         record: &Bytes,
-    ) -> Result<(), Finding> {
-        let node = format_args!("n{}", number + 1);
+    ) -> Result<(), Violation> {
+        let node = format_args!("n{}", node_idx + 1);
         let Some(&at) = self.by_key.get(key) else {
-            let text = format!("{node} stored an item that nobody ever wrote: key {}", key.escape_ascii());
-            return Err(Finding::new(Checker::Siblings, text));
+            let message = format!("{node} stored an item that nobody ever wrote: key {}", key.escape_ascii());
+            return Err(Violation::new(Checker::Siblings, message));
         };
         let item = &self.items[at];
         // A hint lies where no copy is: with somebody who is no owner.
-        let owns = item.owners.contains(&number);
-        let is_elsewhere = match kept {
-            Kept::Copy => !owns,
-            Kept::Hint { is_told } => owns && is_told && !old_disk,
+        let owns = item.owners.contains(&node_idx);
+        let is_elsewhere = match copy_kind {
+            CopyKind::Owner => !owns,
+            CopyKind::Hint { knows_config } => owns && knows_config && !stale_disk,
         };
-        if item.partition != partition || !self.moves && is_elsewhere {
-            let text = format!(
+        if item.partition != partition || !self.rebalancing && is_elsewhere {
+            let message = format!(
                 "{node} stored {:?} in {partition}; the item belongs to {} with the owners {:?} (counted from 0)",
                 item.address, item.partition, item.owners
             );
-            return Err(Finding::new(Checker::Owners, text));
+            return Err(Violation::new(Checker::Owners, message));
         }
         let state = Siblings::decode(record).map_err(|error| {
-            let text = format!("{node} stored a record of {:?} that does not decode: {error}", self.items[at].address);
-            Finding::new(Checker::Bounds, text)
+            let message =
+                format!("{node} stored a record of {:?} that does not decode: {error}", self.items[at].address);
+            Violation::new(Checker::Bounds, message)
         })?;
         self.versions_max = self.versions_max.max(state.versions().len());
         if state.vector().len() > VECTOR_ENTRIES_MAX || state.versions().len() > MERGED_VERSIONS_MAX {
-            let text = format!("{node} stored {:?} over the bounds of a record", self.items[at].address);
-            return Err(Finding::new(Checker::Bounds, text));
+            let message = format!("{node} stored {:?} over the bounds of a record", self.items[at].address);
+            return Err(Violation::new(Checker::Bounds, message));
         }
         for version in state.versions() {
-            self.meet(number, at, version, &state)?;
+            self.observe_version(node_idx, at, version, &state)?;
         }
         let item = &self.items[at];
-        if let Some(strange) = state.vector().iter().find(|dot| !item.places.contains_key(dot)) {
-            let text = format!("{node} stored {:?} with {strange} in its past, which no write has", item.address);
-            return Err(Finding::new(Checker::Siblings, text));
+        if let Some(unknown_dot) = state.vector().iter().find(|dot| !item.index_by_dot.contains_key(dot)) {
+            let message =
+                format!("{node} stored {:?} with {unknown_dot} in its past, which no write has", item.address);
+            return Err(Violation::new(Checker::Siblings, message));
         }
-        let held: Vec<Dot> = state.versions().iter().map(|version| version.dot).collect();
+        let stored_dots: Vec<Dot> = state.versions().iter().map(|version| version.dot).collect();
         // An old disk has what was replaced since, and where the entries that say so were stripped, it learns of that
         // only when the other owners tell. Until then nobody is shown it.
-        if !(old_disk && item.shortened) {
+        if !(stale_disk && item.shortened) {
             // A frame for a hint may come after its item was stripped. The home node's clock covers what it brings.
-            let late = |dot: &Dot| kept != Kept::Copy && item.stripped.covers(*dot);
-            let counted: Vec<Dot> = held.iter().copied().filter(|dot| !late(dot)).collect();
-            item.concurrent(&counted).map_err(|text| siblings(&format!("{node} stored {text}")))?;
+            let late = |dot: &Dot| copy_kind != CopyKind::Owner && item.pruned.covers(*dot);
+            let counted: Vec<Dot> = stored_dots.iter().copied().filter(|dot| !late(dot)).collect();
+            item.check_concurrency(&counted)
+                .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
         }
-        item.dominated(&state.context(), &held).map_err(|text| siblings(&format!("{node} stored {text}")))
+        item.check_dominance(&state.context(), &stored_dots)
+            .map_err(|message| siblings_violation(&format!("{node} stored {message}")))
     }
 
     /// A copy became another one. What a coordinator held of a write under two dots, and its client replaced under one
     /// of them, is replaced: that needs no memory but the copy, when nothing else was joined to it.
-    pub(crate) fn took_twins_along(&self, at: usize, before: &Siblings, after: &Siblings) -> Result<(), Finding> {
+    pub(crate) fn check_duplicates_replaced(
+        &self,
+        at: usize,
+        before: &Siblings,
+        after: &Siblings,
+    ) -> Result<(), Violation> {
         let item = &self.items[at];
-        let past = before.context();
-        let held = |version: &Version| before.versions().iter().any(|held| held.dot == version.dot);
-        for by in after.versions().iter().filter(|version| self.newest.contains(&version.dot) && !held(version)) {
-            let Some(Past::Sent(seen)) = self.sent(by).map(|sent| &sent.past) else {
+        let vector = before.context();
+        let was_stored = |version: &Version| before.versions().iter().any(|was_stored| was_stored.dot == version.dot);
+        for by in after.versions().iter().filter(|version| self.newest.contains(&version.dot) && !was_stored(version)) {
+            let Some(ContextSource::Client(client_context)) = self.sent_write(by).map(|sent| &sent.context) else {
                 continue;
             };
             let others = after.versions().iter().filter(|version| version.dot != by.dot);
-            let alone = past.descends(after.vector()) && others.clone().all(held) && before.knows_all(seen);
-            for of in before.versions().iter().filter(|of| alone && seen.covers(of.dot)) {
-                if let Some(twin) = others.clone().find(|version| version.is_twin(of)) {
-                    let text = format!(
+            let is_local_write =
+                vector.descends(after.vector()) && others.clone().all(was_stored) && before.knows_all(client_context);
+            for of in before.versions().iter().filter(|of| is_local_write && client_context.covers(of.dot)) {
+                if let Some(duplicate) = others.clone().find(|version| version.is_duplicate_of(of)) {
+                    let message = format!(
                         "{:?} with {} (write {}) beside {}, whose client replaced the same write as {}, held beside it",
-                        item.address, twin.dot, twin.write_id, by.dot, of.dot
+                        item.address, duplicate.dot, duplicate.write_id, by.dot, of.dot
                     );
-                    return Err(siblings(&text));
+                    return Err(siblings_violation(&message));
                 }
             }
         }
         Ok(())
     }
 
-    /// A client was told what a strict read saw. `floor` is what it had to know when it began, `gone` what was reaped
+    /// A client was told what a strict read saw. `required` is what it had to know when it began, `reaped` what was reaped
     /// by then.
-    pub(crate) fn read(
+    pub(crate) fn check_read(
         &mut self,
         at: usize,
         versions: &[Version],
-        context: &Context,
-        (floor, gone): (&VersionVector, &VersionVector),
-        walls: Walls,
-        who: &str,
-    ) -> Result<(), Finding> {
+        context: &CausalContext,
+        (required, reaped): (&VersionVector, &VersionVector),
+        clock_range: ClockRange,
+        reader: &str,
+    ) -> Result<(), Violation> {
         let item = &self.items[at];
-        if let Some(back) = versions.iter().find(|version| gone.covers(version.dot)) {
-            let text = format!(
-                "{who} was shown {} (write {}) of {:?}, which was deleted and reaped before the read began",
-                back.dot, back.write_id, item.address
+        if let Some(resurrected) = versions.iter().find(|version| reaped.covers(version.dot)) {
+            let message = format!(
+                "{reader} was shown {} (write {}) of {:?}, which was deleted and reaped before the read began",
+                resurrected.dot, resurrected.write_id, item.address
             );
-            return Err(Finding::new(Checker::Deletes, text));
+            return Err(Violation::new(Checker::Deletes, message));
         }
         for version in versions {
-            let known = item.places.get(&version.dot).and_then(|place| item.dots.get(*place));
-            if let Some(end) = known.map(|seen| seen.expires_at).filter(|end| end.is_over(walls.earliest)) {
-                let text = format!(
-                    "{who} was shown {} (write {}) of {:?}, which was over by every clock at {} ms, before that",
+            let recorded = item.index_by_dot.get(&version.dot).and_then(|index| item.versions.get(*index));
+            if let Some(end) =
+                recorded.map(|observed| observed.expires_at).filter(|end| end.is_expired(clock_range.earliest))
+            {
+                let message = format!(
+                    "{reader} was shown {} (write {}) of {:?}, which was over by every clock at {} ms, before that",
                     version.dot,
                     version.write_id,
                     item.address,
                     end.as_millis()
                 );
-                return Err(Finding::new(Checker::Deletes, text));
+                return Err(Violation::new(Checker::Deletes, message));
             }
-            let same = known.is_some_and(|seen| {
-                (seen.write_id, seen.checksum, seen.expires_at)
+            let same = recorded.is_some_and(|observed| {
+                (observed.write_id, observed.checksum, observed.expires_at)
                     == (version.write_id, version.checksum, version.expires_at)
             });
-            if !same || !version.is_intact(&item.address) {
-                let text = format!(
-                    "{who} was shown a value of {:?} (dot {}, write {}) that is not what its client wrote",
+            if !same || !version.has_valid_checksum(&item.address) {
+                let message = format!(
+                    "{reader} was shown a value of {:?} (dot {}, write {}) that is not what its client wrote",
                     item.address, version.dot, version.write_id
                 );
-                return Err(Finding::new(Checker::Siblings, text));
+                return Err(Violation::new(Checker::Siblings, message));
             }
         }
-        let twice = versions
+        let repeated = versions
             .iter()
             .enumerate()
-            .find(|(place, version)| versions.iter().take(*place).any(|before| before.is_twin(version)));
-        if let Some((_, version)) = twice {
-            let text = format!("{who} was shown write {} of {:?} twice", version.write_id, item.address);
-            return Err(siblings(&text));
+            .find(|(index, version)| versions.iter().take(*index).any(|before| before.is_duplicate_of(version)));
+        if let Some((_, version)) = repeated {
+            let message = format!("{reader} was shown write {} of {:?} twice", version.write_id, item.address);
+            return Err(siblings_violation(&message));
         }
-        let quorums_meet = !self.outrun.contains(&item.partition);
-        if quorums_meet
-            && let Some(missing) = floor.iter().find(|dot| !context.vector.covers(*dot) && !item.is_over(*dot))
+        let quorums_intersect = !self.unsafe_partitions.contains(&item.partition);
+        if quorums_intersect
+            && let Some(missing) = required.iter().find(|dot| !context.vector.covers(*dot) && !item.is_forgotten(*dot))
         {
-            let known = item.places.get(&missing).and_then(|place| item.dots.get(*place));
-            let write = known.map(|seen| seen.write_id.to_string()).unwrap_or_default();
-            let acked = known.and_then(|seen| self.writes.get(&seen.write_id)).is_some_and(|w| !w.acked.is_empty());
-            let (checker, why) = if acked {
+            let recorded = item.index_by_dot.get(&missing).and_then(|index| item.versions.get(*index));
+            let write = recorded.map(|observed| observed.write_id.to_string()).unwrap_or_default();
+            let acked =
+                recorded.and_then(|observed| self.writes.get(&observed.write_id)).is_some_and(|w| !w.acked.is_empty());
+            let (checker, reason) = if acked {
                 (Checker::AckedWrites, "was acknowledged")
             } else {
                 (Checker::Sessions, "was shown by a read")
             };
-            let text = format!(
-                "{who} read {:?} and did not see dot {missing} (write {write}), which {why} before the read began; it \
+            let message = format!(
+                "{reader} read {:?} and did not see dot {missing} (write {write}), which {reason} before the read began; it \
                  saw the past {:?}",
                 item.address, context.vector
             );
-            return Err(Finding::new(checker, text));
+            return Err(Violation::new(checker, message));
         }
         // The delete that it had to know is excused above once it is reaped. What that deleted is not.
-        let deleted = |version: &Version| Some((version.dot, item.reaped_delete_of(version.dot, floor)?));
-        if let Some((dot, delete)) = versions.iter().filter(|_| quorums_meet).find_map(deleted) {
-            let text = format!(
-                "{who} was shown {dot} of {:?}, which {delete} had deleted before the read began",
+        let deleted = |version: &Version| Some((version.dot, item.reaped_delete_of(version.dot, required)?));
+        if let Some((dot, delete)) = versions.iter().filter(|_| quorums_intersect).find_map(deleted) {
+            let message = format!(
+                "{reader} was shown {dot} of {:?}, which {delete} had deleted before the read began",
                 item.address
             );
-            return Err(Finding::new(Checker::Deletes, text));
+            return Err(Violation::new(Checker::Deletes, message));
         }
-        if let Some(modifiers) = item.modifiers
-            && quorums_meet
-            && versions.len() > modifiers + item.unknown
+        if let Some(rmw_sessions) = item.rmw_sessions
+            && quorums_intersect
+            && versions.len() > rmw_sessions + item.indeterminate
         {
-            let text = format!(
-                "{who} was shown {} siblings of {:?}, which {modifiers} sessions write after reading, with {} attempts \
+            let message = format!(
+                "{reader} was shown {} siblings of {:?}, which {rmw_sessions} sessions write after reading, with {} attempts \
                  of unknown outcome",
                 versions.len(),
                 item.address,
-                item.unknown
+                item.indeterminate
             );
-            return Err(Finding::new(Checker::SiblingCount, text));
+            return Err(Violation::new(Checker::SiblingCount, message));
         }
-        let mut held: Vec<Dot> = versions.iter().map(|version| version.dot).collect();
+        let mut stored_dots: Vec<Dot> = versions.iter().map(|version| version.dot).collect();
         // Tombstones, what is over, and second dots of a write that is shown, are there without being shown.
-        let again = |seen: &Seen| {
-            versions.iter().any(|version| version.write_id == seen.write_id && version.checksum == seen.checksum)
+        let is_duplicate = |observed: &ObservedVersion| {
+            versions
+                .iter()
+                .any(|version| version.write_id == observed.write_id && version.checksum == observed.checksum)
         };
-        let hidden = |seen: &Seen| seen.tombstone || seen.expires_at.is_over(walls.latest) || again(seen);
-        let shown = |seen: &&Seen| context.vector.covers(seen.dot) && hidden(seen);
-        let beside: Vec<Dot> = item.dots.iter().filter(shown).map(|seen| seen.dot).collect();
-        item.concurrent(&held).map_err(|text| siblings(&format!("{who} was shown {text}")))?;
-        held.extend(beside);
+        let hidden = |observed: &ObservedVersion| {
+            observed.tombstone || observed.expires_at.is_expired(clock_range.latest) || is_duplicate(observed)
+        };
+        let is_hidden_in_context =
+            |observed: &&ObservedVersion| context.vector.covers(observed.dot) && hidden(observed);
+        let hidden_dots: Vec<Dot> =
+            item.versions.iter().filter(is_hidden_in_context).map(|observed| observed.dot).collect();
+        item.check_concurrency(&stored_dots)
+            .map_err(|message| siblings_violation(&format!("{reader} was shown {message}")))?;
+        stored_dots.extend(hidden_dots);
         // Where the last write wins by now, the siblings of before are there, and only the latest of them is shown.
-        let latest = versions.iter().map(|version| (version.hlc, version.dot)).max().filter(|_| item.turns);
+        let latest = versions.iter().map(|version| (version.hlc, version.dot)).max().filter(|_| item.policy_changes);
         // Of a write with two names it is shown under the first, and hidden by what is later than that.
-        let is_earlier = |of: &Seen| latest > Some((of.hlc, of.dot));
-        let is_named_earlier = |of: &Seen| {
-            item.dots.iter().any(|twin| (twin.write_id, twin.mark) == (of.write_id, of.mark) && is_earlier(twin))
+        let is_earlier = |of: &ObservedVersion| latest > Some((of.hlc, of.dot));
+        let has_earlier_dot = |of: &ObservedVersion| {
+            item.versions.iter().any(|duplicate| {
+                (duplicate.write_id, duplicate.fingerprint) == (of.write_id, of.fingerprint) && is_earlier(duplicate)
+            })
         };
-        let hidden = |seen: &&Seen| context.vector.covers(seen.dot) && is_named_earlier(seen);
-        held.extend(item.dots.iter().filter(hidden).map(|seen| seen.dot));
-        item.dominated(&context.vector, &held).map_err(|text| siblings(&format!("{who} was shown {text}")))
+        let hidden = |observed: &&ObservedVersion| context.vector.covers(observed.dot) && has_earlier_dot(observed);
+        stored_dots.extend(item.versions.iter().filter(hidden).map(|observed| observed.dot));
+        item.check_dominance(&context.vector, &stored_dots)
+            .map_err(|message| siblings_violation(&format!("{reader} was shown {message}")))
     }
 
     /// Every acknowledged write: its id, its item, the name and the copies that its client was told.
-    pub(crate) fn acknowledged(&self) -> impl Iterator<Item = (WriteId, &Item, Dot, &Vec<(u16, bool)>)> {
+    pub(crate) fn acknowledged(&self) -> impl Iterator<Item = (WriteId, &ItemHistory, Dot, &Vec<(u16, bool)>)> {
         self.writes.iter().flat_map(|(write_id, write)| {
             write.acked.iter().map(|(dot, copies)| (*write_id, &self.items[write.item], *dot, copies))
         })
     }
 
     /// What a client sent that became this version.
-    fn sent(&self, version: &Version) -> Option<&Sent> {
-        self.writes.get(&version.write_id)?.sent(version)
+    fn sent_write(&self, version: &Version) -> Option<&SentWrite> {
+        self.writes.get(&version.write_id)?.find_sent(version)
     }
 
     /// A client sends a write that replaces what a strict quorum shows: at least what a read that begins now must know.
-    pub(crate) fn shows(&mut self, at: usize, write_id: WriteId) {
-        let floor = self.items[at].floor.clone();
+    pub(crate) fn record_overwrite(&mut self, at: usize, write_id: WriteId) {
+        let required = self.items[at].required.clone();
         if let Some(sent) = self.writes.get_mut(&write_id).and_then(|write| write.sent.last_mut()) {
-            sent.shown = Some(floor);
+            sent.must_replace = Some(required);
         }
     }
 
     /// A client is told that its write got this name: it must be that of what it wrote.
-    pub(crate) fn named(&self, at: usize, dot: Dot, checksum: u64) -> Result<(), Finding> {
-        match self.items[at].seen(dot) {
-            Some(seen) if seen.checksum != checksum => {
-                let text = format!(
+    pub(crate) fn check_acked_dot(&self, at: usize, dot: Dot, checksum: u64) -> Result<(), Violation> {
+        match self.items[at].version(dot) {
+            Some(observed) if observed.checksum != checksum => {
+                let message = format!(
                     "a client was told that its write of {:?} is {dot}, which has another value (write {}): its own is \
                      stored nowhere",
-                    self.items[at].address, seen.write_id
+                    self.items[at].address, observed.write_id
                 );
-                Err(Finding::new(Checker::AckedWrites, text))
+                Err(Violation::new(Checker::AckedWrites, message))
             }
             _ => Ok(()),
         }
     }
 
     /// A node is asked to coordinate a write.
-    pub(crate) fn asked(&mut self, write_id: WriteId, node: u16) {
+    pub(crate) fn record_coordinator(&mut self, write_id: WriteId, node: u16) {
         if let Some(write) = self.writes.get_mut(&write_id)
-            && !write.asked.contains(&node)
+            && !write.coordinators.contains(&node)
         {
-            write.asked.push(node);
+            write.coordinators.push(node);
         }
     }
 
     /// The acknowledged write that a set of copies does not know. One is promised to survive the loss of any W - 1 of
     /// the disks that acknowledged it.
-    pub(crate) fn lost(
+    pub(crate) fn find_lost_write(
         &self,
         at: usize,
-        past: &VersionVector,
+        vector: &VersionVector,
         w: usize,
-        damaged: &dyn Fn(u16) -> bool,
+        lost_data: &dyn Fn(u16) -> bool,
     ) -> Option<(WriteId, Dot)> {
         let is_lost = |(dot, copies): &(Dot, Vec<(u16, bool)>)| {
             let dot = *dot;
             let Some(item) = self.items.get(at) else { return false };
             let owners = &item.owners;
-            let stood_in = copies.iter().any(|(node, _)| !owners.contains(node));
+            let used_fallback = copies.iter().any(|(node, _)| !owners.contains(node));
             // What a stand-in kept went to its owner: the copy is lost with the disk that has it by then.
-            let elsewhere = owners.iter().filter(|owner| stood_in && !copies.iter().any(|(node, _)| node == *owner));
-            let lost = copies.iter().map(|(node, _)| node).chain(elsewhere).filter(|node| damaged(**node)).count();
-            !past.covers(dot) && !item.is_over(dot) && lost < w
+            let elsewhere =
+                owners.iter().filter(|owner| used_fallback && !copies.iter().any(|(node, _)| node == *owner));
+            let lost = copies.iter().map(|(node, _)| node).chain(elsewhere).filter(|node| lost_data(**node)).count();
+            !vector.covers(dot) && !item.is_forgotten(dot) && lost < w
         };
-        self.items.get(at)?.dots.iter().find_map(|seen| {
-            let acked = &self.writes.get(&seen.write_id)?.acked;
-            acked.iter().find(|acked| is_lost(acked)).map(|(dot, _)| (seen.write_id, *dot))
+        self.items.get(at)?.versions.iter().find_map(|observed| {
+            let acked = &self.writes.get(&observed.write_id)?.acked;
+            acked.iter().find(|acked| is_lost(acked)).map(|(dot, _)| (observed.write_id, *dot))
         })
     }
 
     /// Takes a version in, or compares it with what it was when it was first seen.
-    fn meet(&mut self, number: u16, at: usize, version: &Version, state: &Siblings) -> Result<(), Finding> {
-        let node = format_args!("n{}", number + 1);
+    fn observe_version(
+        &mut self,
+        node_idx: u16,
+        at: usize,
+        version: &Version,
+        state: &Siblings,
+    ) -> Result<(), Violation> {
+        let node = format_args!("n{}", node_idx + 1);
         let item = &mut self.items[at];
-        if let Some(seen) = item.places.get(&version.dot).and_then(|place| item.dots.get(*place)) {
-            let same = seen.write_id == version.write_id
-                && seen.checksum == version.checksum
-                && seen.hlc == version.hlc
-                && seen.tombstone == version.tombstone
-                && seen.expires_at == version.expires_at;
-            if same && version.is_intact(&item.address) {
+        if let Some(observed) = item.index_by_dot.get(&version.dot).and_then(|index| item.versions.get(*index)) {
+            let same = observed.write_id == version.write_id
+                && observed.checksum == version.checksum
+                && observed.hlc == version.hlc
+                && observed.tombstone == version.tombstone
+                && observed.expires_at == version.expires_at;
+            if same && version.has_valid_checksum(&item.address) {
                 return Ok(());
             }
-            let text = format!(
+            let message = format!(
                 "{node} stored {:?} with dot {} for write {} (stamp {}), but that dot is write {} (stamp {}): one name \
                  for two writes, so one of them will be dropped as the other",
                 item.address,
                 version.dot,
                 version.write_id,
                 version.hlc.to_bits(),
-                seen.write_id,
-                seen.hlc.to_bits()
+                observed.write_id,
+                observed.hlc.to_bits()
             );
-            return Err(siblings(&text));
+            return Err(siblings_violation(&message));
         }
         if let Some(of) = version.ends() {
-            let context = Context { vector: VersionVector::new(), own: Some(of), hlc: Hlc::ZERO };
-            item.swept(version, of, self.walls).map_err(|text| siblings(&format!("{node} stored {text}")))?;
-            item.take_in(version, Known { context, beside: Vec::new() });
+            let context = CausalContext { vector: VersionVector::new(), own: Some(of), hlc: Hlc::ZERO };
+            item.check_expiry(version, of, self.clock_range)
+                .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
+            item.record(version, WriteContext { context, concurrent: Vec::new() });
             self.newest.push(version.dot);
             return Ok(());
         }
         let write = self.writes.get(&version.write_id).filter(|write| write.item == at);
-        let genuine = write.and_then(|write| Some((write, write.sent(version)?)));
-        let Some((write, sent)) = genuine.filter(|_| version.is_intact(&item.address)) else {
-            let text = format!(
+        let genuine = write.and_then(|write| Some((write, write.find_sent(version)?)));
+        let Some((write, sent)) = genuine.filter(|_| version.has_valid_checksum(&item.address)) else {
+            let message = format!(
                 "{node} stored {:?} with dot {} for write {}, which no client sent for this item with this value",
                 item.address, version.dot, version.write_id
             );
-            return Err(siblings(&text));
+            return Err(siblings_violation(&message));
         };
-        if !write.asked.contains(&number) {
-            let text = format!(
+        if !write.coordinators.contains(&node_idx) {
+            let message = format!(
                 "{node} stored {:?} with dot {} for write {}, which nobody has seen and which {node} was never asked \
                  to coordinate: a write that is passed on must keep its name",
                 item.address, version.dot, version.write_id
             );
-            return Err(siblings(&text));
+            return Err(siblings_violation(&message));
         }
-        if let (Some(shown), Some(w)) = (&sent.shown, self.remembered) {
-            item.replaces(version, state, shown).map_err(|text| siblings(&format!("{node} stored {text}")))?;
+        if let (Some(must_replace), Some(w)) = (&sent.must_replace, self.remembered_quorum) {
+            item.check_overwrite(version, state, must_replace)
+                .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
             let confirmed = |(dot, copies): &&(Dot, Vec<(u16, bool)>)| {
                 let owners = copies.iter().filter(|(node, _)| item.owners.contains(node)).count();
                 *dot != version.dot && owners >= w
             };
             // An attempt that was under way before the client was told is no late one: it races with all that was
             // written until then, and may be the last.
-            let (asked, written) = write.acked_after;
-            let raced = if write.asked.iter().take(asked).any(|node| *node == number) { written } else { 0 };
+            let (coordinator_count, write_count) = write.acked_after;
+            let raced = if write.coordinators.iter().take(coordinator_count).any(|node| *node == node_idx) {
+                write_count
+            } else {
+                0
+            };
             for (first, _) in write.acked.iter().filter(confirmed) {
-                item.repeats(version, state, *first, raced)
-                    .map_err(|text| siblings(&format!("{node} stored {text}")))?;
+                item.check_late_retry(version, state, *first, raced)
+                    .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
             }
         }
-        let past = match &sent.past {
-            Past::Sent(context) => Known { context: context.clone(), beside: Vec::new() },
-            Past::ReadByCoordinator => Known {
-                context: Context { vector: state.vector().clone(), own: None, hlc: Hlc::ZERO },
-                beside: state.versions().iter().map(|held| held.dot).collect(),
+        let write_context = match &sent.context {
+            ContextSource::Client(context) => WriteContext { context: context.clone(), concurrent: Vec::new() },
+            ContextSource::Coordinator => WriteContext {
+                context: CausalContext { vector: state.vector().clone(), own: None, hlc: Hlc::ZERO },
+                concurrent: state.versions().iter().map(|stored_dots| stored_dots.dot).collect(),
             },
         };
-        item.take_in(version, past);
+        item.record(version, write_context);
         self.newest.push(version.dot);
         Ok(())
     }
 }
 
-impl Write {
+impl WriteHistory {
     /// Of an id that was used again, two requests may look alike: a delete without a context, and one of what its
     /// coordinator reads. A node may have been asked either, and what the second had seen is told by the stored state,
     /// which is true of the first as well.
-    fn sent(&self, version: &Version) -> Option<&Sent> {
-        let of = |sent: &&Sent| {
-            let (of, is) =
-                ((sent.tombstone, sent.checksum, sent.seen), (version.tombstone, version.checksum, version.seen));
+    fn find_sent(&self, version: &Version) -> Option<&SentWrite> {
+        let of = |sent: &&SentWrite| {
+            let (of, is) = (
+                (sent.tombstone, sent.checksum, sent.context_fingerprint),
+                (version.tombstone, version.checksum, version.context_hash),
+            );
             of == is && sent.expires_at == version.expires_at
         };
-        let is_told_by_state = |sent: &&Sent| matches!(sent.past, Past::ReadByCoordinator);
-        self.sent.iter().filter(of).find(is_told_by_state).or_else(|| self.sent.iter().find(of))
+        let uses_coordinator_context = |sent: &&SentWrite| matches!(sent.context, ContextSource::Coordinator);
+        self.sent.iter().filter(of).find(uses_coordinator_context).or_else(|| self.sent.iter().find(of))
     }
 }
 
-fn siblings(text: &str) -> Finding {
-    Finding::new(Checker::Siblings, text.to_owned())
+fn siblings_violation(message: &str) -> Violation {
+    Violation::new(Checker::Siblings, message.to_owned())
 }

@@ -31,16 +31,16 @@ pub enum Checker {
 
 /// A broken promise.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
+pub struct Violation {
     /// Which promise.
     pub checker: Checker,
     /// What happened, to which item, when.
-    pub text: String,
+    pub message: String,
 }
 
-impl Finding {
-    pub(crate) fn new(checker: Checker, text: String) -> Self {
-        Self { checker, text }
+impl Violation {
+    pub(crate) fn new(checker: Checker, message: String) -> Self {
+        Self { checker, message }
     }
 }
 
@@ -53,7 +53,7 @@ impl Checker {
 
     /// What users were promised.
     #[must_use]
-    pub const fn promise(self) -> &'static str {
+    pub const fn guarantee(self) -> &'static str {
         match self {
             Self::AckedWrites => "no acknowledged write is lost",
             Self::Siblings => "exactly the concurrent versions of an item are there, each with one name and one value",
@@ -70,8 +70,8 @@ impl Checker {
     }
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "checker {} ({:?}): {}", self.checker.number(), self.checker, self.text)
+        write!(f, "checker {} ({:?}): {}", self.checker.number(), self.checker, self.message)
     }
 }

@@ -3,28 +3,28 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use quorate_sim::detector::{Ours, Scenario};
+use quorate_sim::detector::{DetectorScenario, SwimDetector};
 
 use crate::output;
 
 /// How long the simulation of thousands may take.
-const THOUSANDS_LIMIT: Duration = Duration::from_secs(600);
+const LARGE_CLUSTER_TIME_LIMIT: Duration = Duration::from_secs(600);
 
 /// Measures every figure under one seed, prints each when it is known, and says how long that took.
 pub(crate) fn run(seed: u64) -> anyhow::Result<()> {
     let mut missed = 0;
-    for scenario in Scenario::ALL {
-        let began = Instant::now();
-        let figures = scenario.measure::<Ours>(seed);
-        let took = began.elapsed();
-        let in_time = scenario != Scenario::Thousands || took < THOUSANDS_LIMIT;
-        for figure in figures {
-            let reached = figure.reached && in_time;
-            missed += usize::from(!reached);
-            let word = if reached { "reached" } else { "MISSED " };
-            output::print(format!("{word}  {}\n         {}\n", figure.goal, figure.found).as_bytes())?;
+    for scenario in DetectorScenario::ALL {
+        let start_time = Instant::now();
+        let results = scenario.measure::<SwimDetector>(seed);
+        let elapsed = start_time.elapsed();
+        let in_time = scenario != DetectorScenario::LargeCluster || elapsed < LARGE_CLUSTER_TIME_LIMIT;
+        for result in results {
+            let met = result.met && in_time;
+            missed += usize::from(!met);
+            let status = if met { "reached" } else { "MISSED " };
+            output::print(format!("{status}  {}\n         {}\n", result.target, result.measured).as_bytes())?;
         }
-        output::print(format!("         (seed {seed}, {:.1} s)\n", took.as_secs_f64()).as_bytes())?;
+        output::print(format!("         (seed {seed}, {:.1} s)\n", elapsed.as_secs_f64()).as_bytes())?;
     }
     match missed {
         0 => Ok(()),

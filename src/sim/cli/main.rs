@@ -12,13 +12,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::bail;
 use clap::Parser;
-use quorate_sim::{Faults, Mutation, Overrides, run as run_seed};
+use quorate_sim::{FaultSet, Overrides, SimBug, run as run_seed};
 
 mod detector;
 mod output;
 mod swarm;
 
-use swarm::{Plan, Sum};
+use swarm::{SwarmPlan, SwarmSummary};
 
 /// The commit that this binary was built from. A seed replays only on the commit that ran it.
 const COMMIT: &str = env!("QUORATE_COMMIT");
@@ -69,10 +69,10 @@ struct SimArgs {
     /// These kinds of faults only, such as change,partition: to find out what a failure needs. All are in
     /// src/sim/options.rs.
     #[arg(long, value_name = "KINDS", conflicts_with = "calm")]
-    faults: Option<Faults>,
+    faults: Option<FaultSet>,
     /// Break a rule on purpose, to see what a failure looks like; the names are in src/sim/mutation.rs.
-    #[arg(long = "break", value_name = "RULE", value_parser = parse_mutation)]
-    mutation: Option<Mutation>,
+    #[arg(long = "break", value_name = "RULE", value_parser = parse_bug)]
+    mutation: Option<SimBug>,
     /// Run the harsh world that --break makes for a rule, and keep the rule: nothing may be found.
     #[arg(long, requires = "mutation")]
     control: bool,
@@ -102,57 +102,57 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         return detector::run(args.seed.unwrap_or(1));
     }
     let SimArgs { nodes, operations, calm, faults, mutation, control, trace, .. } = *args;
-    let overrides = Overrides { nodes, operations, calm, faults, mutation, control, trace };
+    let overrides = Overrides { nodes, operations, calm, faults, bug: mutation, control, trace };
     if let Some(seed) = args.seed {
         return run_one(seed, &overrides);
     }
     let (seeds, length) = match args.seeds {
         Some((first, end)) => (first..end, Some(end - first)),
-        None => (fresh()..u64::MAX, None),
+        None => (fresh_seed()..u64::MAX, None),
     };
     let threads = args.threads.map(usize::from);
     let threads = threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from)).unwrap_or(1);
     let limit = args.minutes.map(|minutes| Duration::from_secs(minutes.saturating_mul(60)));
-    let sum = swarm::run(&Plan { seeds, length, threads, limit, overrides })?;
-    output::print(sum.to_string().as_bytes())?;
-    match sum.failed.len() {
+    let summary = swarm::run(&SwarmPlan { seeds, length, threads, limit, overrides })?;
+    output::print(summary.to_string().as_bytes())?;
+    match summary.failed.len() {
         0 => Ok(()),
-        1 => bail!("1 of {} seeds broke a promise", sum.seeds),
-        count => bail!("{count} of {} seeds broke promises", sum.seeds),
+        1 => bail!("1 of {} seeds broke a promise", summary.seeds),
+        count => bail!("{count} of {} seeds broke promises", summary.seeds),
     }
 }
 
 fn run_one(seed: u64, overrides: &Overrides) -> anyhow::Result<()> {
-    let mut sum = Sum::new();
+    let mut summary = SwarmSummary::new();
     let report = run_seed(seed, overrides);
-    sum.add(&report);
-    match report.finding {
-        Some(_) => output::print(report.failure(COMMIT).as_bytes())?,
-        None => output::print(format!("{}\nhash {:016x}\n", report.drawn(), report.hash).as_bytes())?,
+    summary.add(&report);
+    match report.violation {
+        Some(_) => output::print(report.format_failure(COMMIT).as_bytes())?,
+        None => output::print(format!("{}\nhash {:016x}\n", report.format_options(), report.hash).as_bytes())?,
     }
-    output::print(sum.to_string().as_bytes())?;
-    match sum.failed.is_empty() {
+    output::print(summary.to_string().as_bytes())?;
+    match summary.failed.is_empty() {
         true => Ok(()),
         false => bail!("seed {seed}: a promise was not kept"),
     }
 }
 
 /// A seed that nobody has run: the milliseconds since 1970, which go up faster than seeds are run.
-fn fresh() -> u64 {
+fn fresh_seed() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or_default()
 }
 
 fn parse_range(text: &str) -> Result<(u64, u64), String> {
-    let wrong = || format!("{text:?} is no range of seeds; write it as 0..200");
-    let (first, end) = text.split_once("..").ok_or_else(wrong)?;
-    let first: u64 = first.trim().parse().map_err(|_| wrong())?;
-    let end: u64 = end.trim().parse().map_err(|_| wrong())?;
+    let invalid = || format!("{text:?} is no range of seeds; write it as 0..200");
+    let (first, end) = text.split_once("..").ok_or_else(invalid)?;
+    let first: u64 = first.trim().parse().map_err(|_| invalid())?;
+    let end: u64 = end.trim().parse().map_err(|_| invalid())?;
     if first < end { Ok((first, end)) } else { Err(format!("{text:?} holds no seed; the last one is excluded")) }
 }
 
-fn parse_mutation(text: &str) -> Result<Mutation, String> {
-    let names: Vec<String> = Mutation::all().map(|mutation| mutation.to_string()).collect();
-    let found = Mutation::all().zip(&names).find(|(_, name)| name.eq_ignore_ascii_case(text));
-    found.map(|(mutation, _)| mutation).ok_or_else(|| format!("there is {}", names.join(", ")))
+fn parse_bug(text: &str) -> Result<SimBug, String> {
+    let names: Vec<String> = SimBug::all().map(|bug| bug.to_string()).collect();
+    let found = SimBug::all().zip(&names).find(|(_, name)| name.eq_ignore_ascii_case(text));
+    found.map(|(bug, _)| bug).ok_or_else(|| format!("there is {}", names.join(", ")))
 }

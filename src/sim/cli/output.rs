@@ -10,6 +10,6 @@ pub(crate) fn print(bytes: &[u8]) -> anyhow::Result<()> {
 }
 
 /// Writes a line to standard error. A failure is ignored because it cannot be reported anywhere.
-pub(crate) fn note(text: &str) {
-    writeln!(io::stderr(), "{text}").unwrap_or_default();
+pub(crate) fn note(message: &str) {
+    writeln!(io::stderr(), "{message}").unwrap_or_default();
 }

@@ -12,22 +12,22 @@ use std::{fmt, process, thread};
 
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
-use quorate_sim::{Overrides, Report, Tally, run as run_seed};
+use quorate_sim::{Overrides, RunReport, SimStats, run as run_seed};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{COMMIT, output};
 
 /// Between two lines of progress that no terminal shows.
-const PAUSE: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Between two looks at the clock while no seed ends.
-const TICK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Failing seeds that the end names again.
-const NAMED_MAX: usize = 20;
+const FAILED_SEEDS_SHOWN_MAX: usize = 20;
 /// What a shell says of a program that was interrupted.
-const INTERRUPTED: i32 = 130;
+const EXIT_INTERRUPTED: i32 = 130;
 
 /// What is to be run.
-pub(crate) struct Plan {
+pub(crate) struct SwarmPlan {
     pub(crate) seeds: Range<u64>,
     /// How many there are; none for a soak, which has no end and goes on after a failure.
     pub(crate) length: Option<u64>,
@@ -37,78 +37,78 @@ pub(crate) struct Plan {
 }
 
 /// What came of it.
-pub(crate) struct Sum {
+pub(crate) struct SwarmSummary {
     pub(crate) seeds: u64,
     /// Seeds that broke a promise.
     pub(crate) failed: Vec<u64>,
-    tally: Tally,
-    began: Instant,
+    stats: SimStats,
+    start_time: Instant,
 }
 
-impl Sum {
+impl SwarmSummary {
     pub(crate) fn new() -> Self {
-        Self { seeds: 0, failed: Vec::new(), tally: Tally::default(), began: Instant::now() }
+        Self { seeds: 0, failed: Vec::new(), stats: SimStats::default(), start_time: Instant::now() }
     }
 
-    pub(crate) fn add(&mut self, report: &Report) {
+    pub(crate) fn add(&mut self, report: &RunReport) {
         self.seeds += 1;
-        self.tally.add(&report.tally);
-        if report.finding.is_some() {
+        self.stats.add(&report.stats);
+        if report.violation.is_some() {
             self.failed.push(report.options.seed);
         }
     }
 
     /// So far, in a line.
     fn progress(&self, newest: u64) -> String {
-        let seconds = self.began.elapsed().as_secs_f64().max(0.001);
-        let (seeds, events) = (self.seeds as f64 / seconds, self.tally.events as f64 / seconds);
+        let seconds = self.start_time.elapsed().as_secs_f64().max(0.001);
+        let (seeds, events) = (self.seeds as f64 / seconds, self.stats.events as f64 / seconds);
         format!(
             "{} seeds ({seeds:.1} a second), {} events ({events:.0} a second), {} failures, {seconds:.0} s, \
              newest {newest}",
             self.seeds,
-            self.tally.events,
+            self.stats.events,
             self.failed.len()
         )
     }
 }
 
-impl fmt::Display for Sum {
+impl fmt::Display for SwarmSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (sum, seconds) = (&self.tally, self.began.elapsed().as_secs_f64().max(0.001));
-        let rate = sum.events as f64 / seconds;
-        let virtual_s = sum.virtual_ms / 1_000;
+        let (stats, seconds) = (&self.stats, self.start_time.elapsed().as_secs_f64().max(0.001));
+        let rate = stats.events as f64 / seconds;
+        let virtual_s = stats.virtual_ms / 1_000;
         writeln!(
             f,
             "{} seeds, {} failed; {} events in {seconds:.1} s: {rate:.0} a second; {virtual_s} virtual seconds; commit \
              {COMMIT}",
             self.seeds,
             self.failed.len(),
-            sum.events
+            stats.events
         )?;
         writeln!(
             f,
             "{} reads and {} writes answered ({} with a stand-in's copy), {} scans, {} ranges, {} refused, {} timed \
              out; {} items, at most {} versions in one, {} reaped, {} stripped; {} frames, {} datagrams of gossip, {} \
              times a member was given up",
-            sum.gets,
-            sum.puts,
-            sum.hinted,
-            sum.scans,
-            sum.ranges,
-            sum.failures,
-            sum.timeouts,
-            sum.items,
-            sum.versions_max,
-            sum.reaped,
-            sum.stripped,
-            sum.frames,
-            sum.datagrams,
-            sum.verdicts
+            stats.gets,
+            stats.puts,
+            stats.hinted_writes,
+            stats.scans,
+            stats.ranges,
+            stats.failures,
+            stats.timeouts,
+            stats.items,
+            stats.versions_max,
+            stats.reaped,
+            stats.pruned,
+            stats.frames,
+            stats.datagrams,
+            stats.unreachable_verdicts
         )?;
-        for seed in self.failed.iter().take(NAMED_MAX) {
+        for seed in self.failed.iter().take(FAILED_SEEDS_SHOWN_MAX) {
             writeln!(f, "failed: seed {seed}")?;
         }
-        match self.failed.len().saturating_sub(NAMED_MAX) {
+        match self.failed.len().saturating_sub(FAILED_SEEDS_SHOWN_MAX) {
             0 => Ok(()),
             more => writeln!(f, "failed: {more} more, each printed above"),
         }
@@ -116,55 +116,55 @@ impl fmt::Display for Sum {
 }
 
 /// Runs the seeds. A failure is printed when it is found; a range ends with it.
-pub(crate) fn run(plan: &Plan) -> anyhow::Result<Sum> {
+pub(crate) fn run(plan: &SwarmPlan) -> anyhow::Result<SwarmSummary> {
     let stop = Arc::new(AtomicBool::new(false));
-    listen(&stop)?;
-    let bar = bar(plan.length);
-    let mut sum = Sum::new();
+    install_signal_handlers(&stop)?;
+    let bar = progress_bar(plan.length);
+    let mut summary = SwarmSummary::new();
     let next = AtomicU64::new(plan.seeds.start);
-    let (done, reports) = mpsc::channel();
+    let (report_tx, reports) = mpsc::channel();
     let outcome = thread::scope(|scope| {
         for _ in 0..plan.threads {
-            let done = done.clone();
+            let report_tx = report_tx.clone();
             let (stop, next) = (&stop, &next);
-            scope.spawn(move || work(plan, stop, next, &done));
+            scope.spawn(move || run_worker(plan, stop, next, &report_tx));
         }
-        drop(done);
-        let outcome = gather(plan, &stop, &reports, &bar, &mut sum);
+        drop(report_tx);
+        let outcome = collect_reports(plan, &stop, &reports, &bar, &mut summary);
         stop.store(true, Ordering::Relaxed);
         outcome
     });
     bar.finish_and_clear();
-    outcome.map(|()| sum)
+    outcome.map(|()| summary)
 }
 
-fn work(plan: &Plan, stop: &AtomicBool, next: &AtomicU64, done: &mpsc::Sender<Report>) {
+fn run_worker(plan: &SwarmPlan, stop: &AtomicBool, next: &AtomicU64, report_tx: &mpsc::Sender<RunReport>) {
     while !stop.load(Ordering::Relaxed) {
         let seed = next.fetch_add(1, Ordering::Relaxed);
-        if seed >= plan.seeds.end || done.send(run_seed(seed, &plan.overrides)).is_err() {
+        if seed >= plan.seeds.end || report_tx.send(run_seed(seed, &plan.overrides)).is_err() {
             break;
         }
     }
 }
 
 /// Takes in what the threads have done, until all of them are gone.
-fn gather(
-    plan: &Plan,
+fn collect_reports(
+    plan: &SwarmPlan,
     stop: &AtomicBool,
-    reports: &mpsc::Receiver<Report>,
+    reports: &mpsc::Receiver<RunReport>,
     bar: &ProgressBar,
-    sum: &mut Sum,
+    summary: &mut SwarmSummary,
 ) -> anyhow::Result<()> {
-    let mut said = Instant::now();
+    let mut last_progress = Instant::now();
     let mut newest = plan.seeds.start;
     loop {
-        match reports.recv_timeout(TICK) {
+        match reports.recv_timeout(POLL_INTERVAL) {
             Ok(report) => {
                 newest = newest.max(report.options.seed);
-                sum.add(&report);
+                summary.add(&report);
                 bar.inc(1);
-                if report.finding.is_some() {
-                    bar.suspend(|| output::print(report.failure(COMMIT).as_bytes()))?;
+                if report.violation.is_some() {
+                    bar.suspend(|| output::print(report.format_failure(COMMIT).as_bytes()))?;
                     if plan.length.is_some() {
                         stop.store(true, Ordering::Relaxed);
                     }
@@ -173,19 +173,19 @@ fn gather(
             Err(mpsc::RecvTimeoutError::Timeout) => {}
             Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(()),
         }
-        if plan.limit.is_some_and(|limit| sum.began.elapsed() >= limit) {
+        if plan.limit.is_some_and(|limit| summary.start_time.elapsed() >= limit) {
             stop.store(true, Ordering::Relaxed);
         }
-        bar.set_message(sum.progress(newest));
-        if !io::stderr().is_terminal() && said.elapsed() >= PAUSE {
-            said = Instant::now();
-            output::note(&sum.progress(newest));
+        bar.set_message(summary.progress(newest));
+        if !io::stderr().is_terminal() && last_progress.elapsed() >= PROGRESS_INTERVAL {
+            last_progress = Instant::now();
+            output::note(&summary.progress(newest));
         }
     }
 }
 
 /// Hears Ctrl-C, and what a supervisor sends.
-fn listen(stop: &Arc<AtomicBool>) -> anyhow::Result<()> {
+fn install_signal_handlers(stop: &Arc<AtomicBool>) -> anyhow::Result<()> {
     let stop = Arc::clone(stop);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
     let runtime = runtime.context("the thread that hears Ctrl-C cannot start")?;
@@ -200,7 +200,7 @@ fn listen(stop: &Arc<AtomicBool>) -> anyhow::Result<()> {
                     _ = terminate.recv() => {}
                 }
                 if stop.swap(true, Ordering::Relaxed) {
-                    process::exit(INTERRUPTED);
+                    process::exit(EXIT_INTERRUPTED);
                 }
                 output::note("stopping when the seeds under way are over; once more to stop at once");
             }
@@ -209,7 +209,7 @@ fn listen(stop: &Arc<AtomicBool>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn bar(length: Option<u64>) -> ProgressBar {
+fn progress_bar(length: Option<u64>) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }

@@ -19,17 +19,20 @@ mod network;
 mod swim;
 mod targets;
 
-pub use network::{Arena, Settings, Traffic};
-pub use swim::Ours;
-pub use targets::{Figure, Scenario, death, slander, spread, thousands};
+pub use network::{DetectorNetwork, DetectorSettings, DetectorStats};
+pub use swim::SwimDetector;
+pub use targets::{
+    DetectorScenario, TargetResult, measure_detection, measure_dissemination, measure_false_positives,
+    measure_large_cluster,
+};
 
 use bytes::Bytes;
-use quorate_protocol::membership::Standing;
+use quorate_protocol::membership::MemberState;
 use quorate_protocol::types::Instant;
 
 /// What a detector wants, or came to believe. Members are numbered from 0.
 #[derive(Debug, Clone)]
-pub enum Word {
+pub enum DetectorOutput {
     /// Send a datagram.
     Send {
         /// The member that the datagram is for.
@@ -42,7 +45,7 @@ pub enum Word {
         /// The member whose standing changed.
         node: u32,
         /// What it is now.
-        standing: Standing,
+        state: MemberState,
     },
     /// Fetch a member's table over a stream.
     Fetch {
@@ -56,11 +59,11 @@ pub trait Detector: Sized {
     /// What it is called in tables.
     const NAME: &'static str;
     /// What all detectors of one world share: the members, the figures.
-    type Common;
+    type Shared;
     /// What detectors in a world of so many members share.
-    fn common(members: u32) -> Self::Common;
+    fn shared(members: u32) -> Self::Shared;
     /// A member that just started, with all of its links down.
-    fn start(common: &Self::Common, me: u32, generation: u64, seed: [u8; 32], now: Instant) -> Self;
+    fn start(shared: &Self::Shared, me: u32, generation: u64, seed: [u8; 32], now: Instant) -> Self;
     /// A datagram from a member.
     fn handle_datagram(&mut self, now: Instant, from: u32, bytes: &Bytes);
     /// Does what is due.
@@ -68,7 +71,7 @@ pub trait Detector: Sized {
     /// When something is due next.
     fn next_deadline(&self) -> Instant;
     /// What it wants and believes since the last time, in order.
-    fn drain(&mut self) -> Vec<Word>;
+    fn drain(&mut self) -> Vec<DetectorOutput>;
     /// The link to a member came up or broke.
     fn handle_link(&mut self, _now: Instant, _node: u32, _up: bool) {}
     /// The whole table, for a member that fetches it.
@@ -78,7 +81,7 @@ pub trait Detector: Sized {
     /// A member's whole table.
     fn handle_table(&mut self, _now: Instant, _from: u32, _table: &Bytes) {}
     /// The newest boot generation heard of a member.
-    fn generation(&self, _of: u32) -> Option<u64> {
+    fn generation(&self, _node: u32) -> Option<u64> {
         None
     }
 }

@@ -5,12 +5,12 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::membership::Standing;
+use quorate_protocol::membership::MemberState;
 use quorate_protocol::types::Instant;
 
-use super::{Detector, Word};
-use crate::event_queue::Heap;
-use crate::rng::Draw;
+use super::{Detector, DetectorOutput};
+use crate::event_queue::EventQueue;
+use crate::rng::SimRng;
 
 /// Datagrams that wait at an overloaded node: a 64 KiB socket buffer of 256-byte charges and more. Later ones are lost.
 const INBOX_MAX: usize = 1_024;
@@ -19,7 +19,7 @@ const HANDSHAKE_NS: u64 = 200_000_000;
 
 /// What a world is made of.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settings {
+pub struct DetectorSettings {
     /// Members, numbered from 0.
     pub nodes: u32,
     /// The first so many are overloaded.
@@ -33,10 +33,10 @@ pub struct Settings {
     /// How long it is awake in between.
     pub awake: (Duration, Duration),
     /// How long it takes over a datagram, at most.
-    pub handling: Duration,
+    pub handling_time: Duration,
 }
 
-impl Settings {
+impl DetectorSettings {
     /// A local network with one datagram in a hundred lost.
     #[must_use]
     pub const fn new(nodes: u32) -> Self {
@@ -47,14 +47,14 @@ impl Settings {
             latency: (Duration::from_micros(200), Duration::from_millis(2)),
             asleep: (Duration::from_millis(500), Duration::from_secs(12)),
             awake: (Duration::from_millis(5), Duration::from_millis(500)),
-            handling: Duration::from_millis(5),
+            handling_time: Duration::from_millis(5),
         }
     }
 }
 
 /// What was counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Traffic {
+pub struct DetectorStats {
     /// Events handled.
     pub events: u64,
     /// Datagrams sent.
@@ -68,130 +68,130 @@ pub struct Traffic {
     /// Bytes of the tables fetched.
     pub fetched_bytes: u64,
     /// Times that a healthy node came to hold a healthy, running one unreachable.
-    pub slanders: u64,
+    pub false_positives: u64,
     /// The same, where an overloaded node held it.
-    pub slanders_by_overloaded: u64,
+    pub false_positives_by_overloaded: u64,
     /// Times that a healthy node came to suspect a healthy, running one. A detector need not say so.
     pub suspicions: u64,
     /// Times that a healthy node held an overloaded one unreachable, which is not wrong.
-    pub overloaded_given_up: u64,
+    pub overloaded_unreachable: u64,
 }
 
-enum Event {
+enum DetectorEvent {
     Tick { node: u32 },
     Deliver { from: u32, to: u32, bytes: Bytes },
-    Table { from: u32, to: u32, life: u32, bytes: Bytes },
-    Serve { node: u32 },
+    Table { from: u32, to: u32, incarnation: u32, bytes: Bytes },
+    ProcessInbox { node: u32 },
     Sleep { node: u32 },
-    Links { node: u32, life: u32 },
+    LinksUp { node: u32, incarnation: u32 },
 }
 
-struct Seat<D> {
+struct DetectorNode<D> {
     detector: Option<D>,
     /// Raised by every start and stop.
-    life: u32,
+    incarnation: u32,
     generation: u64,
     /// The tick that counts; others are late thoughts.
-    armed: u64,
+    next_tick: u64,
     /// Whether its links are up. A datagram to or from one without links goes nowhere.
     linked: bool,
     /// An overloaded node does nothing before.
-    free_at: u64,
+    busy_until: u64,
     inbox: VecDeque<(u32, Bytes)>,
 }
 
 /// Detectors in virtual time.
-pub struct Arena<D: Detector> {
-    settings: Settings,
-    common: D::Common,
-    heap: Heap<Event>,
+pub struct DetectorNetwork<D: Detector> {
+    settings: DetectorSettings,
+    shared: D::Shared,
+    events: EventQueue<DetectorEvent>,
     now: u64,
-    network: Draw,
-    load: Draw,
-    seeds: Draw,
-    seats: Vec<Seat<D>>,
+    network_rng: SimRng,
+    load_rng: SimRng,
+    seed_rng: SimRng,
+    nodes: Vec<DetectorNode<D>>,
     /// Members cut off from all others.
     cut: BTreeSet<u32>,
-    watched: Option<Watch>,
-    tally: Traffic,
+    tracker: Option<PropagationTracker>,
+    stats: DetectorStats,
 }
 
 /// What is being waited for, and who has come to know it.
-struct Watch {
-    of: u32,
+struct PropagationTracker {
+    subject: u32,
     /// A generation to hear of; none to wait for the verdict.
     generation: Option<u64>,
     since: u64,
-    known: Vec<bool>,
+    informed: Vec<bool>,
     /// When each that knows came to know, rising.
     times: Vec<u64>,
 }
 
-impl<D: Detector> fmt::Debug for Arena<D> {
+impl<D: Detector> fmt::Debug for DetectorNetwork<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Arena").field("settings", &self.settings).field("tally", &self.tally).finish_non_exhaustive()
+        f.debug_struct("Arena").field("settings", &self.settings).field("tally", &self.stats).finish_non_exhaustive()
     }
 }
 
-impl<D: Detector> Arena<D> {
+impl<D: Detector> DetectorNetwork<D> {
     /// Everybody starts at once, all links up.
     #[must_use]
-    pub fn new(seed: u64, settings: Settings) -> Self {
+    pub fn new(seed: u64, settings: DetectorSettings) -> Self {
         assert!(settings.overloaded < settings.nodes, "somebody has to be well");
-        let seat = |_| Seat {
+        let sim_node = |_| DetectorNode {
             detector: None,
-            life: 0,
+            incarnation: 0,
             generation: 0,
-            armed: u64::MAX,
+            next_tick: u64::MAX,
             linked: false,
-            free_at: 0,
+            busy_until: 0,
             inbox: VecDeque::new(),
         };
-        let mut world = Self {
-            seats: (0..settings.nodes).map(seat).collect(),
-            common: D::common(settings.nodes),
-            heap: Heap::new(),
+        let mut network = Self {
+            nodes: (0..settings.nodes).map(sim_node).collect(),
+            shared: D::shared(settings.nodes),
+            events: EventQueue::new(),
             now: 0,
-            network: Draw::new(seed, "network"),
-            load: Draw::new(seed, "load"),
-            seeds: Draw::new(seed, "seeds"),
+            network_rng: SimRng::new(seed, "network"),
+            load_rng: SimRng::new(seed, "load"),
+            seed_rng: SimRng::new(seed, "seeds"),
             cut: BTreeSet::new(),
-            watched: None,
-            tally: Traffic::default(),
+            tracker: None,
+            stats: DetectorStats::default(),
             settings,
         };
-        let nodes = world.settings.nodes;
+        let nodes = network.settings.nodes;
         for node in 0..nodes {
-            world.start(node);
-            let seat = world.seat_mut(node);
-            seat.linked = true;
+            network.start(node);
+            let sim_node = network.node_mut(node);
+            sim_node.linked = true;
             // One detector after the other, each while it is in the processor's cache.
-            if let Some(detector) = &mut seat.detector {
+            if let Some(detector) = &mut sim_node.detector {
                 for other in (0..nodes).filter(|other| *other != node) {
                     detector.handle_link(Instant::from_nanos(0), other, true);
                 }
             }
-            if node < world.settings.overloaded {
-                let at = world.between(world.settings.awake);
-                world.heap.push(at, Event::Sleep { node });
+            if node < network.settings.overloaded {
+                let at = network.random_nanos(network.settings.awake);
+                network.events.push(at, DetectorEvent::Sleep { node });
             }
         }
         for node in 0..nodes {
-            world.settle(node);
+            network.drain_outputs(node);
         }
-        world
+        network
     }
 
     /// Counts so far.
     #[must_use]
-    pub fn tally(&self) -> Traffic {
-        self.tally
+    pub fn stats(&self) -> DetectorStats {
+        self.stats
     }
 
     /// The detector of a running member.
     #[must_use]
     pub fn detector(&self, node: u32) -> Option<&D> {
-        self.seat(node).detector.as_ref()
+        self.node(node).detector.as_ref()
     }
 
     /// Virtual time since the beginning.
@@ -202,28 +202,28 @@ impl<D: Detector> Arena<D> {
 
     /// Ends a member without a word. Its links stay up: nobody tells a network that a machine has died.
     pub fn kill(&mut self, node: u32) {
-        let seat = self.seat_mut(node);
-        seat.detector = None;
-        seat.life += 1;
-        seat.armed = u64::MAX;
-        seat.inbox.clear();
+        let sim_node = self.node_mut(node);
+        sim_node.detector = None;
+        sim_node.incarnation += 1;
+        sim_node.next_tick = u64::MAX;
+        sim_node.inbox.clear();
     }
 
     /// Starts a member anew, in the next boot generation. Links to it break, and are up again a little later.
     pub fn restart(&mut self, node: u32) {
         self.kill(node);
         self.start(node);
-        self.seat_mut(node).linked = false;
-        self.settle(node);
+        self.node_mut(node).linked = false;
+        self.drain_outputs(node);
         let now = self.instant();
         for other in (0..self.settings.nodes).filter(|other| *other != node) {
-            if let Some(detector) = &mut self.seats[other as usize].detector {
+            if let Some(detector) = &mut self.nodes[other as usize].detector {
                 detector.handle_link(now, node, false);
             }
-            self.settle(other);
+            self.drain_outputs(other);
         }
-        let life = self.seat(node).life;
-        self.heap.push(self.now + HANDSHAKE_NS, Event::Links { node, life });
+        let incarnation = self.node(node).incarnation;
+        self.events.push(self.now + HANDSHAKE_NS, DetectorEvent::LinksUp { node, incarnation });
     }
 
     /// Cuts a member off from all that are not cut off, or puts it back. Links notice nothing.
@@ -236,96 +236,97 @@ impl<D: Detector> Arena<D> {
     }
 
     /// Waits from now on until all others hold this member unreachable.
-    pub fn watch_death(&mut self, of: u32) {
-        self.watch(of, None);
+    pub fn track_death(&mut self, subject: u32) {
+        self.track(subject, None);
     }
 
     /// Waits from now on until all others have heard of this member's present boot generation.
-    pub fn watch_generation(&mut self, of: u32) {
-        let generation = self.seat(of).generation;
-        self.watch(of, Some(generation));
+    pub fn track_generation(&mut self, subject: u32) {
+        let generation = self.node(subject).generation;
+        self.track(subject, Some(generation));
     }
 
     /// How long it took until this share, in a hundred, of the running others knew what is watched.
     #[must_use]
-    pub fn known_after(&self, percent: usize) -> Option<Duration> {
-        let watch = self.watched.as_ref()?;
-        let running = (0..).zip(&self.seats).filter(|(node, seat)| *node != watch.of && seat.detector.is_some());
+    pub fn propagation_time(&self, percent: usize) -> Option<Duration> {
+        let tracker = self.tracker.as_ref()?;
+        let running =
+            (0..).zip(&self.nodes).filter(|(node, sim_node)| *node != tracker.subject && sim_node.detector.is_some());
         let needed = (running.count() * percent).div_ceil(100).max(1);
-        watch.times.get(needed - 1).map(|at| Duration::from_nanos(at - watch.since))
+        tracker.times.get(needed - 1).map(|at| Duration::from_nanos(at - tracker.since))
     }
 
     /// Lets time pass.
     pub fn run(&mut self, time: Duration) {
         let end = self.now + nanos(time);
-        while let Some((at, event)) = self.heap.pop() {
+        while let Some((at, event)) = self.events.pop() {
             if at > end {
-                self.heap.push(at, event);
+                self.events.push(at, event);
                 break;
             }
             self.now = at;
-            self.tally.events += 1;
-            self.happen(event);
+            self.stats.events += 1;
+            self.handle_event(event);
         }
         self.now = end;
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: DetectorEvent) {
         let now = self.instant();
         match event {
-            Event::Tick { node } => {
+            DetectorEvent::Tick { node } => {
                 let at = self.now;
-                let seat = self.seat_mut(node);
-                if seat.armed != at {
+                let sim_node = self.node_mut(node);
+                if sim_node.next_tick != at {
                     return;
                 }
                 // Of every second one only the inbox sleeps: its timers run on time and find no answers.
-                if seat.free_at > at && node % 2 == 0 {
-                    seat.armed = seat.free_at;
-                    let at = seat.free_at;
-                    self.heap.push(at, Event::Tick { node });
+                if sim_node.busy_until > at && node % 2 == 0 {
+                    sim_node.next_tick = sim_node.busy_until;
+                    let at = sim_node.busy_until;
+                    self.events.push(at, DetectorEvent::Tick { node });
                     return;
                 }
-                seat.armed = u64::MAX;
-                if let Some(detector) = &mut seat.detector {
+                sim_node.next_tick = u64::MAX;
+                if let Some(detector) = &mut sim_node.detector {
                     detector.handle_tick(now);
                 }
-                self.settle(node);
+                self.drain_outputs(node);
             }
-            Event::Deliver { from, to, bytes } if to < self.settings.overloaded => {
+            DetectorEvent::Deliver { from, to, bytes } if to < self.settings.overloaded => {
                 let at = self.now;
-                let seat = self.seat_mut(to);
-                if seat.inbox.len() < INBOX_MAX && seat.detector.is_some() {
-                    seat.inbox.push_back((from, bytes));
-                    let first = (seat.inbox.len() == 1).then_some(seat.free_at.max(at));
+                let sim_node = self.node_mut(to);
+                if sim_node.inbox.len() < INBOX_MAX && sim_node.detector.is_some() {
+                    sim_node.inbox.push_back((from, bytes));
+                    let first = (sim_node.inbox.len() == 1).then_some(sim_node.busy_until.max(at));
                     if let Some(first) = first {
-                        self.heap.push(first, Event::Serve { node: to });
+                        self.events.push(first, DetectorEvent::ProcessInbox { node: to });
                     }
                 }
             }
-            Event::Deliver { from, to, bytes } => {
-                if let Some(detector) = &mut self.seat_mut(to).detector {
+            DetectorEvent::Deliver { from, to, bytes } => {
+                if let Some(detector) = &mut self.node_mut(to).detector {
                     detector.handle_datagram(now, from, &bytes);
                 }
-                self.settle(to);
+                self.drain_outputs(to);
             }
-            Event::Table { from, to, life, bytes } => {
-                if self.seat(to).life == life
-                    && let Some(detector) = &mut self.seat_mut(to).detector
+            DetectorEvent::Table { from, to, incarnation, bytes } => {
+                if self.node(to).incarnation == incarnation
+                    && let Some(detector) = &mut self.node_mut(to).detector
                 {
                     detector.handle_table(now, from, &bytes);
                 }
-                self.settle(to);
+                self.drain_outputs(to);
             }
-            Event::Serve { node } => self.serve(node),
-            Event::Sleep { node } => {
-                let wakes = self.now + self.between(self.settings.asleep);
-                let sleeps = wakes + self.between(self.settings.awake);
-                self.seat_mut(node).free_at = wakes;
-                self.heap.push(sleeps, Event::Sleep { node });
+            DetectorEvent::ProcessInbox { node } => self.process_inbox(node),
+            DetectorEvent::Sleep { node } => {
+                let wakes = self.now + self.random_nanos(self.settings.asleep);
+                let sleeps = wakes + self.random_nanos(self.settings.awake);
+                self.node_mut(node).busy_until = wakes;
+                self.events.push(sleeps, DetectorEvent::Sleep { node });
             }
-            Event::Links { node, life } => {
-                if self.seat(node).life == life {
+            DetectorEvent::LinksUp { node, incarnation } => {
+                if self.node(node).incarnation == incarnation {
                     self.link_to_all(node);
                 }
             }
@@ -333,165 +334,173 @@ impl<D: Detector> Arena<D> {
     }
 
     /// An overloaded node takes one datagram from its inbox, when it is free.
-    fn serve(&mut self, node: u32) {
+    fn process_inbox(&mut self, node: u32) {
         let now = self.now;
-        let handling = self.load.between(0, nanos(self.settings.handling));
-        let seat = self.seat_mut(node);
-        if seat.free_at > now {
-            let at = seat.free_at;
-            self.heap.push(at, Event::Serve { node });
+        let handling = self.load_rng.between(0, nanos(self.settings.handling_time));
+        let sim_node = self.node_mut(node);
+        if sim_node.busy_until > now {
+            let at = sim_node.busy_until;
+            self.events.push(at, DetectorEvent::ProcessInbox { node });
             return;
         }
-        let Some((from, bytes)) = seat.inbox.pop_front() else { return };
-        seat.free_at = now + handling;
-        let next = (!seat.inbox.is_empty()).then_some(seat.free_at);
-        if let Some(detector) = &mut seat.detector {
+        let Some((from, bytes)) = sim_node.inbox.pop_front() else { return };
+        sim_node.busy_until = now + handling;
+        let next = (!sim_node.inbox.is_empty()).then_some(sim_node.busy_until);
+        if let Some(detector) = &mut sim_node.detector {
             detector.handle_datagram(Instant::from_nanos(now), from, &bytes);
         }
         if let Some(next) = next {
-            self.heap.push(next, Event::Serve { node });
+            self.events.push(next, DetectorEvent::ProcessInbox { node });
         }
-        self.settle(node);
+        self.drain_outputs(node);
     }
 
     /// Carries out what a detector wants, counts what it believes, and arms its next tick.
-    fn settle(&mut self, node: u32) {
-        let words = self.seat_mut(node).detector.as_mut().map(Detector::drain).unwrap_or_default();
-        for word in words {
-            match word {
-                Word::Send { to, bytes } => self.send(node, to, bytes),
-                Word::Changed { node: of, standing } => self.judge(node, of, standing),
-                Word::Fetch { from } => self.fetch(node, from),
+    fn drain_outputs(&mut self, node: u32) {
+        let outputs = self.node_mut(node).detector.as_mut().map(Detector::drain).unwrap_or_default();
+        for output in outputs {
+            match output {
+                DetectorOutput::Send { to, bytes } => self.send(node, to, bytes),
+                DetectorOutput::Changed { node: subject, state } => self.record_state_change(node, subject, state),
+                DetectorOutput::Fetch { from } => self.fetch(node, from),
             }
         }
-        self.look(node);
-        let seat = self.seat_mut(node);
-        let Some(detector) = &seat.detector else { return };
+        self.poll_generation(node);
+        let sim_node = self.node_mut(node);
+        let Some(detector) = &sim_node.detector else { return };
         let due = detector.next_deadline().as_nanos();
-        if due < seat.armed {
-            seat.armed = due;
-            self.heap.push(due, Event::Tick { node });
+        if due < sim_node.next_tick {
+            sim_node.next_tick = due;
+            self.events.push(due, DetectorEvent::Tick { node });
         }
     }
 
     fn send(&mut self, from: u32, to: u32, bytes: Bytes) {
-        self.tally.datagrams += 1;
-        self.tally.bytes += bytes.len() as u64;
-        self.tally.bytes_max = self.tally.bytes_max.max(bytes.len() as u64);
-        let lost = self.network.chance(self.settings.loss);
+        self.stats.datagrams += 1;
+        self.stats.bytes += bytes.len() as u64;
+        self.stats.bytes_max = self.stats.bytes_max.max(bytes.len() as u64);
+        let lost = self.network_rng.chance(self.settings.loss);
         if lost || self.is_cut(from, to) || to >= self.settings.nodes {
             return;
         }
-        if !self.seat(from).linked || !self.seat(to).linked {
+        if !self.node(from).linked || !self.node(to).linked {
             return;
         }
         let delay = self.delay();
-        self.heap.push(self.now + delay, Event::Deliver { from, to, bytes });
+        self.events.push(self.now + delay, DetectorEvent::Deliver { from, to, bytes });
     }
 
     fn delay(&mut self) -> u64 {
         let (low, high) = self.settings.latency;
-        let delay = self.network.between(nanos(low), nanos(high));
-        if self.network.chance(10_000) { delay * self.network.between(1, 50) } else { delay }
+        let delay = self.network_rng.between(nanos(low), nanos(high));
+        if self.network_rng.chance(10_000) { delay * self.network_rng.between(1, 50) } else { delay }
     }
 
     fn fetch(&mut self, node: u32, from: u32) {
-        if self.is_cut(from, node) || !self.seat(from).linked || !self.seat(node).linked {
+        if self.is_cut(from, node) || !self.node(from).linked || !self.node(node).linked {
             return;
         }
-        let Some(bytes) = self.seat(from).detector.as_ref().map(Detector::table) else { return };
-        self.tally.fetches += 1;
-        self.tally.fetched_bytes += bytes.len() as u64;
+        let Some(bytes) = self.node(from).detector.as_ref().map(Detector::table) else { return };
+        self.stats.fetches += 1;
+        self.stats.fetched_bytes += bytes.len() as u64;
         // There and back, and whatever the one that is asked or the one that asks still sleeps.
-        let free = self.seat(from).free_at.max(self.seat(node).free_at).max(self.now);
+        let free = self.node(from).busy_until.max(self.node(node).busy_until).max(self.now);
         let at = free + self.delay() + self.delay();
-        let life = self.seat(node).life;
-        self.heap.push(at, Event::Table { from, to: node, life, bytes });
+        let incarnation = self.node(node).incarnation;
+        self.events.push(at, DetectorEvent::Table { from, to: node, incarnation, bytes });
     }
 
-    fn judge(&mut self, by: u32, of: u32, standing: Standing) {
+    fn record_state_change(&mut self, observer: u32, subject: u32, state: MemberState) {
         let overloaded = self.settings.overloaded;
         // A member that just started is unreachable for as long as its links take.
-        let answers = self.seat(of).detector.is_some() && self.seat(of).linked;
-        let slander = of >= overloaded && answers && !self.cut.contains(&of) && !self.cut.contains(&by);
-        match standing {
-            Standing::Unreachable if slander && by >= overloaded => self.tally.slanders += 1,
-            Standing::Unreachable if slander => self.tally.slanders_by_overloaded += 1,
-            Standing::Unreachable if of < overloaded && by >= overloaded => self.tally.overloaded_given_up += 1,
-            Standing::Suspect if slander && by >= overloaded => self.tally.suspicions += 1,
-            Standing::Alive | Standing::Suspect | Standing::Unreachable => {}
+        let is_responsive = self.node(subject).detector.is_some() && self.node(subject).linked;
+        let is_false_positive =
+            subject >= overloaded && is_responsive && !self.cut.contains(&subject) && !self.cut.contains(&observer);
+        match state {
+            MemberState::Unreachable if is_false_positive && observer >= overloaded => self.stats.false_positives += 1,
+            MemberState::Unreachable if is_false_positive => self.stats.false_positives_by_overloaded += 1,
+            MemberState::Unreachable if subject < overloaded && observer >= overloaded => {
+                self.stats.overloaded_unreachable += 1
+            }
+            MemberState::Suspect if is_false_positive && observer >= overloaded => self.stats.suspicions += 1,
+            MemberState::Alive | MemberState::Suspect | MemberState::Unreachable => {}
         }
         let now = self.now;
-        if let Some(watch) = self.watched.as_mut().filter(|watch| watch.of == of && watch.generation.is_none()) {
-            let known = &mut watch.known[by as usize];
-            if standing == Standing::Unreachable && !*known {
-                *known = true;
-                watch.times.push(now);
+        if let Some(tracker) =
+            self.tracker.as_mut().filter(|tracker| tracker.subject == subject && tracker.generation.is_none())
+        {
+            let informed = &mut tracker.informed[observer as usize];
+            if state == MemberState::Unreachable && !*informed {
+                *informed = true;
+                tracker.times.push(now);
             }
         }
     }
 
-    fn watch(&mut self, of: u32, generation: Option<u64>) {
-        let known = vec![false; self.seats.len()];
-        self.watched = Some(Watch { of, generation, since: self.now, known, times: Vec::new() });
+    fn track(&mut self, subject: u32, generation: Option<u64>) {
+        let informed = vec![false; self.nodes.len()];
+        self.tracker = Some(PropagationTracker { subject, generation, since: self.now, informed, times: Vec::new() });
     }
 
     /// Whether a node has heard of the generation that is watched.
-    fn look(&mut self, node: u32) {
-        let Some(watch) = &mut self.watched else { return };
-        let Some(generation) = watch.generation else { return };
-        let known = &mut watch.known[node as usize];
-        let detector = self.seats[node as usize].detector.as_ref();
-        if node != watch.of && !*known && detector.is_some_and(|d| d.generation(watch.of) >= Some(generation)) {
-            *known = true;
-            watch.times.push(self.now);
+    fn poll_generation(&mut self, node: u32) {
+        let Some(tracker) = &mut self.tracker else { return };
+        let Some(generation) = tracker.generation else { return };
+        let informed = &mut tracker.informed[node as usize];
+        let detector = self.nodes[node as usize].detector.as_ref();
+        if node != tracker.subject
+            && !*informed
+            && detector.is_some_and(|d| d.generation(tracker.subject) >= Some(generation))
+        {
+            *informed = true;
+            tracker.times.push(self.now);
         }
     }
 
     fn start(&mut self, node: u32) {
-        let seed = self.seeds.seed();
-        let generation = self.seat(node).generation + 1;
-        let detector = D::start(&self.common, node, generation, seed, self.instant());
-        let seat = self.seat_mut(node);
-        seat.generation = generation;
-        seat.life += 1;
-        seat.detector = Some(detector);
+        let seed = self.seed_rng.seed();
+        let generation = self.node(node).generation + 1;
+        let detector = D::start(&self.shared, node, generation, seed, self.instant());
+        let sim_node = self.node_mut(node);
+        sim_node.generation = generation;
+        sim_node.incarnation += 1;
+        sim_node.detector = Some(detector);
     }
 
     /// All links of a member come up, at both ends.
     fn link_to_all(&mut self, node: u32) {
         let now = self.instant();
-        self.seat_mut(node).linked = true;
+        self.node_mut(node).linked = true;
         for other in (0..self.settings.nodes).filter(|other| *other != node) {
             for (here, there) in [(node, other), (other, node)] {
-                let both = self.seat(here).detector.is_some() && self.seat(there).detector.is_some();
-                if let Some(detector) = self.seat_mut(here).detector.as_mut().filter(|_| both) {
+                let both = self.node(here).detector.is_some() && self.node(there).detector.is_some();
+                if let Some(detector) = self.node_mut(here).detector.as_mut().filter(|_| both) {
                     detector.handle_link(now, there, true);
                 }
             }
-            self.settle(other);
+            self.drain_outputs(other);
         }
-        self.settle(node);
+        self.drain_outputs(node);
     }
 
     fn is_cut(&self, one: u32, other: u32) -> bool {
         !self.cut.is_empty() && self.cut.contains(&one) != self.cut.contains(&other)
     }
 
-    fn between(&mut self, range: (Duration, Duration)) -> u64 {
-        self.load.between(nanos(range.0), nanos(range.1))
+    fn random_nanos(&mut self, range: (Duration, Duration)) -> u64 {
+        self.load_rng.between(nanos(range.0), nanos(range.1))
     }
 
     fn instant(&self) -> Instant {
         Instant::from_nanos(self.now)
     }
 
-    fn seat(&self, node: u32) -> &Seat<D> {
-        &self.seats[node as usize]
+    fn node(&self, node: u32) -> &DetectorNode<D> {
+        &self.nodes[node as usize]
     }
 
-    fn seat_mut(&mut self, node: u32) -> &mut Seat<D> {
-        &mut self.seats[node as usize]
+    fn node_mut(&mut self, node: u32) -> &mut DetectorNode<D> {
+        &mut self.nodes[node as usize]
     }
 }
 

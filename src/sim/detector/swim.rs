@@ -1,16 +1,16 @@
 //! The project's own detector, as the world's.
 
 use bytes::Bytes;
-use quorate_protocol::membership::{Config, GossipCounters, GossipOutput, Matter, MemberIds, Membership};
+use quorate_protocol::membership::{GossipCounters, GossipOutput, MemberIds, Membership, MembershipConfig, SyncTopic};
 use quorate_protocol::types::{BootGeneration, Instant, NodeId};
 
-use super::{Detector, Word};
+use super::{Detector, DetectorOutput};
 
 /// [`Membership`] with members numbered from 0.
 #[derive(Debug)]
-pub struct Ours(Membership);
+pub struct SwimDetector(Membership);
 
-impl Ours {
+impl SwimDetector {
     /// Counts so far.
     #[must_use]
     pub fn counters(&self) -> GossipCounters {
@@ -18,28 +18,35 @@ impl Ours {
     }
 }
 
-fn id(number: u32) -> NodeId {
+fn node_id(number: u32) -> NodeId {
     NodeId::new(u128::from(number) << 96)
 }
 
-fn number(id: NodeId) -> u32 {
+fn node_index(id: NodeId) -> u32 {
     u32::try_from(id.as_u128() >> 96).expect("the upper 32 bits")
 }
 
-impl Detector for Ours {
+impl Detector for SwimDetector {
     const NAME: &'static str = "ours";
-    type Common = MemberIds;
+    type Shared = MemberIds;
 
-    fn common(members: u32) -> MemberIds {
-        MemberIds::new((0..members).map(id))
+    fn shared(members: u32) -> MemberIds {
+        MemberIds::new((0..members).map(node_id))
     }
 
     fn start(roster: &MemberIds, me: u32, generation: u64, seed: [u8; 32], now: Instant) -> Self {
-        Self(Membership::new(Config::default(), id(me), BootGeneration::new(generation), roster.clone(), seed, now))
+        Self(Membership::new(
+            MembershipConfig::default(),
+            node_id(me),
+            BootGeneration::new(generation),
+            roster.clone(),
+            seed,
+            now,
+        ))
     }
 
     fn handle_datagram(&mut self, now: Instant, from: u32, bytes: &Bytes) {
-        self.0.handle_datagram(now, id(from), bytes);
+        self.0.handle_datagram(now, node_id(from), bytes);
     }
 
     fn handle_tick(&mut self, now: Instant) {
@@ -50,18 +57,20 @@ impl Detector for Ours {
         self.0.next_deadline()
     }
 
-    fn drain(&mut self) -> Vec<Word> {
-        let word = |output| match output {
-            GossipOutput::Send { to, bytes } => Some(Word::Send { to: number(to), bytes }),
-            GossipOutput::Changed { node, standing } => Some(Word::Changed { node: number(node), standing }),
-            GossipOutput::Fetch { from, matter: Matter::Table } => Some(Word::Fetch { from: number(from) }),
-            GossipOutput::Fetch { matter: Matter::MemberIds | Matter::Layout, .. } => None,
+    fn drain(&mut self) -> Vec<DetectorOutput> {
+        let convert = |output| match output {
+            GossipOutput::Send { to, bytes } => Some(DetectorOutput::Send { to: node_index(to), bytes }),
+            GossipOutput::Changed { node, state } => Some(DetectorOutput::Changed { node: node_index(node), state }),
+            GossipOutput::Fetch { from, topic: SyncTopic::Table } => {
+                Some(DetectorOutput::Fetch { from: node_index(from) })
+            }
+            GossipOutput::Fetch { topic: SyncTopic::Roster | SyncTopic::Layout, .. } => None,
         };
-        self.0.drain().filter_map(word).collect()
+        self.0.drain().filter_map(convert).collect()
     }
 
     fn handle_link(&mut self, now: Instant, node: u32, up: bool) {
-        self.0.handle_link(now, id(node), up);
+        self.0.handle_link(now, node_id(node), up);
     }
 
     fn table(&self) -> Bytes {
@@ -69,10 +78,10 @@ impl Detector for Ours {
     }
 
     fn handle_table(&mut self, now: Instant, from: u32, table: &Bytes) {
-        self.0.handle_table(now, id(from), table);
+        self.0.handle_table(now, node_id(from), table);
     }
 
     fn generation(&self, of: u32) -> Option<u64> {
-        self.0.edition(id(of)).map(|edition| edition.generation().as_u64())
+        self.0.version(node_id(of)).map(|edition| edition.generation().as_u64())
     }
 }

@@ -12,22 +12,22 @@ use foca::{
     AccumulatingRuntime, Config, Error, Foca, Identity, Member, NoCustomBroadcast, OwnedNotification, PostcardCodec,
     Timer,
 };
-use quorate_protocol::membership::{DATAGRAM_BYTES_MAX, Standing};
+use quorate_protocol::membership::{DATAGRAM_BYTES_MAX, MemberState};
 use quorate_protocol::types::Instant;
-use quorate_sim::detector::{Detector, Word};
+use quorate_sim::detector::{Detector, DetectorOutput};
 use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::{Deserialize, Serialize};
 
 /// A node's name, as long as ours are. A life ends with the process, or with a verdict, which foca takes as final.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Name {
+struct FocaId {
     id: [u8; 16],
     generation: u64,
     renewals: u32,
 }
 
-impl Name {
+impl FocaId {
     fn new(node: u32, generation: u64) -> Self {
         let mut id = [0; 16];
         id[..4].copy_from_slice(&node.to_be_bytes());
@@ -39,7 +39,7 @@ impl Name {
     }
 }
 
-impl Identity for Name {
+impl Identity for FocaId {
     type Addr = [u8; 16];
 
     fn renew(&self) -> Option<Self> {
@@ -56,24 +56,24 @@ impl Identity for Name {
 }
 
 /// foca, with its timers kept in order.
-pub(crate) struct Baseline {
-    foca: Foca<Name, PostcardCodec, Xoshiro256PlusPlus, NoCustomBroadcast>,
-    runtime: AccumulatingRuntime<Name>,
-    timers: BTreeMap<(Instant, u64), Timer<Name>>,
+pub(crate) struct FocaDetector {
+    foca: Foca<FocaId, PostcardCodec, Xoshiro256PlusPlus, NoCustomBroadcast>,
+    runtime: AccumulatingRuntime<FocaId>,
+    timers: BTreeMap<(Instant, u64), Timer<FocaId>>,
     serial: u64,
     announced: bool,
     generations: BTreeMap<u32, u64>,
-    words: Vec<Word>,
+    outputs: Vec<DetectorOutput>,
 }
 
-impl Baseline {
-    fn take(&mut self, now: Instant, result: Result<(), Error>) {
+impl FocaDetector {
+    fn drain_runtime(&mut self, now: Instant, result: Result<(), Error>) {
         // A message of a name that is no longer valid is this protocol's daily life; one that cannot be read is not.
         if let Err(error) = result {
             assert!(!matches!(error, Error::Encode(_) | Error::Decode(_) | Error::MalformedPacket), "{error}");
         }
         while let Some((to, bytes)) = self.runtime.to_send() {
-            self.words.push(Word::Send { to: to.node(), bytes });
+            self.outputs.push(DetectorOutput::Send { to: to.node(), bytes });
         }
         while let Some((wait, timer)) = self.runtime.to_schedule() {
             self.serial += 1;
@@ -81,15 +81,16 @@ impl Baseline {
         }
         while let Some(notification) = self.runtime.to_notify() {
             match notification {
-                OwnedNotification::MemberUp(name) => {
-                    self.generations.insert(name.node(), name.generation);
-                    self.words.push(Word::Changed { node: name.node(), standing: Standing::Alive });
+                OwnedNotification::MemberUp(foca_id) => {
+                    self.generations.insert(foca_id.node(), foca_id.generation);
+                    self.outputs.push(DetectorOutput::Changed { node: foca_id.node(), state: MemberState::Alive });
                 }
-                OwnedNotification::MemberDown(name) => {
-                    self.words.push(Word::Changed { node: name.node(), standing: Standing::Unreachable });
+                OwnedNotification::MemberDown(foca_id) => {
+                    self.outputs
+                        .push(DetectorOutput::Changed { node: foca_id.node(), state: MemberState::Unreachable });
                 }
-                OwnedNotification::Rename(_, name) => {
-                    self.generations.insert(name.node(), name.generation);
+                OwnedNotification::Rename(_, foca_id) => {
+                    self.generations.insert(foca_id.node(), foca_id.generation);
                 }
                 OwnedNotification::Active
                 | OwnedNotification::Idle
@@ -100,43 +101,43 @@ impl Baseline {
     }
 }
 
-impl Detector for Baseline {
+impl Detector for FocaDetector {
     const NAME: &'static str = "foca";
-    type Common = (u32, Config);
+    type Shared = (u32, Config);
 
-    fn common(members: u32) -> Self::Common {
+    fn shared(members: u32) -> Self::Shared {
         let size = NonZeroU32::new(members).expect("a world has members");
         let max_packet_size = NonZeroUsize::new(DATAGRAM_BYTES_MAX).expect("a datagram has bytes");
         (members, Config { max_packet_size, ..Config::new_lan(size) })
     }
 
-    fn start((members, config): &Self::Common, me: u32, generation: u64, seed: [u8; 32], now: Instant) -> Self {
+    fn start((members, config): &Self::Shared, me: u32, generation: u64, seed: [u8; 32], now: Instant) -> Self {
         let rng = Xoshiro256PlusPlus::from_seed(seed);
-        let mut baseline = Self {
-            foca: Foca::new(Name::new(me, generation), config.clone(), rng, PostcardCodec),
+        let mut detector = Self {
+            foca: Foca::new(FocaId::new(me, generation), config.clone(), rng, PostcardCodec),
             runtime: AccumulatingRuntime::new(),
             timers: BTreeMap::new(),
             serial: 0,
             announced: false,
             generations: BTreeMap::new(),
-            words: Vec::new(),
+            outputs: Vec::new(),
         };
-        let others = (0..*members).filter(|other| *other != me).map(|other| Member::alive(Name::new(other, 1)));
-        let told = baseline.foca.apply_many(others, false, &mut baseline.runtime);
-        baseline.take(now, told);
-        baseline
+        let others = (0..*members).filter(|other| *other != me).map(|other| Member::alive(FocaId::new(other, 1)));
+        let result = detector.foca.apply_many(others, false, &mut detector.runtime);
+        detector.drain_runtime(now, result);
+        detector
     }
 
     fn handle_datagram(&mut self, now: Instant, _from: u32, bytes: &Bytes) {
-        let heard = self.foca.handle_data(bytes, &mut self.runtime);
-        self.take(now, heard);
+        let result = self.foca.handle_data(bytes, &mut self.runtime);
+        self.drain_runtime(now, result);
     }
 
     fn handle_tick(&mut self, now: Instant) {
         while let Some(entry) = self.timers.first_entry().filter(|entry| entry.key().0 <= now) {
             let timer = entry.remove();
-            let done = self.foca.handle_timer(timer, &mut self.runtime);
-            self.take(now, done);
+            let result = self.foca.handle_timer(timer, &mut self.runtime);
+            self.drain_runtime(now, result);
         }
     }
 
@@ -144,20 +145,20 @@ impl Detector for Baseline {
         self.timers.keys().next().map_or(Instant::from_nanos(u64::MAX), |(due, _)| *due)
     }
 
-    fn drain(&mut self) -> Vec<Word> {
-        std::mem::take(&mut self.words)
+    fn drain(&mut self) -> Vec<DetectorOutput> {
+        std::mem::take(&mut self.outputs)
     }
 
     fn handle_link(&mut self, now: Instant, node: u32, up: bool) {
         if up && !self.announced {
             self.announced = true;
             let generation = self.generations.get(&node).copied().unwrap_or(1);
-            let sent = self.foca.announce(Name::new(node, generation), &mut self.runtime);
-            self.take(now, sent);
+            let result = self.foca.announce(FocaId::new(node, generation), &mut self.runtime);
+            self.drain_runtime(now, result);
         }
     }
 
-    fn generation(&self, of: u32) -> Option<u64> {
-        self.generations.get(&of).copied()
+    fn generation(&self, node: u32) -> Option<u64> {
+        self.generations.get(&node).copied()
     }
 }

@@ -1,7 +1,7 @@
 //! The simulated world, as a test: seeds that must find nothing, and broken rules that must be found.
 //!
 //! A seed that fails prints itself; `quorate sim --seed N` replays it with everything that it drew. A seed that found a
-//! defect goes to `FOUND` below, and its defect becomes a named test beside the rule.
+//! defect goes to `REGRESSION_SEEDS` below, and its defect becomes a named test beside the rule.
 
 #![expect(clippy::print_stdout, reason = "which seeds were run, and how fast, for the log of the run")]
 
@@ -15,17 +15,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 use std::{fs, thread};
 
-use quorate_shard::Broken;
-use quorate_sim::checkers::coverage::{CAPABILITIES, holds_code};
-use quorate_sim::scale::{Growth, grow};
-use quorate_sim::{Checker, Fault, Faults, Mutation, Options, Overrides, Report, run};
+use quorate_shard::InjectedBug;
+use quorate_sim::checkers::coverage::{CHECKER_COVERAGE, contains_code};
+use quorate_sim::scale::{GrowthCost, measure_growth};
+use quorate_sim::{Checker, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions, run};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The commit under test. A seed replays only on the commit that ran it.
 const COMMIT: &str = env!("QUORATE_COMMIT");
 
 /// Seeds that found a defect once, with what they found.
-const FOUND: &[(u64, &str)] = &[
+const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (17, "an own write that no replica had took an unseen sibling along"),
     (102, "the checker of sibling counts did not know that stale reads make siblings"),
     (954, "the oracle took a dot beside a delete for one that the delete replaced"),
@@ -92,28 +92,28 @@ const FOUND: &[(u64, &str)] = &[
 ];
 
 /// Seeds of long histories, of five nodes, that found something once.
-const FOUND_LATE: &[(u64, u64, &str)] =
+const LONG_REGRESSION_SEEDS: &[(u64, u64, &str)] =
     &[(34, 30_000, "the checker took what an old disk keeps of a stripped past for a false sibling")];
 /// Seeds of the fixed batch; about 80 ms each.
-const FIXED: std::ops::Range<u64> = 0..400;
+const FIXED_SEEDS: std::ops::Range<u64> = 0..400;
 /// Fresh seeds of every run: a defect of one seed in two thousand must not live for weeks.
-const FRESH: u64 = 1_000;
+const FRESH_SEED_COUNT: u64 = 1_000;
 /// What the first 200 seeds draw, as one number: draws are integers, so it is the same on every machine.
-const DRAWN: u64 = 0x3502_b3cf_34d8_3205;
+const OPTIONS_HASH: u64 = 0x3502_b3cf_34d8_3205;
 /// Seeds that are run twice.
-const TWICE: std::ops::Range<u64> = 1_000..1_020;
+const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
-fn passes(seed: u64) -> Report {
+fn assert_passes(seed: u64) -> RunReport {
     let report = run(seed, &Overrides::default());
-    assert!(report.finding.is_none(), "{}", report.failure(COMMIT));
+    assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
     report
 }
 
 /// Does something with each job on as many threads as there are processors, and hands the results back in order. Each
 /// simulated world has one thread, whatever runs beside it.
-fn side_by_side<Job: Sync, Done: Send>(jobs: &[Job], work: impl Fn(&Job) -> Done + Sync) -> Vec<Done> {
+fn parallel_map<Job: Sync, Done: Send>(jobs: &[Job], work: impl Fn(&Job) -> Done + Sync) -> Vec<Done> {
     let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    let turn = || {
+    let worker = || {
         // Tests of real processes run beside these and mostly wait: when they do not, the processors are theirs.
         rustix::process::nice(19).expect("any thread may give way");
         while let Some((at, job)) = Some(next.fetch_add(1, Ordering::Relaxed)).and_then(|at| Some((at, jobs.get(at)?)))
@@ -123,7 +123,7 @@ fn side_by_side<Job: Sync, Done: Send>(jobs: &[Job], work: impl Fn(&Job) -> Done
         }
     };
     let threads = thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(turn))));
+    thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(worker))));
     let mut done = done.into_inner().expect("no thread panics with it");
     done.sort_by_key(|(at, _)| *at);
     done.into_iter().map(|(_, result)| result).collect()
@@ -131,27 +131,27 @@ fn side_by_side<Job: Sync, Done: Send>(jobs: &[Job], work: impl Fn(&Job) -> Done
 
 /// Runs seeds that must find nothing, and says which they were: nextest shows it for these tests when they pass, too
 /// (`.config/nextest.toml`).
-fn all_pass(what: &str, seeds: std::ops::Range<u64>) {
-    println!("{what} seeds {}..{} on commit {COMMIT}", seeds.start, seeds.end);
-    let began = Instant::now();
+fn assert_all_pass(description: &str, seeds: std::ops::Range<u64>) {
+    println!("{description} seeds {}..{} on commit {COMMIT}", seeds.start, seeds.end);
+    let start_time = Instant::now();
     let seeds: Vec<u64> = seeds.collect();
-    let runs = side_by_side(&seeds, |seed| {
+    let runs = parallel_map(&seeds, |seed| {
         let report = run(*seed, &Overrides::default());
-        (report.tally.events, report.hash, report.failure(COMMIT))
+        (report.stats.events, report.hash, report.format_failure(COMMIT))
     });
     let (mut events, mut hash) = (0, 0_u64);
-    for (of_run, hash_of_run, failure) in &runs {
+    for (run_events, run_hash, failure) in &runs {
         assert!(failure.is_empty(), "{failure}");
-        events += of_run;
-        hash = hash.rotate_left(1) ^ hash_of_run;
+        events += run_events;
+        hash = hash.rotate_left(1) ^ run_hash;
     }
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = start_time.elapsed().as_secs_f64();
     println!("{events} events in {seconds:.1} s: {:.0} a second; hash of all {hash:016x}", events as f64 / seconds);
 }
 
 #[test]
 fn fixed_seeds_find_nothing() {
-    all_pass("fixed", FIXED);
+    assert_all_pass("fixed", FIXED_SEEDS);
 }
 
 /// Each change of the rules or of their world draws seeds that nobody has run. Drawn from the time, a finding would be
@@ -159,20 +159,20 @@ fn fixed_seeds_find_nothing() {
 /// others.
 #[test]
 fn fresh_seeds_find_nothing() {
-    let first = (sources() >> 24) * 1_000;
-    all_pass("fresh", first..first + FRESH);
+    let first = (source_hash() >> 24) * 1_000;
+    assert_all_pass("fresh", first..first + FRESH_SEED_COUNT);
 }
 
 /// A fingerprint of all that a simulated run depends on in this repository.
-fn sources() -> u64 {
+fn source_hash() -> u64 {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let (mut places, mut files) = (vec![root.join("protocol"), root.join("shard"), root.join("sim")], Vec::new());
-    while let Some(place) = places.pop() {
-        if place.is_dir() {
-            let entries = fs::read_dir(&place).expect("a directory of sources");
-            places.extend(entries.map(|entry| entry.expect("one of its files").path()));
+    let (mut pending, mut files) = (vec![root.join("protocol"), root.join("shard"), root.join("sim")], Vec::new());
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            let entries = fs::read_dir(&path).expect("a directory of sources");
+            pending.extend(entries.map(|entry| entry.expect("one of its files").path()));
         } else {
-            files.push(place);
+            files.push(path);
         }
     }
     files.sort();
@@ -186,45 +186,49 @@ fn sources() -> u64 {
 #[test]
 fn changes_beside_one_kind_of_fault_find_nothing() {
     for other in [Fault::Partition, Fault::Crash, Fault::RestoreBackup, Fault::PowerLossOfAll, Fault::LoseDisk] {
-        let overrides = Overrides { faults: Some(Faults::of(&[Fault::Change, other])), ..Overrides::default() };
+        let overrides = Overrides { faults: Some(FaultSet::of(&[Fault::Change, other])), ..Overrides::default() };
         let seeds: Vec<u64> = (0..60).collect();
-        let runs = side_by_side(&seeds, |seed| run(*seed, &overrides));
-        let layouts: u64 = runs.iter().map(|report| report.tally.layouts).sum();
+        let runs = parallel_map(&seeds, |seed| run(*seed, &overrides));
+        let layouts: u64 = runs.iter().map(|report| report.stats.layouts).sum();
         println!("{other:?}: {layouts} layouts");
         assert!(layouts > 200, "{other:?}: only {layouts} layouts");
         for report in runs {
-            assert!(report.finding.is_none(), "{}", report.failure(COMMIT));
+            assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
         }
     }
 }
 
 #[test]
 fn seeds_that_found_something_find_nothing_now() {
-    for (seed, what) in FOUND {
-        println!("seed {seed}: {what}");
-        passes(*seed);
+    for (seed, description) in REGRESSION_SEEDS {
+        println!("seed {seed}: {description}");
+        assert_passes(*seed);
     }
 }
 
 /// What an entry that was stripped long ago can do shows late.
 #[test]
 fn long_histories_that_found_something_find_nothing_now() {
-    for (seed, operations, what) in FOUND_LATE {
-        println!("seed {seed} with {operations} operations: {what}");
+    for (seed, operations, description) in LONG_REGRESSION_SEEDS {
+        println!("seed {seed} with {operations} operations: {description}");
         let overrides = Overrides { nodes: Some(5), operations: Some(*operations), ..Overrides::default() };
         let report = run(*seed, &overrides);
-        assert!(report.finding.is_none(), "{}", report.failure(COMMIT));
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
     }
 }
 
 #[test]
 fn same_seed_twice_gives_the_same_hash_of_all_events() {
-    for seed in TWICE {
-        let (first, second) = (passes(seed), passes(seed));
+    for seed in DETERMINISM_SEEDS {
+        let (first, second) = (assert_passes(seed), assert_passes(seed));
         assert_eq!(first.hash, second.hash, "seed {seed} is not deterministic");
-        assert_eq!(first.tally, second.tally, "seed {seed} is not deterministic");
+        assert_eq!(first.stats, second.stats, "seed {seed} is not deterministic");
     }
-    assert_ne!(passes(TWICE.start).hash, passes(TWICE.start + 1).hash, "the hash does not depend on what happens");
+    assert_ne!(
+        assert_passes(DETERMINISM_SEEDS.start).hash,
+        assert_passes(DETERMINISM_SEEDS.start + 1).hash,
+        "the hash does not depend on what happens"
+    );
 }
 
 /// That runs do not differ between machines has three parts: no floating point, clock or order of a hash table
@@ -233,189 +237,190 @@ fn same_seed_twice_gives_the_same_hash_of_all_events() {
 /// rules changes it, and a number that is renewed with every commit is renewed unread.
 #[test]
 fn seeds_draw_the_same_on_every_machine() {
-    let draw = |seed| format!("{:?}\n", Options::draw(seed, &Overrides::default()));
-    let drawn = xxh3_64((0..200).map(draw).collect::<String>().as_bytes());
+    let format_options = |seed| format!("{:?}\n", SimOptions::generate(seed, &Overrides::default()));
+    let options_hash = xxh3_64((0..200).map(format_options).collect::<String>().as_bytes());
     assert_eq!(
-        drawn, DRAWN,
+        options_hash, OPTIONS_HASH,
         "the first 200 seeds draw something else than when DRAWN was noted. If src/sim/options.rs was changed on \
-         purpose, note {drawn:#x}; if it was not, this machine or compiler draws differently, and no seed can be \
+         purpose, note {options_hash:#x}; if it was not, this machine or compiler draws differently, and no seed can be \
          replayed elsewhere"
     );
 }
 
 #[test]
 fn swarm_reaches_what_it_is_for() {
-    let reports: Vec<Report> = (0..100).map(passes).collect();
-    let reached = |what: &str, count: usize| assert!(count > 5, "only {count} of 100 seeds have {what}");
-    let count = |holds: &dyn Fn(&Report) -> bool| reports.iter().filter(|report| holds(report)).count();
-    reached("acknowledged writes", count(&|report| report.tally.puts > 50));
-    reached("answered reads", count(&|report| report.tally.gets > 50));
-    reached("scans", count(&|report| report.tally.scans > 5));
-    reached("ranges", count(&|report| report.tally.ranges > 5));
-    reached("batches", count(&|report| report.tally.batches > 3));
-    reached("failures", count(&|report| report.tally.failures > 10));
-    reached("timeouts", count(&|report| report.tally.timeouts > 10));
-    reached("siblings", count(&|report| report.tally.versions_max > 3));
-    reached("tables that change", count(&|report| report.tally.tables > 3));
+    let reports: Vec<RunReport> = (0..100).map(assert_passes).collect();
+    let reached = |description: &str, count: usize| assert!(count > 5, "only {count} of 100 seeds have {description}");
+    let count = |holds: &dyn Fn(&RunReport) -> bool| reports.iter().filter(|report| holds(report)).count();
+    reached("acknowledged writes", count(&|report| report.stats.puts > 50));
+    reached("answered reads", count(&|report| report.stats.gets > 50));
+    reached("scans", count(&|report| report.stats.scans > 5));
+    reached("ranges", count(&|report| report.stats.ranges > 5));
+    reached("batches", count(&|report| report.stats.batches > 3));
+    reached("failures", count(&|report| report.stats.failures > 10));
+    reached("timeouts", count(&|report| report.stats.timeouts > 10));
+    reached("siblings", count(&|report| report.stats.versions_max > 3));
+    reached("tables that change", count(&|report| report.stats.tables > 3));
     reached("large clusters", count(&|report| report.options.nodes > 10));
     reached("several shards", count(&|report| report.options.shards.iter().any(|shards| *shards > 1)));
-    reached("values whose time was over", count(&|report| report.tally.swept > 0));
-    reached("reaped items", count(&|report| report.tally.reaped > 0));
-    reached("stripped vectors", count(&|report| report.tally.stripped > 0));
-    reached("members given up as unreachable", count(&|report| report.tally.verdicts > 0));
-    reached("data that may be lost", count(&|report| report.options.damaged_owners_max() > 0));
+    reached("values whose time was over", count(&|report| report.stats.expired > 0));
+    reached("reaped items", count(&|report| report.stats.reaped > 0));
+    reached("stripped vectors", count(&|report| report.stats.pruned > 0));
+    reached("members given up as unreachable", count(&|report| report.stats.unreachable_verdicts > 0));
+    reached("data that may be lost", count(&|report| report.options.data_loss_owners_max() > 0));
 }
 
 /// Few seeds draw objects, for these runs are long: here are twenty.
 #[test]
 fn collector_takes_what_no_object_names_and_nothing_else() {
-    let has_objects = |seed: &u64| Options::draw(*seed, &Overrides::default()).load.keepers > 0;
-    let collected: Vec<u64> = (0..).filter(has_objects).take(20).map(|seed| passes(seed).tally.collected).collect();
+    let has_objects = |seed: &u64| SimOptions::generate(*seed, &Overrides::default()).load.object_clients > 0;
+    let collected: Vec<u64> =
+        (0..).filter(has_objects).take(20).map(|seed| assert_passes(seed).stats.gc_chunks).collect();
     println!("chunks that were collected: {collected:?}");
     assert!(collected.iter().filter(|chunks| **chunks > 0).count() > 5, "{collected:?}");
 }
 
 /// How a rule is broken, who may find it, and within how many seeds. Measured on seeds from 0; the bound is several
 /// times what was needed.
-const BROKEN: &[(Mutation, &[Checker], u64)] = &[
-    (Mutation::ReuseActor, &[Checker::Siblings, Checker::Bounds], 60),
-    (Mutation::NewIdOnRetry, &[Checker::Siblings], 60),
-    (Mutation::ErrorAsAbsent, &[Checker::AckedWrites, Checker::Sessions, Checker::Siblings, Checker::Durability], 200),
-    (Mutation::TrustLostDisk, &[Checker::AckedWrites, Checker::Sessions], 400),
-    (Mutation::JudgeByNewDurability, &[Checker::AckedWrites, Checker::Sessions], 800),
-    (Mutation::OverlookCopies, &[Checker::AckedWrites, Checker::Sessions], 800),
-    (Mutation::Shard(Broken::PassLatch), &[Checker::AckedWrites, Checker::Siblings], 60),
-    (Mutation::Shard(Broken::TrimNeededLog), &[Checker::Convergence], 60),
-    (Mutation::Shard(Broken::KeepActorOfLostRecord), &[Checker::Siblings, Checker::AckedWrites], 800),
-    (Mutation::Shard(Broken::CompareBeforeFsync), &[Checker::Durability], 60),
-    (Mutation::Shard(Broken::SettleOtherLife), &[Checker::Convergence], 60),
-    (Mutation::Shard(Broken::ConfirmUnverified), &[Checker::Deletes], 60),
-    (Mutation::BlessRot, &[Checker::Siblings], 400),
-    (Mutation::RetrySync, &[Checker::Durability], 400),
-    (Mutation::ConfirmUnstored, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 60),
-    (Mutation::DropCommits, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 60),
-    (Mutation::AcknowledgeBeforeCommit, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 60),
-    (Mutation::ReleaseBeforeDurable, &[Checker::Durability], 60),
-    (Mutation::RemintForwarded, &[Checker::Siblings], 60),
-    (Mutation::Shard(Broken::KeepTwins), &[Checker::Siblings], 60),
-    (Mutation::PlanTwoOnOne, &[Checker::Owners], 60),
-    (Mutation::SkipWriteBack, &[Checker::Sessions], 1_000),
-    (Mutation::PanicOnGarbage, &[Checker::Bounds], 60),
-    (Mutation::SendNewVersionOnly, &[Checker::Siblings], 60),
-    (Mutation::DropContextOnMerge, &[Checker::Siblings], 60),
-    (Mutation::SwallowAnswers, &[Checker::Termination], 60),
-    (Mutation::StoreElsewhere, &[Checker::Owners], 60),
-    (Mutation::LoseHint, &[Checker::AckedWrites, Checker::Durability], 60),
-    (Mutation::CountHintsAsOwners, &[Checker::Durability], 60),
-    (Mutation::Shard(Broken::KeepStandInActor), &[Checker::Siblings, Checker::AckedWrites, Checker::Bounds], 200),
-    (Mutation::SkipTreeLeaf, &[Checker::Convergence], 200),
-    (Mutation::Shard(Broken::ReapTooEarly), &[Checker::Deletes], 100),
-    (Mutation::Shard(Broken::ReapDespiteHints), &[Checker::Deletes], 800),
+const INJECTED_BUGS: &[(SimBug, &[Checker], u64)] = &[
+    (SimBug::ReuseActor, &[Checker::Siblings, Checker::Bounds], 60),
+    (SimBug::NewIdOnRetry, &[Checker::Siblings], 60),
+    (SimBug::ErrorAsAbsent, &[Checker::AckedWrites, Checker::Sessions, Checker::Siblings, Checker::Durability], 200),
+    (SimBug::TrustLostDisk, &[Checker::AckedWrites, Checker::Sessions], 400),
+    (SimBug::JudgeByNewDurability, &[Checker::AckedWrites, Checker::Sessions], 800),
+    (SimBug::OverlookCopies, &[Checker::AckedWrites, Checker::Sessions], 800),
+    (SimBug::Shard(InjectedBug::PassLatch), &[Checker::AckedWrites, Checker::Siblings], 60),
+    (SimBug::Shard(InjectedBug::TrimNeededLog), &[Checker::Convergence], 60),
+    (SimBug::Shard(InjectedBug::KeepActorOfLostRecord), &[Checker::Siblings, Checker::AckedWrites], 800),
+    (SimBug::Shard(InjectedBug::CompareBeforeFsync), &[Checker::Durability], 60),
+    (SimBug::Shard(InjectedBug::SettleOtherLife), &[Checker::Convergence], 60),
+    (SimBug::Shard(InjectedBug::ConfirmUnverified), &[Checker::Deletes], 60),
+    (SimBug::BlessRot, &[Checker::Siblings], 400),
+    (SimBug::RetrySync, &[Checker::Durability], 400),
+    (SimBug::ConfirmUnstored, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 60),
+    (SimBug::DropCommits, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 60),
+    (SimBug::AcknowledgeBeforeCommit, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 60),
+    (SimBug::ReleaseBeforeDurable, &[Checker::Durability], 60),
+    (SimBug::RemintForwarded, &[Checker::Siblings], 60),
+    (SimBug::Shard(InjectedBug::KeepTwins), &[Checker::Siblings], 60),
+    (SimBug::PlanTwoOnOne, &[Checker::Owners], 60),
+    (SimBug::SkipWriteBack, &[Checker::Sessions], 1_000),
+    (SimBug::PanicOnGarbage, &[Checker::Bounds], 60),
+    (SimBug::SendNewVersionOnly, &[Checker::Siblings], 60),
+    (SimBug::DropContextOnMerge, &[Checker::Siblings], 60),
+    (SimBug::SwallowAnswers, &[Checker::Termination], 60),
+    (SimBug::StoreElsewhere, &[Checker::Owners], 60),
+    (SimBug::LoseHint, &[Checker::AckedWrites, Checker::Durability], 60),
+    (SimBug::CountHintsAsOwners, &[Checker::Durability], 60),
+    (SimBug::Shard(InjectedBug::KeepStandInActor), &[Checker::Siblings, Checker::AckedWrites, Checker::Bounds], 200),
+    (SimBug::SkipTreeLeaf, &[Checker::Convergence], 200),
+    (SimBug::Shard(InjectedBug::ReapTooEarly), &[Checker::Deletes], 100),
+    (SimBug::Shard(InjectedBug::ReapDespiteHints), &[Checker::Deletes], 800),
     // What was stripped comes back as a sibling of what replaced it, what was reaped as a value.
-    (Mutation::Shard(Broken::TakeObsoleteBack), &[Checker::Deletes, Checker::Siblings], 200),
-    (Mutation::Shard(Broken::StripUnproven), &[Checker::Deletes], 400),
-    (Mutation::Shard(Broken::ExpireLocally), &[Checker::Siblings], 60),
-    (Mutation::BelieveStaleTree, &[Checker::Convergence], 400),
-    (Mutation::Shard(Broken::TrustHead), &[Checker::Siblings], 400),
-    (Mutation::Shard(Broken::WriteBesideHead), &[Checker::Siblings], 60),
-    (Mutation::KeepOldHead, &[Checker::AckedWrites, Checker::Siblings, Checker::Sessions], 60),
-    (Mutation::Shard(Broken::ReplaceOwnCopy), &[Checker::Siblings], 60),
-    (Mutation::Shard(Broken::ForgetWrites), &[Checker::Siblings], 400),
-    (Mutation::Shard(Broken::ConsultOnce), &[Checker::Siblings], 400),
-    (Mutation::Shard(Broken::ConfirmNameless), &[Checker::Siblings], 60),
-    (Mutation::Shard(Broken::TrustEarlyCopies), &[Checker::Deletes], 400),
-    (Mutation::Shard(Broken::ShowUnjudged), &[Checker::Deletes], 400),
-    (Mutation::Shard(Broken::ShowBesideUnreadable), &[Checker::Deletes], 400),
-    (Mutation::Shard(Broken::KeepLastWrite), &[Checker::Deletes], 400),
-    (Mutation::Shard(Broken::AskByWholePast), &[Checker::Convergence], 1_500),
-    (Mutation::Shard(Broken::ForgetWholeClock), &[Checker::Deletes], 400),
-    (Mutation::Shard(Broken::CountGoneCopies), &[Checker::Durability], 60),
-    (Mutation::Shard(Broken::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 60),
-    (Mutation::CollectByMajority, &[Checker::AckedWrites], 150),
-    (Mutation::Shard(Broken::ListByOneOwner), &[Checker::AckedWrites], 100),
-    (Mutation::Shard(Broken::TrustOwnPage), &[Checker::AckedWrites, Checker::Sessions], 100),
-    (Mutation::ForgetArrival, &[Checker::Termination], 60),
-    (Mutation::ForgetUnreachable, &[Checker::Detector], 400),
-    (Mutation::RepeatGossip, &[Checker::Detector], 60),
-    (Mutation::KeepReturnsFromShards, &[Checker::Convergence, Checker::Termination], 200),
+    (SimBug::Shard(InjectedBug::TakeObsoleteBack), &[Checker::Deletes, Checker::Siblings], 200),
+    (SimBug::Shard(InjectedBug::StripUnproven), &[Checker::Deletes], 400),
+    (SimBug::Shard(InjectedBug::ExpireLocally), &[Checker::Siblings], 60),
+    (SimBug::BelieveStaleTree, &[Checker::Convergence], 400),
+    (SimBug::Shard(InjectedBug::TrustHead), &[Checker::Siblings], 400),
+    (SimBug::Shard(InjectedBug::WriteBesideHead), &[Checker::Siblings], 60),
+    (SimBug::KeepOldHead, &[Checker::AckedWrites, Checker::Siblings, Checker::Sessions], 60),
+    (SimBug::Shard(InjectedBug::ReplaceOwnCopy), &[Checker::Siblings], 60),
+    (SimBug::Shard(InjectedBug::ForgetWrites), &[Checker::Siblings], 400),
+    (SimBug::Shard(InjectedBug::ConsultOnce), &[Checker::Siblings], 400),
+    (SimBug::Shard(InjectedBug::ConfirmNameless), &[Checker::Siblings], 60),
+    (SimBug::Shard(InjectedBug::TrustEarlyCopies), &[Checker::Deletes], 400),
+    (SimBug::Shard(InjectedBug::ShowUnjudged), &[Checker::Deletes], 400),
+    (SimBug::Shard(InjectedBug::ShowBesideUnreadable), &[Checker::Deletes], 400),
+    (SimBug::Shard(InjectedBug::KeepLastWrite), &[Checker::Deletes], 400),
+    (SimBug::Shard(InjectedBug::AskByWholePast), &[Checker::Convergence], 1_500),
+    (SimBug::Shard(InjectedBug::ForgetWholeClock), &[Checker::Deletes], 400),
+    (SimBug::Shard(InjectedBug::CountGoneCopies), &[Checker::Durability], 60),
+    (SimBug::Shard(InjectedBug::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 60),
+    (SimBug::CollectByMajority, &[Checker::AckedWrites], 150),
+    (SimBug::Shard(InjectedBug::ListByOneOwner), &[Checker::AckedWrites], 100),
+    (SimBug::Shard(InjectedBug::TrustOwnPage), &[Checker::AckedWrites, Checker::Sessions], 100),
+    (SimBug::ForgetArrival, &[Checker::Termination], 60),
+    (SimBug::ForgetUnreachable, &[Checker::Detector], 400),
+    (SimBug::RepeatGossip, &[Checker::Detector], 60),
+    (SimBug::KeepReturnsFromShards, &[Checker::Convergence, Checker::Termination], 200),
     // Partitions on the move, by the rules of `protocol::ring::ownership` and `protocol::shard::moving`.
-    (Mutation::Shard(Broken::AnswerUnderAnyName), &[Checker::Convergence], 60),
-    (Mutation::Shard(Broken::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 1_500),
-    (Mutation::Shard(Broken::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 800),
-    (Mutation::Shard(Broken::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 400),
-    (Mutation::Shard(Broken::CompareSettledCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 400),
-    (Mutation::Shard(Broken::DropBeforeLastExchange), &[Checker::AckedWrites], 100),
-    (Mutation::Shard(Broken::TakeLateSettle), &[Checker::Convergence], 60),
-    (Mutation::Shard(Broken::ForgetHolding), &[Checker::Bounds, Checker::AckedWrites], 60),
-    (Mutation::Shard(Broken::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 400),
-    (Mutation::Shard(Broken::ReadyWithoutClock), &[Checker::Deletes], 400),
-    (Mutation::Shard(Broken::JoinerJudges), &[Checker::Deletes], 100),
+    (SimBug::Shard(InjectedBug::AnswerUnderAnyName), &[Checker::Convergence], 60),
+    (SimBug::Shard(InjectedBug::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 1_500),
+    (SimBug::Shard(InjectedBug::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 800),
+    (SimBug::Shard(InjectedBug::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 400),
+    (SimBug::Shard(InjectedBug::CompareSettledCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 400),
+    (SimBug::Shard(InjectedBug::DropBeforeLastExchange), &[Checker::AckedWrites], 100),
+    (SimBug::Shard(InjectedBug::TakeLateSettle), &[Checker::Convergence], 60),
+    (SimBug::Shard(InjectedBug::ForgetHolding), &[Checker::Bounds, Checker::AckedWrites], 60),
+    (SimBug::Shard(InjectedBug::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 400),
+    (SimBug::Shard(InjectedBug::ReadyWithoutClock), &[Checker::Deletes], 400),
+    (SimBug::Shard(InjectedBug::JoinerJudges), &[Checker::Deletes], 100),
     // It takes over with the value, or never agrees with the owners.
-    (Mutation::Shard(Broken::KeepReaped), &[Checker::Deletes, Checker::Convergence], 200),
-    (Mutation::Shard(Broken::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 100),
-    (Mutation::Shard(Broken::LeaveAtOnce), &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes], 400),
-    (Mutation::Shard(Broken::ReapBySettledCrew), &[Checker::Deletes], 400),
-    (Mutation::Shard(Broken::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 800),
+    (SimBug::Shard(InjectedBug::KeepReaped), &[Checker::Deletes, Checker::Convergence], 200),
+    (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 100),
+    (SimBug::Shard(InjectedBug::LeaveAtOnce), &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes], 400),
+    (SimBug::Shard(InjectedBug::ReapBySettledCrew), &[Checker::Deletes], 400),
+    (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 800),
 ];
 
 /// The seeds that found a broken rule last, where that took many: they are tried first. When the world draws otherwise
 /// the search is as long as without them, and prints the new ones.
-const FOUND_BY: &[(Mutation, u64)] = &[
-    (Mutation::Shard(Broken::ReadOldCrewOnly), 740),
-    (Mutation::Shard(Broken::CountOldCrewOnly), 755),
-    (Mutation::Shard(Broken::KeepActorOfLostRecord), 230),
-    (Mutation::ForgetUnreachable, 166),
-    (Mutation::Shard(Broken::TrustEarlyCopies), 113),
-    (Mutation::Shard(Broken::ShowUnjudged), 78),
-    (Mutation::SkipWriteBack, 66),
-    (Mutation::CollectByMajority, 62),
-    (Mutation::OverlookCopies, 52),
-    (Mutation::Shard(Broken::AskByWholePast), 49),
-    (Mutation::Shard(Broken::ReapDespiteHints), 47),
-    (Mutation::Shard(Broken::LeaveAtOnce), 47),
-    (Mutation::Shard(Broken::KeepLastWrite), 45),
-    (Mutation::Shard(Broken::ReadyWithoutClock), 42),
-    (Mutation::LoseHint, 41),
-    (Mutation::Shard(Broken::ForgetWholeClock), 38),
+const PINNED_BUG_SEEDS: &[(SimBug, u64)] = &[
+    (SimBug::Shard(InjectedBug::ReadOldCrewOnly), 740),
+    (SimBug::Shard(InjectedBug::CountOldCrewOnly), 755),
+    (SimBug::Shard(InjectedBug::KeepActorOfLostRecord), 230),
+    (SimBug::ForgetUnreachable, 166),
+    (SimBug::Shard(InjectedBug::TrustEarlyCopies), 113),
+    (SimBug::Shard(InjectedBug::ShowUnjudged), 78),
+    (SimBug::SkipWriteBack, 66),
+    (SimBug::CollectByMajority, 62),
+    (SimBug::OverlookCopies, 52),
+    (SimBug::Shard(InjectedBug::AskByWholePast), 49),
+    (SimBug::Shard(InjectedBug::ReapDespiteHints), 47),
+    (SimBug::Shard(InjectedBug::LeaveAtOnce), 47),
+    (SimBug::Shard(InjectedBug::KeepLastWrite), 45),
+    (SimBug::Shard(InjectedBug::ReadyWithoutClock), 42),
+    (SimBug::LoseHint, 41),
+    (SimBug::Shard(InjectedBug::ForgetWholeClock), 38),
 ];
 
 /// Rules that were broken for thousands of seeds without a checker finding it, and what shows them instead. One that is
-/// found belongs into `BROKEN` with its bound.
-const UNSEEN: &[(Mutation, &str)] = &[
+/// found belongs into `INJECTED_BUGS` with its bound.
+const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
     (
-        Mutation::VouchForAnything,
+        SimBug::VouchForAnything,
         "`older_disk_is_known_however_often_it_was_started_without_reaching_anybody`: a lost disk is doubted for what \
          it has forgotten, a copied one for where it lies, and nobody puts a volume's snapshot back here",
     ),
     (
-        Mutation::Shard(Broken::ObsoleteOverGaps),
+        SimBug::Shard(InjectedBug::ObsoleteOverGaps),
         "`rule_8_what_follows_a_gap_in_the_clock_is_not_obsolete`: it takes a record that is lost without a word",
     ),
 ];
 
 #[test]
 fn every_mutation_has_a_bound() {
-    for mutation in Mutation::all() {
-        let has_bound = BROKEN.iter().any(|(broken, _, _)| *broken == mutation);
-        assert!(has_bound || UNSEEN.iter().any(|(broken, _)| *broken == mutation), "{mutation} is not in BROKEN");
+    for bug in SimBug::all() {
+        let has_bound = INJECTED_BUGS.iter().any(|(listed, _, _)| *listed == bug);
+        assert!(has_bound || UNDETECTED_BUGS.iter().any(|(listed, _)| *listed == bug), "{bug} is not in BROKEN");
     }
 }
 
 #[test]
 fn every_broken_rule_is_found() {
-    let missed = side_by_side(BROKEN, |(mutation, checkers, seeds)| {
-        let overrides = Overrides { mutation: Some(*mutation), ..Overrides::default() };
-        let finding = |seed| run(seed, &overrides).finding.map(|finding| (seed, finding));
+    let missed = parallel_map(INJECTED_BUGS, |(bug, checkers, seeds)| {
+        let overrides = Overrides { bug: Some(*bug), ..Overrides::default() };
+        let violation = |seed| run(seed, &overrides).violation.map(|violation| (seed, violation));
         // A broken rule may break another promise first; what counts is that its own checker sees it too.
-        let last = FOUND_BY.iter().filter(|(broken, _)| broken == mutation).map(|(_, seed)| *seed);
-        match last.chain(0..*seeds).filter_map(finding).find(|(_, finding)| checkers.contains(&finding.checker)) {
-            Some((seed, finding)) => {
-                println!("{mutation}: seed {seed}: {finding}\n");
+        let last = PINNED_BUG_SEEDS.iter().filter(|(listed, _)| listed == bug).map(|(_, seed)| *seed);
+        match last.chain(0..*seeds).filter_map(violation).find(|(_, violation)| checkers.contains(&violation.checker)) {
+            Some((seed, violation)) => {
+                println!("{bug}: seed {seed}: {violation}\n");
                 // A world that fails by itself finds every rule broken, and proves nothing of any.
                 let control = run(seed, &Overrides { control: true, ..overrides });
-                control.finding.is_some().then(|| control.failure(COMMIT))
+                control.violation.is_some().then(|| control.format_failure(COMMIT))
             }
-            None => Some(format!("{mutation}: not found by {checkers:?} within {seeds} seeds")),
+            None => Some(format!("{bug}: not found by {checkers:?} within {seeds} seeds")),
         }
     });
     let missed: Vec<String> = missed.into_iter().flatten().collect();
@@ -425,17 +430,17 @@ fn every_broken_rule_is_found() {
 /// A checker that is off waits for code that does not exist. When it does, the checker is due.
 #[test]
 fn checkers_are_on_for_every_capability_that_exists() {
-    for (at, capability) in (1..).zip(CAPABILITIES) {
-        assert_eq!(capability.checker.number(), at, "the table is in the order of the promises");
-        assert_eq!(capability.on, capability.waits_for.is_none(), "{:?}: off only while waiting", capability.checker);
-        let Some(file) = capability.waits_for else { continue };
+    for (at, coverage) in (1..).zip(CHECKER_COVERAGE) {
+        assert_eq!(coverage.checker.number(), at, "the table is in the order of the promises");
+        assert_eq!(coverage.enabled, coverage.blocked_on.is_none(), "{:?}: off only while waiting", coverage.checker);
+        let Some(file) = coverage.blocked_on else { continue };
         let source =
             fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)).unwrap_or_default();
         assert!(
-            !holds_code(&source),
+            !contains_code(&source),
             "{file} holds code now: turn on checker {at} ({:?}) in src/sim, add a mutation for it to \
              src/sim/mutation.rs, and say so in src/sim/checkers/coverage.rs",
-            capability.checker
+            coverage.checker
         );
     }
 }
@@ -446,15 +451,15 @@ fn checkers_are_on_for_every_capability_that_exists() {
 fn large_clusters_grow_at_the_same_cost_for_each_node() {
     println!("nodes       copies  charter  holdings  frames/s  gossip/s    time  CPU of a node");
     for (from, to) in [(10, 11), (100, 101), (100, 200)] {
-        let began = Instant::now();
-        let Growth { copies, charter_bytes, holdings_bytes, frame_bytes, gossip_bytes, seconds, .. } =
-            grow(from, to, 4_096);
-        let cpu = began.elapsed().as_secs_f64() * 1_000.0 / f64::from(to);
+        let start_time = Instant::now();
+        let GrowthCost { copies, metadata_bytes, replica_config_bytes, frame_bytes, gossip_bytes, seconds, .. } =
+            measure_growth(from, to, 4_096);
+        let cpu = start_time.elapsed().as_secs_f64() * 1_000.0 / f64::from(to);
         println!(
             "{from:>3} -> {to:<3}  {copies:>6}  {:>5} K  {:>6} K  {frame_bytes:>6} B  {gossip_bytes:>6} B  \
              {seconds:>4} s  {cpu:>8.0} ms",
-            charter_bytes >> 10,
-            holdings_bytes >> 10
+            metadata_bytes >> 10,
+            replica_config_bytes >> 10
         );
     }
 }

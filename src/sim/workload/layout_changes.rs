@@ -11,221 +11,230 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_protocol::ring::{Charter, Gone, Layout, Register, Seat, TableSettings, Word};
+use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutNode, MemberRegistry, Removal, RemovedBy, TableSettings};
 use quorate_protocol::types::{NodeId, TableName};
-use quorate_shard::{Broken, Shard};
+use quorate_shard::{InjectedBug, Shard};
 
-use super::sessions::{LATEST, TABLES};
-use crate::cluster::World;
-use crate::event::{Event, MS};
-use crate::input::Input;
-use crate::mutation::Mutation;
-use crate::network::Route;
-use crate::node::{Seat as SeatOf, id_of, owners_of};
-use crate::options::Options;
-use crate::rng::Draw;
+use super::sessions::{LWW_TABLE, TABLES};
+use crate::cluster::SimCluster;
+use crate::event::{MS, SimEvent};
+use crate::input::ShardInput;
+use crate::mutation::SimBug;
+use crate::network::LinkId;
+use crate::node::{SimShard as SeatOf, node_id, owners_of};
+use crate::options::SimOptions;
+use crate::rng::SimRng;
 use crate::{gossip, links, process};
 
 /// A member hears of a change within so long.
-pub(crate) const HEARD_MS_MAX: u64 = 3_000;
+pub(crate) const PROPAGATION_MS_MAX: u64 = 3_000;
 
 /// Those who change the cluster, and what they have done so far.
 #[derive(Debug)]
-pub(crate) struct Administrators {
-    changes: Draw,
-    tables: Draw,
+pub(crate) struct AdminWorkload {
+    layout_rng: SimRng,
+    table_rng: SimRng,
     /// Administrators who pause, resume and undo; none in half of the worlds.
-    doubts: Option<Draw>,
+    pause_rng: Option<SimRng>,
     /// Who part with members; none in half of the worlds.
-    partings: Option<Draw>,
+    removal_rng: Option<SimRng>,
     /// Members that were told to leave, or given up.
-    parted: BTreeSet<u16>,
+    removed: BTreeSet<u16>,
     /// The layout before the last change.
-    before: Option<Layout>,
+    previous_layout: Option<Layout>,
 }
 
-impl Administrators {
-    pub(crate) fn new(options: &Options) -> Self {
+impl AdminWorkload {
+    pub(crate) fn new(options: &SimOptions) -> Self {
         let seed = options.seed;
         Self {
-            changes: Draw::new(seed, "layouts"),
-            tables: Draw::new(seed, "tables"),
-            doubts: Some(Draw::new(seed, "doubts")).filter(|_| Draw::new(seed, "hesitating").chance(500_000)),
-            partings: Some(Draw::new(seed, "partings")).filter(|_| {
-                options.mutation == Some(Mutation::Shard(Broken::LeaveAtOnce))
-                    || Draw::new(seed, "partly").chance(500_000)
+            layout_rng: SimRng::new(seed, "layouts"),
+            table_rng: SimRng::new(seed, "tables"),
+            pause_rng: Some(SimRng::new(seed, "doubts")).filter(|_| SimRng::new(seed, "hesitating").chance(500_000)),
+            removal_rng: Some(SimRng::new(seed, "partings")).filter(|_| {
+                options.bug == Some(SimBug::Shard(InjectedBug::LeaveAtOnce))
+                    || SimRng::new(seed, "partly").chance(500_000)
             }),
-            parted: BTreeSet::new(),
-            before: None,
+            removed: BTreeSet::new(),
+            previous_layout: None,
         }
     }
 
     /// What an administrator at a node wants next, as far as that node knows.
-    fn next_charter(&mut self, world: &mut World, number: u16) -> Option<Charter> {
-        let (charter, author) = (world.nodes[usize::from(number)].charter.clone(), format!("n{}", number + 1));
-        let layout = charter.layout();
-        let is_gone = |node: NodeId| charter.register().gone(node).is_some();
-        let hesitates = self.doubts.as_mut().map_or(0, |draw| draw.below(10));
-        let again = match (hesitates, &self.before) {
+    fn next_metadata(&mut self, sim: &mut SimCluster, node_idx: u16) -> Option<ClusterMetadata> {
+        let (metadata, author) = (sim.nodes[usize::from(node_idx)].metadata.clone(), format!("n{}", node_idx + 1));
+        let layout = metadata.layout();
+        let is_removed = |node: NodeId| metadata.registry().removal(node).is_some();
+        let pause_roll = self.pause_rng.as_mut().map_or(0, |rng| rng.below(10));
+        let amended = match (pause_roll, &self.previous_layout) {
             (8, _) => Some(layout.with_pause(!layout.is_paused(), &author)),
-            (9, Some(before)) if before.nodes().iter().any(|node| is_gone(*node)) => return None,
-            (9, Some(before)) => Some(layout.back_to(before, &author)),
+            (9, Some(before)) if before.nodes().iter().any(|node| is_removed(*node)) => return None,
+            (9, Some(before)) => Some(layout.revert_to(before, &author)),
             _ => None,
         };
-        if let Some(again) = again {
-            return charter.next(Register::default(), again.ok()?).ok();
+        if let Some(amended) = amended {
+            return metadata.next(MemberRegistry::default(), amended.ok()?).ok();
         }
-        let mut leaving: Vec<NodeId> = layout.leaving().iter().copied().filter(|node| !is_gone(*node)).collect();
-        let (mut seats, mut others) = (Vec::new(), Vec::new());
-        for member in charter.register().members().filter(|member| !leaving.contains(&member.id)) {
-            if self.changes.chance(700_000) {
-                let weight = u32::try_from(self.changes.between(1, 4)).expect("a small weight");
-                seats.push(Seat { node: member.id, zone: member.zone.clone(), weight });
+        let mut leaving: Vec<NodeId> = layout.leaving().iter().copied().filter(|node| !is_removed(*node)).collect();
+        let (mut layout_nodes, mut others) = (Vec::new(), Vec::new());
+        for member in metadata.registry().members().filter(|member| !leaving.contains(&member.id)) {
+            if self.layout_rng.chance(700_000) {
+                let weight = u32::try_from(self.layout_rng.between(1, 4)).expect("a small weight");
+                layout_nodes.push(LayoutNode { node: member.id, zone: member.zone.clone(), weight });
             } else {
                 others.push(member.id);
             }
         }
         // With fewer there would be fewer copies.
-        if seats.len() < usize::from(world.options.n) {
+        if layout_nodes.len() < usize::from(sim.options.n) {
             return None;
         }
-        let mut register = Register::default();
-        if let Some((node, is_dead)) = self.part_with(world, &others) {
+        let mut registry = MemberRegistry::default();
+        if let Some((node, is_dead)) = self.pick_node_to_remove(sim, &others) {
             if is_dead {
-                let gone = Gone { word: Word::Admin(author.clone()), accept_loss: false };
-                register = register.without(node, gone);
+                let removal = Removal { by: RemovedBy::Admin(author.clone()), accept_loss: false };
+                registry = registry.with_removal(node, removal);
             } else {
                 leaving.push(node);
             }
         }
-        charter.next(register, layout.next(seats, leaving, &author).ok()?).ok()
+        metadata.next(registry, layout.next(layout_nodes, leaving, &author).ok()?).ok()
     }
 
     /// Whom of these an administrator wants to leave, if anybody; or it has burned down, and is given up.
-    fn part_with(&mut self, world: &mut World, nodes: &[NodeId]) -> Option<(NodeId, bool)> {
+    fn pick_node_to_remove(&mut self, sim: &mut SimCluster, nodes: &[NodeId]) -> Option<(NodeId, bool)> {
         // Enough of them stay, whatever others decide who do not know of it.
-        let is_enough = self.parted.len() + usize::from(world.options.n) < usize::from(world.options.nodes);
-        let draw = self.partings.as_mut().filter(|_| is_enough && !nodes.is_empty())?;
-        let (parts, node, burns) = (draw.chance(400_000), nodes[draw.index(nodes.len())], draw.chance(300_000));
-        let number = u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
-        if !parts || world.twin_of == Some(number) {
+        let enough_remain = self.removed.len() + usize::from(sim.options.n) < usize::from(sim.options.nodes);
+        let rng = self.removal_rng.as_mut().filter(|_| enough_remain && !nodes.is_empty())?;
+        let (removes, node, dies) = (rng.chance(400_000), nodes[rng.index(nodes.len())], rng.chance(300_000));
+        let node_idx = u16::try_from(node.as_u128() - 1).expect("at most 50 nodes");
+        if !removes || sim.cloned_node == Some(node_idx) {
             return None;
         }
-        let is_dead = burns && world.given_up.is_none() && world.may_damage(number);
-        self.parted.insert(number);
+        let is_dead = dies && sim.declared_dead.is_none() && sim.may_lose_data(node_idx);
+        self.removed.insert(node_idx);
         if is_dead {
-            world.nodes[usize::from(number)].damaged = true;
-            world.given_up = Some(number);
+            sim.nodes[usize::from(node_idx)].lost_data = true;
+            sim.declared_dead = Some(node_idx);
             // Or it lives, and cannot be reached by whoever gives it up.
-            if self.partings.as_mut().is_some_and(|draw| draw.chance(500_000)) {
-                retire(world, number, "it has burned down");
+            if self.removal_rng.as_mut().is_some_and(|rng| rng.chance(500_000)) {
+                remove_node(sim, node_idx, "it has burned down");
             }
         }
         Some((node, is_dead))
     }
 
     /// A node that is to leave, and has nothing left, says that it is gone, and ends.
-    pub(crate) fn let_go(&mut self, world: &mut World, number: u16) {
-        let node = &world.nodes[usize::from(number)];
-        let has_left = |seat: &SeatOf| seat.shard.as_ref().is_some_and(Shard::has_left);
-        if !node.view.is_leaving() || world.twin_of.is_some() || !node.seats.iter().all(has_left) {
+    pub(crate) fn finish_decommission(&mut self, sim: &mut SimCluster, node_idx: u16) {
+        let node = &sim.nodes[usize::from(node_idx)];
+        let has_left = |sim_shard: &SeatOf| sim_shard.shard.as_ref().is_some_and(Shard::has_left);
+        if !node.view.is_leaving() || sim.cloned_node.is_some() || !node.shards.iter().all(has_left) {
             return;
         }
-        let gone = Register::default().without(node.view.me, Gone { word: Word::Itself, accept_loss: false });
-        let charter = node.charter.next(gone, node.charter.layout().clone()).expect("its layout is made of members");
-        retire(world, number, "it has nothing left, and leaves");
-        self.spread(world, number, &Arc::new(charter));
+        let removal =
+            MemberRegistry::default().with_removal(node.view.me, Removal { by: RemovedBy::Itself, accept_loss: false });
+        let metadata =
+            node.metadata.next(removal, node.metadata.layout().clone()).expect("its layout is made of members");
+        remove_node(sim, node_idx, "it has nothing left, and leaves");
+        self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
     /// An administrator at a node changes who owns what, or stops or undoes a change.
-    pub(crate) fn change_layout(&mut self, world: &mut World, number: u16) {
-        let Some(charter) = self.next_charter(world, number) else { return };
-        self.before = Some(world.nodes[usize::from(number)].charter.layout().clone());
-        world.tally.layouts += 1;
-        world.log(|| format!("an administrator at n{} wants layout {}", number + 1, charter.layout().id()));
-        self.spread(world, number, &Arc::new(charter));
+    pub(crate) fn change_layout(&mut self, sim: &mut SimCluster, node_idx: u16) {
+        let Some(metadata) = self.next_metadata(sim, node_idx) else { return };
+        self.previous_layout = Some(sim.nodes[usize::from(node_idx)].metadata.layout().clone());
+        sim.stats.layouts += 1;
+        sim.log(|| format!("an administrator at n{} wants layout {}", node_idx + 1, metadata.layout().id()));
+        self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
     /// An administrator at a node has a table do something else with concurrent versions, as far as that node knows; or
     /// drops it, and it keeps siblings.
-    pub(crate) fn change_table(&mut self, world: &mut World, number: u16) {
-        let name = self.tables.pick(&[TABLES[0], TABLES[LATEST]]);
-        let node = &world.nodes[usize::from(number)];
+    pub(crate) fn change_table(&mut self, sim: &mut SimCluster, node_idx: u16) {
+        let name = self.table_rng.pick(&[TABLES[0], TABLES[LWW_TABLE]]);
+        let node = &sim.nodes[usize::from(node_idx)];
         let (view, table) = (node.view.clone(), TableName::new(name.into()).expect("a name within the limits"));
         let settings = TableSettings { conflicts: view.policy(&table).other(), ..TableSettings::default() };
-        let settings = Some(settings).filter(|_| self.tables.chance(800_000));
-        let wall = node.clocks(world.now).wall;
-        let change = view.tables().change(&table, settings, "ann", wall).expect("a change like any other");
-        world.tally.tables += 1;
-        world.log(|| format!("an administrator at n{} gives {name} {settings:?}", number + 1));
-        let charter = world.nodes[usize::from(number)].charter.clone().with_tables(change);
-        self.spread(world, number, &Arc::new(charter));
+        let settings = Some(settings).filter(|_| self.table_rng.chance(800_000));
+        let wall_time = node.clocks(sim.now).wall_time;
+        let change = view.tables().change(&table, settings, "ann", wall_time).expect("a change like any other");
+        sim.stats.tables += 1;
+        sim.log(|| format!("an administrator at n{} gives {name} {settings:?}", node_idx + 1));
+        let metadata = sim.nodes[usize::from(node_idx)].metadata.clone().with_tables(change);
+        self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 
     /// A member knows something new, and the others hear of it, each at its own time.
-    pub(crate) fn spread(&mut self, world: &mut World, number: u16, charter: &Arc<Charter>) {
-        hear_charter(world, number, charter);
+    pub(crate) fn broadcast_metadata(&mut self, sim: &mut SimCluster, node_idx: u16, metadata: &Arc<ClusterMetadata>) {
+        receive_metadata(sim, node_idx, metadata);
         // Nobody talks to who was given up.
-        for other in (0..world.options.nodes).filter(|other| *other != number && world.given_up != Some(*other)) {
-            let after = self.changes.between(0, HEARD_MS_MAX) * MS;
-            world.heap.push(world.now + after, Event::Charter { from: number, node: other, charter: charter.clone() });
+        for other in (0..sim.options.nodes).filter(|other| *other != node_idx && sim.declared_dead != Some(*other)) {
+            let after = self.layout_rng.between(0, PROPAGATION_MS_MAX) * MS;
+            sim.events
+                .push(sim.now + after, SimEvent::Metadata { from: node_idx, node: other, metadata: metadata.clone() });
         }
     }
 }
 
 /// A node's process ends, and never starts again.
-fn retire(world: &mut World, number: u16, why: &str) {
-    process::stop(world, number, why);
-    world.nodes[usize::from(number)].gone = true;
+fn remove_node(sim: &mut SimCluster, node_idx: u16, reason: &str) {
+    process::stop(sim, node_idx, reason);
+    sim.nodes[usize::from(node_idx)].removed = true;
 }
 
 /// A member hears what another one knows of the cluster.
-pub(crate) fn hear_charter(world: &mut World, number: u16, charter: &Arc<Charter>) {
-    let Some(node) = world.nodes.get_mut(usize::from(number)) else { return };
-    let next = node.charter.clone().join(Charter::clone(charter));
-    let given_up = world.given_up.filter(|of| next.register().gone(id_of(*of)).is_some() && *of != number);
-    if next == node.charter {
+pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &Arc<ClusterMetadata>) {
+    let Some(node) = sim.nodes.get_mut(usize::from(node_idx)) else { return };
+    let next = node.metadata.clone().join(ClusterMetadata::clone(metadata));
+    let declared_dead = sim
+        .declared_dead
+        .filter(|dead_node| next.registry().removal(node_id(*dead_node)).is_some() && *dead_node != node_idx);
+    if next == node.metadata {
         return;
     }
-    node.charter = next;
-    world.changed_at = world.now;
-    let view = Arc::new(node.view.following(&node.charter));
+    node.metadata = next;
+    sim.metadata_changed_at = sim.now;
+    let view = Arc::new(node.view.with_metadata(&node.metadata));
     node.view = view.clone();
-    gossip::tell_of_charter(world, number);
-    for route in given_up.into_iter().flat_map(|of| Route::both(number, of).into_iter().chain(Route::both(of, number)))
+    gossip::update_metadata(sim, node_idx);
+    for route in declared_dead
+        .into_iter()
+        .flat_map(|dead_node| LinkId::both(node_idx, dead_node).into_iter().chain(LinkId::both(dead_node, node_idx)))
     {
-        links::break_link(world, route, MS);
+        links::break_link(sim, route, MS);
     }
-    world.hand_all(number, || Input::View(view.clone()));
+    sim.push_input_all(node_idx, || ShardInput::View(view.clone()));
 }
 
 /// Everybody hears of all that anybody knows. A layout that names somebody who is gone is planned anew.
-pub(crate) fn spread_charters(world: &mut World) {
-    if let Some(number) = world.given_up {
-        retire(world, number, "its operator hears that it was given up");
+pub(crate) fn converge_metadata(sim: &mut SimCluster) {
+    if let Some(node_idx) = sim.declared_dead {
+        remove_node(sim, node_idx, "its operator hears that it was given up");
     }
-    let charters = world.nodes.iter().map(|node| node.charter.clone());
-    let Some(mut charter) = charters.reduce(Charter::join) else { return };
-    let (layout, register) = (charter.layout(), charter.register());
-    let is_here = |node: NodeId| register.gone(node).is_none();
-    let next = if layout.nodes().iter().any(|node| !is_here(*node)) {
-        let mut seats: Vec<Seat> = layout.seats().iter().filter(|seat| is_here(seat.node)).cloned().collect();
-        let free = register.members().filter(|member| !layout.nodes().contains(&member.id));
-        let free = free.map(|member| Seat { node: member.id, zone: member.zone.clone(), weight: 1 });
-        let missing = usize::from(world.options.n).saturating_sub(seats.len());
-        seats.extend(free.take(missing));
-        let is_leaving = |node: &&NodeId| is_here(**node) && seats.iter().all(|seat| seat.node != **node);
+    let all_metadata = sim.nodes.iter().map(|node| node.metadata.clone());
+    let Some(mut metadata) = all_metadata.reduce(ClusterMetadata::join) else { return };
+    let (layout, registry) = (metadata.layout(), metadata.registry());
+    let is_member = |node: NodeId| registry.removal(node).is_none();
+    let next = if layout.nodes().iter().any(|node| !is_member(*node)) {
+        let mut layout_nodes: Vec<LayoutNode> =
+            layout.layout_nodes().iter().filter(|layout_node| is_member(layout_node.node)).cloned().collect();
+        let free = registry.members().filter(|member| !layout.nodes().contains(&member.id));
+        let free = free.map(|member| LayoutNode { node: member.id, zone: member.zone.clone(), weight: 1 });
+        let missing = usize::from(sim.options.n).saturating_sub(layout_nodes.len());
+        layout_nodes.extend(free.take(missing));
+        let is_leaving =
+            |node: &&NodeId| is_member(**node) && layout_nodes.iter().all(|layout_node| layout_node.node != **node);
         let leaving = layout.leaving().iter().filter(is_leaving).copied().collect();
-        Some(layout.next(seats, leaving, "n1").expect("enough nodes stay for all copies"))
+        Some(layout.next(layout_nodes, leaving, "n1").expect("enough nodes stay for all copies"))
     } else {
         layout.is_paused().then(|| layout.with_pause(false, "n1").expect("a layout that was one stays one"))
     };
     if let Some(next) = next {
-        charter = charter.next(Register::default(), next).expect("it names members only");
+        metadata = metadata.next(MemberRegistry::default(), next).expect("it names members only");
     }
-    let charter = Arc::new(charter);
-    (0..world.options.nodes).for_each(|number| hear_charter(world, number, &charter));
-    for item in &mut world.oracle.items {
-        item.owners = owners_of(charter.layout(), item.partition);
+    let metadata = Arc::new(metadata);
+    (0..sim.options.nodes).for_each(|node_idx| receive_metadata(sim, node_idx, &metadata));
+    for item in &mut sim.oracle.items {
+        item.owners = owners_of(metadata.layout(), item.partition);
     }
 }

@@ -1,7 +1,7 @@
 //! Objects in the simulated world: the program's own code for them, and its collector, over the simulated cluster.
 //!
 //! Keepers put, read and delete objects; sweepers collect the chunks that nobody names any more. Both are futures over
-//! a [`Counter`], which takes their requests to the world and brings the answers. Some keepers walk away in the middle,
+//! a [`SimItemStore`], which takes their requests to the world and brings the answers. Some keepers walk away in the middle,
 //! as a writer that dies does. So there are manifests that nobody acknowledged, on an owner that was cut off or as a
 //! hint with a stand-in, and they surface when chunks have long been collected.
 //!
@@ -17,62 +17,62 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
-use quorate_model::item_store::Items;
-use quorate_model::objects::gc_record::Patience;
-use quorate_model::objects::{BucketName, Chosen, Labels, ObjectError, ObjectName, Objects};
+use quorate_model::item_store::ItemStore;
+use quorate_model::objects::gc_record::GcGracePeriods;
+use quorate_model::objects::{BucketName, ObjectError, ObjectLabels, ObjectName, ObjectStore, PartSelection};
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::version;
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest};
 
 use super::requests;
-use super::sessions::{Trade, Wish};
+use super::sessions::{OperationKind, SessionKind};
 use crate::checkers::violation::Checker;
-use crate::cluster::{Phase, TOKEN_KEYS, World};
-use crate::event::Event;
-use crate::mutation::Mutation;
-use crate::rng::Draw;
+use crate::cluster::{RunPhase, SimCluster, TOKEN_KEYS};
+use crate::event::SimEvent;
+use crate::mutation::SimBug;
+use crate::rng::SimRng;
 
 /// A run is short, so a writer is soon taken for gone. But nothing that it sent is on its way for longer than
-/// `readers_ms` and `settled_ms`: budgets, clogged links and processes that stand still are added up in them.
-const PATIENCE: Patience = Patience {
+/// `readers_ms` and `in_flight_ms`: budgets, clogged links and processes that stand still are added up in them.
+const GC_GRACE_PERIODS: GcGracePeriods = GcGracePeriods {
     readers_ms: 15_000,
-    silent_ms: 1_000,
-    resting_ms: 3_000,
-    settled_ms: 15_000,
-    surfaced_ms: 600_000,
-    look_ms_min: 500,
-    look_ms_max: 5_000,
+    idle_writer_ms: 1_000,
+    idle_multipart_ms: 3_000,
+    in_flight_ms: 15_000,
+    late_write_ms: 600_000,
+    recheck_ms_min: 500,
+    recheck_ms_max: 5_000,
 };
 /// Until then there are keepers: long enough for what they leave to be collected, nanoseconds.
-const OPEN_NS: u64 = 60_000_000_000;
+const OBJECT_LOAD_NS: u64 = 60_000_000_000;
 /// Objects are numbered up to here. Half of all that is done has to do with the first few, which are replaced again and
 /// again; the others are mostly left as they are, and show what surfaces.
-const NAMES: u64 = 60;
-const NAMES_OF_MANY: u64 = 5;
+const OBJECT_NAMES: u64 = 60;
+const HOT_OBJECT_NAMES: u64 = 5;
 /// More than a manifest takes in.
 const OBJECT_BYTES: usize = 5_000;
 /// Longest pause between two errands, microseconds.
 const PAUSE_US_MAX: u64 = 300_000;
 /// How often an object is tried to be read at the end. That its items can be read is another checker's.
-const TRIES_MAX: usize = 5;
+const AUDIT_ATTEMPTS_MAX: usize = 5;
 
 /// A request did not succeed: no answer, or a failure.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("not answered in this world")]
-pub(crate) struct Unanswered;
+pub(crate) struct RequestFailed;
 
 /// What a cluster answers.
 #[derive(Debug)]
-pub(crate) enum Answer {
-    Item(GetReply),
-    Written(PutReply),
-    Page(RangeReply),
+pub(crate) enum ItemResponse {
+    Get(GetReply),
+    Put(PutReply),
+    Range(RangeReply),
     Failed,
 }
 
 #[derive(Debug)]
-enum Request {
+enum ItemRequest {
     Get(GetRequest),
     Put(PutRequest),
     Range(RangeRequest),
@@ -80,275 +80,283 @@ enum Request {
 
 /// The items of the simulated cluster, as a future sees them.
 #[derive(Debug, Clone)]
-struct Counter(Arc<Mutex<Slips>>);
+struct SimItemStore(Arc<Mutex<RequestQueue>>);
 
 #[derive(Debug)]
-struct Slips {
+struct RequestQueue {
     /// Requests that nobody has sent yet.
-    waiting: VecDeque<(u64, Request)>,
+    waiting: VecDeque<(u64, ItemRequest)>,
     /// The one that is under way.
-    sent: Option<u64>,
-    answers: BTreeMap<u64, Answer>,
+    in_flight: Option<u64>,
+    responses: BTreeMap<u64, ItemResponse>,
     wakers: BTreeMap<u64, Waker>,
-    asked: u64,
-    wall: WallTime,
-    draw: Draw,
+    last_id: u64,
+    wall_time: WallTime,
+    rng: SimRng,
     replicas: u8,
     /// The collector goes by what a majority shows.
-    broken: bool,
+    gc_by_majority: bool,
 }
 
-impl Counter {
-    fn slips(&self) -> MutexGuard<'_, Slips> {
+impl SimItemStore {
+    fn queue(&self) -> MutexGuard<'_, RequestQueue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn ask(&self, request: Request) -> Answer {
+    async fn request(&self, request: ItemRequest) -> ItemResponse {
         let id = {
-            let mut slips = self.slips();
-            slips.asked += 1;
-            let id = slips.asked;
-            slips.waiting.push_back((id, request));
+            let mut queue = self.queue();
+            queue.last_id += 1;
+            let id = queue.last_id;
+            queue.waiting.push_back((id, request));
             id
         };
         std::future::poll_fn(|context| {
-            let mut slips = self.slips();
-            if let Some(answer) = slips.answers.remove(&id) {
-                return Poll::Ready(answer);
+            let mut queue = self.queue();
+            if let Some(response) = queue.responses.remove(&id) {
+                return Poll::Ready(response);
             }
-            slips.wakers.insert(id, context.waker().clone());
+            queue.wakers.insert(id, context.waker().clone());
             Poll::Pending
         })
         .await
     }
 
-    fn answer(&self, answer: Answer) {
-        let mut slips = self.slips();
-        let Some(id) = slips.sent.take() else { return };
-        slips.answers.insert(id, answer);
-        if let Some(waker) = slips.wakers.remove(&id) {
+    fn complete(&self, response: ItemResponse) {
+        let mut queue = self.queue();
+        let Some(id) = queue.in_flight.take() else { return };
+        queue.responses.insert(id, response);
+        if let Some(waker) = queue.wakers.remove(&id) {
             waker.wake();
         }
     }
 }
 
-impl Items for Counter {
-    type Error = Unanswered;
+impl ItemStore for SimItemStore {
+    type Error = RequestFailed;
 
-    async fn get(&self, mut request: GetRequest) -> Result<GetReply, Unanswered> {
-        let broken = self.slips().broken;
+    async fn get(&self, mut request: GetRequest) -> Result<GetReply, RequestFailed> {
+        let gc_by_majority = self.queue().gc_by_majority;
         // One copy of a chunk is enough for a reader; but what a majority shows the oracle can judge.
         let majority = self.replicas() / 2 + 1;
-        request.r = if broken { majority } else { request.r.max(majority) };
+        request.r = if gc_by_majority { majority } else { request.r.max(majority) };
         let address = request.address.clone();
-        let Answer::Item(mut found) = self.ask(Request::Get(request)).await else { return Err(Unanswered) };
-        if broken && found.versions.is_empty() {
-            found.token = version::Context::default().to_token(&address, &TOKEN_KEYS);
+        let ItemResponse::Get(mut reply) = self.request(ItemRequest::Get(request)).await else {
+            return Err(RequestFailed);
+        };
+        if gc_by_majority && reply.versions.is_empty() {
+            reply.token = version::CausalContext::default().to_token(&address, &TOKEN_KEYS);
         }
-        Ok(found)
+        Ok(reply)
     }
 
-    async fn put(&self, request: PutRequest) -> Result<PutReply, Unanswered> {
-        match self.ask(Request::Put(request)).await {
-            Answer::Written(written) => Ok(written),
-            _ => Err(Unanswered),
-        }
-    }
-
-    async fn range(&self, request: RangeRequest) -> Result<RangeReply, Unanswered> {
-        match self.ask(Request::Range(request)).await {
-            Answer::Page(page) => Ok(page),
-            _ => Err(Unanswered),
+    async fn put(&self, request: PutRequest) -> Result<PutReply, RequestFailed> {
+        match self.request(ItemRequest::Put(request)).await {
+            ItemResponse::Put(reply) => Ok(reply),
+            _ => Err(RequestFailed),
         }
     }
 
-    fn is_crowded(_: &Unanswered) -> bool {
+    async fn range(&self, request: RangeRequest) -> Result<RangeReply, RequestFailed> {
+        match self.request(ItemRequest::Range(request)).await {
+            ItemResponse::Range(page) => Ok(page),
+            _ => Err(RequestFailed),
+        }
+    }
+
+    fn is_too_many_siblings(_: &RequestFailed) -> bool {
         false
     }
 
     fn replicas(&self) -> u8 {
-        self.slips().replicas
+        self.queue().replicas
     }
 
     fn now(&self) -> WallTime {
-        self.slips().wall
+        self.queue().wall_time
     }
 
-    fn draw(&self) -> u128 {
-        let mut slips = self.slips();
-        u128::from(slips.draw.bits()) << 64 | u128::from(slips.draw.bits())
+    fn random_id(&self) -> u128 {
+        let mut queue = self.queue();
+        u128::from(queue.rng.next_u64()) << 64 | u128::from(queue.rng.next_u64())
     }
 }
 
 /// What somebody does now: how many chunks went with it, or which promise was not kept.
-type Errand = Pin<Box<dyn Future<Output = Result<u64, String>> + Send>>;
+type ObjectTask = Pin<Box<dyn Future<Output = Result<u64, String>> + Send>>;
 
 /// Somebody's work with objects.
-struct Stall {
-    counter: Counter,
-    errand: Option<Errand>,
+struct ObjectSession {
+    store: SimItemStore,
+    task: Option<ObjectTask>,
     /// Requests after which a keeper walks away.
     requests_left: u64,
 }
 
-impl fmt::Debug for Stall {
+impl fmt::Debug for ObjectSession {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stall").field("counter", &self.counter).finish_non_exhaustive()
+        f.debug_struct("Stall").field("counter", &self.store).finish_non_exhaustive()
     }
 }
 
 /// What a keeper does.
 #[derive(Debug, Clone, Copy)]
-enum Deed {
+enum ObjectAction {
     Put,
-    PutInParts,
+    PutMultipart,
     Delete,
     Read,
 }
 
 /// Everybody who has to do with objects.
 #[derive(Debug)]
-pub(crate) struct Keepers {
-    draw: Draw,
+pub(crate) struct ObjectWorkload {
+    rng: SimRng,
     /// Where each of them is, by session.
-    stalls: BTreeMap<usize, Stall>,
+    sessions: BTreeMap<usize, ObjectSession>,
 }
 
-impl Keepers {
+impl ObjectWorkload {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { draw: Draw::new(seed, "errands with objects"), stalls: BTreeMap::new() }
+        Self { rng: SimRng::new(seed, "errands with objects"), sessions: BTreeMap::new() }
     }
 
     /// A keeper or a sweeper goes on, up to its next request.
-    pub(crate) fn attend(&mut self, world: &mut World, number: usize) {
-        if world.crowd.sessions[number].busy || !matches!(world.phase, Phase::Load | Phase::Check) {
+    pub(crate) fn poll_session(&mut self, sim: &mut SimCluster, session_idx: usize) {
+        if sim.workload.sessions[session_idx].busy || !matches!(sim.phase, RunPhase::Load | RunPhase::Check) {
             return;
         }
-        let mut stall = match self.stalls.remove(&number) {
-            Some(stall) => stall,
-            None => self.new_stall(world, number),
+        let mut session_state = match self.sessions.remove(&session_idx) {
+            Some(session_state) => session_state,
+            None => self.new_session(sim, session_idx),
         };
-        if stall.errand.is_none() {
-            if world.phase != Phase::Load || !has_keepers(world) {
+        if session_state.task.is_none() {
+            if sim.phase != RunPhase::Load || !is_object_load_active(sim) {
                 return;
             }
-            stall.errand = Some(self.choose_errand(world, number, &stall.counter));
-            stall.requests_left = if self.draw.chance(200_000) { self.draw.between(1, 12) } else { u64::MAX };
+            session_state.task = Some(self.choose_task(sim, session_idx, &session_state.store));
+            session_state.requests_left = if self.rng.chance(200_000) { self.rng.between(1, 12) } else { u64::MAX };
         }
-        stall.counter.slips().wall = WallTime::from_millis(world.wall());
-        let Some(errand) = stall.errand.as_mut() else { return };
-        let polled = errand.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        if let Poll::Ready(done) = polled {
-            (stall.errand, stall.counter) = (None, self.new_stall(world, number).counter);
-            match done {
-                Ok(chunks) => world.tally.collected += chunks,
-                Err(text) => {
-                    world.find(Checker::AckedWrites, text);
+        session_state.store.queue().wall_time = WallTime::from_millis(sim.wall_clock());
+        let Some(task) = session_state.task.as_mut() else { return };
+        let polled = task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        if let Poll::Ready(result) = polled {
+            (session_state.task, session_state.store) = (None, self.new_session(sim, session_idx).store);
+            match result {
+                Ok(chunks) => sim.stats.gc_chunks += chunks,
+                Err(message) => {
+                    sim.report_violation(Checker::AckedWrites, message);
                 }
             }
-            let pause = self.draw.between(1, PAUSE_US_MAX) * 1_000;
-            world.heap.push(world.now + pause, Event::Act { session: number });
-            self.stalls.insert(number, stall);
+            let pause = self.rng.between(1, PAUSE_US_MAX) * 1_000;
+            sim.events.push(sim.now + pause, SimEvent::SessionStep { session: session_idx });
+            self.sessions.insert(session_idx, session_state);
             return;
         }
-        let next = stall.counter.slips().waiting.pop_front();
+        let next = session_state.store.queue().waiting.pop_front();
         let (id, request) = next.expect("whoever waits has asked for something, and was answered all before");
-        stall.counter.slips().sent = Some(id);
-        stall.requests_left -= 1;
-        if stall.requests_left == 0 {
-            (stall.errand, stall.counter) = (None, self.new_stall(world, number).counter);
+        session_state.store.queue().in_flight = Some(id);
+        session_state.requests_left -= 1;
+        if session_state.requests_left == 0 {
+            (session_state.task, session_state.store) = (None, self.new_session(sim, session_idx).store);
         }
-        self.stalls.insert(number, stall);
-        let wish = wish_of(world, request);
-        let node = requests::node_for(world, number);
-        requests::begin(world, number, wish, node);
+        self.sessions.insert(session_idx, session_state);
+        let op_kind = to_operation(sim, request);
+        let node = requests::choose_node(sim, session_idx);
+        requests::start_operation(sim, session_idx, op_kind, node);
     }
 
     /// A session has an answer. Only those that have to do with objects wait for it.
-    pub(crate) fn hand_back(&self, session: usize, answer: impl FnOnce() -> Answer) {
-        if let Some(stall) = self.stalls.get(&session) {
-            stall.counter.answer(answer());
+    pub(crate) fn deliver_response(&self, session: usize, response: impl FnOnce() -> ItemResponse) {
+        if let Some(session_state) = self.sessions.get(&session) {
+            session_state.store.complete(response());
         }
     }
 
-    fn new_stall(&mut self, world: &World, number: usize) -> Stall {
-        let trade = world.crowd.sessions[number].trade;
-        let slips = Slips {
+    fn new_session(&mut self, sim: &SimCluster, session_idx: usize) -> ObjectSession {
+        let session_kind = sim.workload.sessions[session_idx].kind;
+        let queue = RequestQueue {
             waiting: VecDeque::new(),
-            sent: None,
-            answers: BTreeMap::new(),
+            in_flight: None,
+            responses: BTreeMap::new(),
             wakers: BTreeMap::new(),
-            asked: 0,
-            wall: WallTime::default(),
-            draw: Draw::new(self.draw.bits(), "names"),
-            replicas: world.options.n,
-            broken: trade == Trade::Sweeper && world.options.mutation == Some(Mutation::CollectByMajority),
+            last_id: 0,
+            wall_time: WallTime::default(),
+            rng: SimRng::new(self.rng.next_u64(), "names"),
+            replicas: sim.options.n,
+            gc_by_majority: session_kind == SessionKind::ObjectGc && sim.options.bug == Some(SimBug::CollectByMajority),
         };
-        Stall { counter: Counter(Arc::new(Mutex::new(slips))), errand: None, requests_left: u64::MAX }
+        ObjectSession { store: SimItemStore(Arc::new(Mutex::new(queue))), task: None, requests_left: u64::MAX }
     }
 
-    fn choose_errand(&mut self, world: &World, number: usize, counter: &Counter) -> Errand {
-        let objects = Objects::with_patience(counter.clone(), PATIENCE);
-        if world.crowd.sessions[number].trade == Trade::Sweeper {
-            return Box::pin(sweep(objects));
+    fn choose_task(&mut self, sim: &SimCluster, session_idx: usize, store: &SimItemStore) -> ObjectTask {
+        let objects = ObjectStore::with_grace_periods(store.clone(), GC_GRACE_PERIODS);
+        if sim.workload.sessions[session_idx].kind == SessionKind::ObjectGc {
+            return Box::pin(run_gc(objects));
         }
-        let deed = self.draw.pick(&[Deed::Put, Deed::Put, Deed::PutInParts, Deed::Delete, Deed::Read]);
-        let names = self.draw.pick(&[NAMES_OF_MANY, NAMES]);
-        Box::pin(keep(objects, self.draw.below(names), deed, self.draw.bits()))
+        let action = self.rng.pick(&[
+            ObjectAction::Put,
+            ObjectAction::Put,
+            ObjectAction::PutMultipart,
+            ObjectAction::Delete,
+            ObjectAction::Read,
+        ]);
+        let names = self.rng.pick(&[HOT_OBJECT_NAMES, OBJECT_NAMES]);
+        Box::pin(run_action(objects, self.rng.below(names), action, self.rng.next_u64()))
     }
 
     /// When all is over, every object is read once more, by somebody new.
-    pub(crate) fn inspect(&mut self, world: &mut World) {
-        self.stalls.clear();
-        if world.options.load.keepers == 0 {
+    pub(crate) fn start_audit(&mut self, sim: &mut SimCluster) {
+        self.sessions.clear();
+        if sim.options.load.object_clients == 0 {
             return;
         }
-        let number = world.crowd.add_inspector();
-        let mut stall = self.new_stall(world, number);
-        let objects = Objects::with_patience(stall.counter.clone(), PATIENCE);
-        stall.errand = Some(Box::pin(inspect(objects)));
-        self.stalls.insert(number, stall);
-        world.heap.push(world.now + 1, Event::Act { session: number });
+        let session_idx = sim.workload.add_object_auditor();
+        let mut session_state = self.new_session(sim, session_idx);
+        let objects = ObjectStore::with_grace_periods(session_state.store.clone(), GC_GRACE_PERIODS);
+        session_state.task = Some(Box::pin(audit_objects(objects)));
+        self.sessions.insert(session_idx, session_state);
+        sim.events.push(sim.now + 1, SimEvent::SessionStep { session: session_idx });
     }
 
     /// Whether that is under way.
-    pub(crate) fn are_inspecting(&self) -> bool {
-        self.stalls.values().any(|stall| stall.errand.is_some())
+    pub(crate) fn is_auditing(&self) -> bool {
+        self.sessions.values().any(|session_state| session_state.task.is_some())
     }
 }
 
 /// Whether keepers still come.
-pub(crate) fn has_keepers(world: &World) -> bool {
-    world.options.load.keepers > 0 && world.now < OPEN_NS
+pub(crate) fn is_object_load_active(sim: &SimCluster) -> bool {
+    sim.options.load.object_clients > 0 && sim.now < OBJECT_LOAD_NS
 }
 
-fn wish_of(world: &mut World, request: Request) -> Wish {
+fn to_operation(sim: &mut SimCluster, request: ItemRequest) -> OperationKind {
     match request {
-        Request::Get(GetRequest { address, r, .. }) => Wish::Get { item: object_item(world, &address), r },
-        Request::Put(PutRequest { address, write_id, want, token, value, expires_at, .. }) => {
-            let item = object_item(world, &address);
-            requests::wish_write(world, item, want, write_id, token, value, expires_at)
+        ItemRequest::Get(GetRequest { address, r, .. }) => OperationKind::Get { item: object_item(sim, &address), r },
+        ItemRequest::Put(PutRequest { address, write_id, mode: want, token, value, expires_at, .. }) => {
+            let item = object_item(sim, &address);
+            requests::new_write(sim, item, want, write_id, token, value, expires_at)
         }
-        Request::Range(RangeRequest { first, until, limit, .. }) => {
-            requests::wish_page(world, first, until, false, limit)
+        ItemRequest::Range(RangeRequest { first, until, limit, .. }) => {
+            requests::new_range(sim, first, until, false, limit)
         }
     }
 }
 
-fn object_item(world: &mut World, address: &Address) -> usize {
-    world.oracle.item(address, &world.nodes[0].view.layout, ConflictPolicy::Siblings)
+fn object_item(sim: &mut SimCluster, address: &Address) -> usize {
+    sim.oracle.get_or_insert_item(address, &sim.nodes[0].view.layout, ConflictPolicy::Siblings)
 }
 
 fn bucket() -> BucketName {
     BucketName::new("photos").expect("a good name")
 }
 
-fn named(name: u64) -> ObjectName {
+fn object_name(name: u64) -> ObjectName {
     ObjectName::new(&name.to_string()).expect("a good name")
 }
 
 /// What no writer, sweeper or reader may ever meet; all else may be, where things break.
-fn judge(name: impl fmt::Display, error: &ObjectError<Unanswered>) -> Result<(), String> {
+fn check_error(name: impl fmt::Display, error: &ObjectError<RequestFailed>) -> Result<(), String> {
     match error {
         ObjectError::Incomplete { .. } | ObjectError::Record(_) => {
             Err(format!("the object {name} is there and cannot be read: {error}"))
@@ -357,70 +365,80 @@ fn judge(name: impl fmt::Display, error: &ObjectError<Unanswered>) -> Result<(),
     }
 }
 
-async fn keep(objects: Objects<Counter>, name: u64, deed: Deed, number: u64) -> Result<u64, String> {
-    let (bucket, object) = (bucket(), named(name));
-    let done = match deed {
-        Deed::Put => {
-            let put = objects.put((&bucket, &object), Labels::default(), content(number), || Ok(number.to_string()));
+async fn run_action(
+    objects: ObjectStore<SimItemStore>,
+    name: u64,
+    action: ObjectAction,
+    content_id: u64,
+) -> Result<u64, String> {
+    let (bucket, object) = (bucket(), object_name(name));
+    let result = match action {
+        ObjectAction::Put => {
+            let put = objects
+                .put((&bucket, &object), ObjectLabels::default(), content(content_id), || Ok(content_id.to_string()));
             put.await.map(drop)
         }
-        Deed::PutInParts => put_in_parts(&objects, (&bucket, &object), number).await,
-        Deed::Delete => objects.delete(&bucket, &object).await.map(drop),
-        Deed::Read => match read(&objects, name).await {
-            Ok(whole) => return whole.map(|()| 0),
+        ObjectAction::PutMultipart => put_multipart(&objects, (&bucket, &object), content_id).await,
+        ObjectAction::Delete => objects.delete(&bucket, &object).await.map(drop),
+        ObjectAction::Read => match read(&objects, name).await {
+            Ok(verdict) => return verdict.map(|()| 0),
             Err(error) => Err(error),
         },
     };
-    match done {
+    match result {
         Err(ObjectError::NoSuchBucket(_)) => drop(objects.create_bucket(&bucket).await),
-        Err(error) => judge(name, &error)?,
+        Err(error) => check_error(name, &error)?,
         Ok(()) => {}
     }
     Ok(0)
 }
 
-async fn put_in_parts(
-    objects: &Objects<Counter>,
+async fn put_multipart(
+    objects: &ObjectStore<SimItemStore>,
     (bucket, name): (&BucketName, &ObjectName),
-    number: u64,
-) -> Result<(), ObjectError<Unanswered>> {
-    let upload = objects.begin((bucket, name), Labels::default(), "").await?;
+    content_id: u64,
+) -> Result<(), ObjectError<RequestFailed>> {
+    let upload = objects.create_upload((bucket, name), ObjectLabels::default(), "").await?;
     // The first attempt is left out, and goes with the object.
-    for attempt in [number ^ 1, number] {
+    for attempt in [content_id ^ 1, content_id] {
         objects.put_part((bucket, name, upload), 1, content(attempt), || Ok(attempt.to_string())).await?;
     }
-    let chosen = [Chosen { number: 1, etag: Some(number.to_string()) }];
-    objects.complete((bucket, name, upload), &chosen, |_| Ok(number.to_string())).await.map(drop)
+    let chosen = [PartSelection { number: 1, etag: Some(content_id.to_string()) }];
+    objects.complete((bucket, name, upload), &chosen, |_| Ok(content_id.to_string())).await.map(drop)
 }
 
 /// The bytes of an object: its ETag says which.
-fn content(number: u64) -> impl futures_util::Stream<Item = io::Result<Bytes>> + Send + Unpin {
-    stream::iter([Ok(Bytes::from(number.to_be_bytes().repeat(OBJECT_BYTES / 8)))])
+fn content(content_id: u64) -> impl futures_util::Stream<Item = io::Result<Bytes>> + Send + Unpin {
+    stream::iter([Ok(Bytes::from(content_id.to_be_bytes().repeat(OBJECT_BYTES / 8)))])
 }
 
 /// Reads an object. Inside: whether its bytes are those that it was put with.
-async fn read(objects: &Objects<Counter>, name: u64) -> Result<Result<(), String>, ObjectError<Unanswered>> {
-    let object = objects.open(&bucket(), &named(name)).await?;
+async fn read(
+    objects: &ObjectStore<SimItemStore>,
+    name: u64,
+) -> Result<Result<(), String>, ObjectError<RequestFailed>> {
+    let object = objects.open(&bucket(), &object_name(name)).await?;
     let etag = object.info().etag.clone();
     let bytes: Vec<Bytes> = object.read(0..u64::MAX).try_collect().await?;
-    let whole = etag.parse().is_ok_and(|number: u64| bytes.concat() == number.to_be_bytes().repeat(OBJECT_BYTES / 8));
-    Ok(if whole { Ok(()) } else { Err(format!("the object {name} with the ETag {etag} has the bytes of another")) })
+    let is_intact =
+        etag.parse().is_ok_and(|content_id: u64| bytes.concat() == content_id.to_be_bytes().repeat(OBJECT_BYTES / 8));
+    Ok(if is_intact { Ok(()) } else { Err(format!("the object {name} with the ETag {etag} has the bytes of another")) })
 }
 
-async fn sweep(objects: Objects<Counter>) -> Result<u64, String> {
-    match objects.sweep(&bucket()).await {
-        Ok(swept) => Ok(swept.chunks),
-        Err(error) => judge("that is swept", &error).map(|()| 0),
+async fn run_gc(objects: ObjectStore<SimItemStore>) -> Result<u64, String> {
+    match objects.collect_garbage(&bucket()).await {
+        Ok(collected) => Ok(collected.chunks),
+        Err(error) => check_error("that is swept", &error).map(|()| 0),
     }
 }
 
-async fn inspect(objects: Objects<Counter>) -> Result<u64, String> {
-    for name in 0..NAMES {
-        for _ in 0..TRIES_MAX {
+async fn audit_objects(objects: ObjectStore<SimItemStore>) -> Result<u64, String> {
+    for name in 0..OBJECT_NAMES {
+        for _ in 0..AUDIT_ATTEMPTS_MAX {
             match read(&objects, name).await {
-                Ok(whole) => whole?,
-                Err(ObjectError::Items(_)) => continue,
-                Err(error) => judge(name, &error)?,
+                Ok(verdict) => verdict?,
+                Err(ObjectError::Store(_)) => continue,
+                Err(error) => check_error(name, &error)?,
             }
             break;
         }

@@ -7,87 +7,90 @@
 use quorate_protocol::version::{ConflictPolicy, VersionVector};
 use quorate_protocol::wire::{RangeReply, ScanReply};
 
-use super::objects::{Answer, Keepers};
+use super::objects::{ItemResponse, ObjectWorkload};
 use super::requests;
-use super::sessions::{Expected, LATEST, TABLES, Wish};
-use crate::checkers::history::Walls;
+use super::sessions::{ExpectedItem, LWW_TABLE, OperationKind, TABLES};
+use crate::checkers::history::ClockRange;
 use crate::checkers::violation::Checker;
 use crate::cloned_node;
-use crate::cluster::World;
+use crate::cluster::SimCluster;
 
 /// A client hears what is in its range.
-pub(crate) fn ranged(world: &mut World, keepers: &Keepers, id: u64, reply: RangeReply) {
-    let Some(operation) = world.crowd.operations.remove(&id) else { return };
-    let Wish::Range { first, reverse, expected, .. } = operation.wish else { return };
-    let who = format!("range {id} (session {}, at n{})", operation.session, operation.node + 1);
-    world.log(|| format!("{who} of {first:?} has {} items, end {}", reply.items.len(), reply.end));
+pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reply: RangeReply) {
+    let Some(operation) = sim.workload.operations.remove(&id) else { return };
+    let OperationKind::Range { first, reverse, expected, .. } = operation.kind else { return };
+    let reader = format!("range {id} (session {}, at n{})", operation.session, operation.node + 1);
+    sim.log(|| format!("{reader} of {first:?} has {} items, end {}", reply.items.len(), reply.end));
     let in_order =
         reply.items.windows(2).all(|pair| if reverse { pair[0].0 > pair[1].0 } else { pair[0].0 < pair[1].0 });
     if !in_order {
-        world.find(Checker::Siblings, format!("{who} is out of order"));
+        sim.report_violation(Checker::Siblings, format!("{reader} is out of order"));
     }
-    let latest = first.table().as_str() == TABLES[LATEST];
-    let policy = if latest { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
-    let walls = Walls { latest: world.walls().latest, ..operation.walls };
-    for (sort, got) in &reply.items {
-        let Some(got) = got else { continue };
-        let address = requests::address(&first, sort.clone());
-        let item = world.oracle.item(&address, &world.nodes[0].view.layout, policy);
-        let context = requests::context_of(world, item, &got.token);
-        let known = expected.iter().find(|known| known.item == item);
-        let none = VersionVector::new();
-        let (floor, gone) = known.map_or((&none, &none), |known| (&known.floor, &known.gone));
-        let bounds = (floor, if cloned_node::reads_alone(world, operation.node) { &none } else { gone });
-        if let Err(finding) = world.oracle.read(item, &got.versions, &context, bounds, walls, &who) {
-            world.finding.get_or_insert(finding);
+    let is_lww = first.table().as_str() == TABLES[LWW_TABLE];
+    let policy = if is_lww { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
+    let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
+    for (sort, item_reply) in &reply.items {
+        let Some(item_reply) = item_reply else { continue };
+        let address = requests::with_sort_key(&first, sort.clone());
+        let item = sim.oracle.get_or_insert_item(&address, &sim.nodes[0].view.layout, policy);
+        let context = requests::decode_token(sim, item, &item_reply.token);
+        let expected_item = expected.iter().find(|expected_item| expected_item.item == item);
+        let empty = VersionVector::new();
+        let (required, reaped) =
+            expected_item.map_or((&empty, &empty), |expected_item| (&expected_item.required, &expected_item.reaped));
+        let bounds = (required, if cloned_node::may_read_reaped(sim, operation.node) { &empty } else { reaped });
+        if let Err(violation) =
+            sim.oracle.check_read(item, &item_reply.versions, &context, bounds, clock_range, &reader)
+        {
+            sim.violation.get_or_insert(violation);
         }
     }
-    for known in &expected {
-        let sort = world.oracle.items[known.item].address.sort();
-        let passed = reply.end || if reverse { *sort >= reply.reach } else { *sort <= reply.reach };
-        let shown = reply.items.iter().any(|(shown, _)| shown == sort);
-        if passed && !shown {
-            check_left_out(world, known, walls, &who);
+    for expected_item in &expected {
+        let sort = sim.oracle.items[expected_item.item].address.sort();
+        let passed = reply.end || if reverse { *sort >= reply.last_sort_key } else { *sort <= reply.last_sort_key };
+        let returned = reply.items.iter().any(|(returned, _)| returned == sort);
+        if passed && !returned {
+            check_omitted(sim, expected_item, clock_range, &reader);
         }
     }
-    world.tally.ranges += 1;
-    keepers.hand_back(operation.session, || Answer::Page(reply));
-    requests::rest(world, operation.session);
+    sim.stats.ranges += 1;
+    object_workload.deliver_response(operation.session, || ItemResponse::Range(reply));
+    requests::schedule_next_step(sim, operation.session);
 }
 
 /// A client hears which items a partition has.
-pub(crate) fn scanned(world: &mut World, id: u64, reply: &ScanReply) {
-    let Some(operation) = world.crowd.operations.remove(&id) else { return };
-    let Wish::Scan { partition, after, expected } = operation.wish else { return };
-    let rises = reply.keys.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
+pub(crate) fn handle_scan_reply(sim: &mut SimCluster, id: u64, reply: &ScanReply) {
+    let Some(operation) = sim.workload.operations.remove(&id) else { return };
+    let OperationKind::Scan { partition, after, expected } = operation.kind else { return };
+    let is_sorted = reply.keys.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
     let follows = reply.keys.first().is_none_or(|first| *first > after);
-    if !rises || !follows {
-        let text = format!("operation {id} listed {partition} out of order");
-        world.find(Checker::Siblings, text);
+    if !is_sorted || !follows {
+        let message = format!("operation {id} listed {partition} out of order");
+        sim.report_violation(Checker::Siblings, message);
     }
-    let walls = Walls { latest: world.walls().latest, ..operation.walls };
-    for known in &expected {
-        let key = world.oracle.items[known.item].key.as_bytes();
+    let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
+    for expected_item in &expected {
+        let key = sim.oracle.items[expected_item.item].key.as_bytes();
         if (!reply.more || Some(key) <= reply.keys.last()) && !reply.keys.contains(key) {
-            check_left_out(world, known, walls, &format!("scan {id} (at n{})", operation.node + 1));
+            check_omitted(sim, expected_item, clock_range, &format!("scan {id} (at n{})", operation.node + 1));
         }
     }
-    world.tally.scans += 1;
+    sim.stats.scans += 1;
     match reply.keys.last().filter(|_| reply.more) {
         Some(last) => {
-            let wish = requests::wish_scan(world, partition, last.clone());
-            requests::begin(world, operation.session, wish, operation.node);
+            let op_kind = requests::new_scan(sim, partition, last.clone());
+            requests::start_operation(sim, operation.session, op_kind, operation.node);
         }
-        None => requests::rest(world, operation.session),
+        None => requests::schedule_next_step(sim, operation.session),
     }
 }
 
-fn check_left_out(world: &mut World, known: &Expected, walls: Walls, who: &str) {
-    let item = &world.oracle.items[known.item];
-    if !world.oracle.outrun.contains(&item.partition)
-        && let Some(dot) = item.must_show(&known.floor, walls)
+fn check_omitted(sim: &mut SimCluster, expected_item: &ExpectedItem, clock_range: ClockRange, reader: &str) {
+    let item = &sim.oracle.items[expected_item.item];
+    if !sim.oracle.unsafe_partitions.contains(&item.partition)
+        && let Some(dot) = item.required_dot(&expected_item.required, clock_range)
     {
-        let text = format!("{who} leaves out {:?}, whose value {dot} was known before and stands", item.address);
-        world.find(Checker::AckedWrites, text);
+        let message = format!("{reader} leaves out {:?}, whose value {dot} was known before and stands", item.address);
+        sim.report_violation(Checker::AckedWrites, message);
     }
 }

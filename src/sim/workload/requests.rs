@@ -3,264 +3,285 @@
 use bytes::Bytes;
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{Address, Expiry, Instant, PartitionId, Strictness, WriteId};
-use quorate_protocol::version::{ConflictPolicy, Context, VersionVector, checksum};
-use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, Want};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, VersionVector, checksum};
+use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, WriteMode};
 
-use super::sessions::{Expected, LATEST, MODIFIED, Operation, TABLES, Trade, WRITES_PER_KEY_MAX, Wish};
-use crate::checkers::history::Item;
-use crate::checkers::oracle::{Past, Sent, Write};
-use crate::cluster::{Phase, World};
-use crate::event::{Event, MS};
-use crate::input::{Asker, Input, SeatId};
-use crate::mutation::Mutation;
-use crate::network::{CLIENT_LATENCY_NS_MAX, frame_of};
+use super::sessions::{
+    ExpectedItem, LWW_TABLE, Operation, OperationKind, RMW_TABLE, SessionKind, TABLES, WRITES_PER_KEY_MAX,
+};
+use crate::checkers::history::ItemHistory;
+use crate::checkers::oracle::{ContextSource, SentWrite, WriteHistory};
+use crate::cluster::{RunPhase, SimCluster};
+use crate::event::{MS, SimEvent};
+use crate::input::{Requester, ShardInput, SimShardId};
+use crate::mutation::SimBug;
+use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
 
 /// How much longer than its budget a client waits.
-const PATIENCE_NS: u64 = 200 * MS;
+const TIMEOUT_SLACK_NS: u64 = 200 * MS;
 /// How long after its end a write may be sent once more, milliseconds.
-const LATE_MS_MAX: u64 = 5_000;
+const LATE_RETRY_MS_MAX: u64 = 5_000;
 /// The attempt of which nobody waits for the answer.
-const LATE: u32 = u32::MAX;
+const LATE_ATTEMPT: u32 = u32::MAX;
 
 /// A session does its next thing.
-pub(crate) fn act(world: &mut World, number: usize) {
-    if world.crowd.sessions[number].busy {
+pub(crate) fn step_session(sim: &mut SimCluster, session_idx: usize) {
+    if sim.workload.sessions[session_idx].busy {
         return;
     }
-    if world.crowd.sessions[number].trade == Trade::Auditor {
-        return audit(world, number);
+    if sim.workload.sessions[session_idx].kind == SessionKind::Auditor {
+        return next_audit(sim, session_idx);
     }
-    if world.phase != Phase::Load || world.crowd.has_begun(world.options.load.operations) {
+    if sim.phase != RunPhase::Load || sim.workload.has_started(sim.options.load.operations) {
         return;
     }
-    let wish = match world.crowd.sessions[number].next.take() {
-        Some((item, want)) => wish_put(world, number, item, want),
-        None => wish(world, number, world.crowd.sessions[number].trade),
+    let op_kind = match sim.workload.sessions[session_idx].next_write.take() {
+        Some((item, want)) => new_put(sim, session_idx, item, want),
+        None => next_operation(sim, session_idx, sim.workload.sessions[session_idx].kind),
     };
-    let node = node_for(world, number);
-    let is_batch = matches!(world.crowd.sessions[number].trade, Trade::Reader | Trade::BlindWriter);
-    begin(world, number, wish, node);
-    if is_batch && world.options.load.batch_max > 1 {
-        fill_batch(world, number, node);
+    let node = choose_node(sim, session_idx);
+    let is_batch = matches!(sim.workload.sessions[session_idx].kind, SessionKind::Reader | SessionKind::BlindWriter);
+    start_operation(sim, session_idx, op_kind, node);
+    if is_batch && sim.options.load.batch_max > 1 {
+        fill_batch(sim, session_idx, node);
     }
 }
 
 /// More requests beside the first, of any items, the same ones too. A node that takes a batch over HTTP coordinates all
 /// of them; the Rust client sends each to a node of its own choice.
-fn fill_batch(world: &mut World, number: usize, door: u16) {
-    let is_at_door = world.crowd.draw.chance(500_000);
-    let more = world.crowd.draw.below(world.options.load.batch_max);
-    world.tally.batches += u64::from(more > 0);
+fn fill_batch(sim: &mut SimCluster, session_idx: usize, coordinator: u16) {
+    let same_coordinator = sim.workload.rng.chance(500_000);
+    let more = sim.workload.rng.below(sim.options.load.batch_max);
+    sim.stats.batches += u64::from(more > 0);
     for _ in 0..more {
-        let trade = world.crowd.draw.pick(&[Trade::Reader, Trade::BlindWriter]);
-        let wish = wish(world, number, trade);
-        let node = if is_at_door { door } else { node_for(world, number) };
-        begin(world, number, wish, node);
+        let session_kind = sim.workload.rng.pick(&[SessionKind::Reader, SessionKind::BlindWriter]);
+        let op_kind = next_operation(sim, session_idx, session_kind);
+        let node = if same_coordinator { coordinator } else { choose_node(sim, session_idx) };
+        start_operation(sim, session_idx, op_kind, node);
     }
 }
 
-pub(crate) fn node_for(world: &mut World, number: usize) -> u16 {
-    let home = world.crowd.sessions[number].home;
-    if world.crowd.draw.chance(700_000) {
-        return home;
+pub(crate) fn choose_node(sim: &mut SimCluster, session_idx: usize) -> u16 {
+    let preferred_node = sim.workload.sessions[session_idx].preferred_node;
+    if sim.workload.rng.chance(700_000) {
+        return preferred_node;
     }
-    u16::try_from(world.crowd.draw.below(u64::from(world.options.nodes))).expect("at most 50")
+    u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("at most 50")
 }
 
-fn wish(world: &mut World, number: usize, trade: Trade) -> Wish {
-    if trade == Trade::Scanner {
-        let partition = world.crowd.draw.below(u64::from(world.options.partitions));
+fn next_operation(sim: &mut SimCluster, session_idx: usize, session_kind: SessionKind) -> OperationKind {
+    if session_kind == SessionKind::Scanner {
+        let partition = sim.workload.rng.below(u64::from(sim.options.partitions));
         let partition = PartitionId::new(u16::try_from(partition).expect("at most 64 partitions"));
-        return wish_scan(world, partition, Bytes::new());
+        return new_scan(sim, partition, Bytes::new());
     }
-    if trade == Trade::Ranger {
-        return wish_range(world);
+    if session_kind == SessionKind::RangeReader {
+        return random_range(sim);
     }
-    let item = choose_item(world, trade);
-    match trade {
-        Trade::BlindWriter => {
-            world.crowd.sessions[number].tokens.remove(&item);
-            let replaces = world.crowd.draw.chance(world.options.load.replacing);
-            wish_put(world, number, item, if replaces { Want::Replace } else { Want::Value })
+    let item = choose_item(sim, session_kind);
+    match session_kind {
+        SessionKind::BlindWriter => {
+            sim.workload.sessions[session_idx].tokens.remove(&item);
+            let overwrites = sim.workload.rng.chance(sim.options.load.overwrite);
+            new_put(sim, session_idx, item, if overwrites { WriteMode::Replace } else { WriteMode::Put })
         }
-        Trade::ChainWriter => wish_put(world, number, item, Want::Value),
-        Trade::Deleter if world.crowd.draw.chance(400_000) => wish_put(world, number, item, Want::DeleteSeen),
-        Trade::Deleter => {
-            world.crowd.sessions[number].next = Some((item, Want::Delete));
-            Wish::Get { item, r: 0 }
+        SessionKind::ChainWriter => new_put(sim, session_idx, item, WriteMode::Put),
+        SessionKind::Deleter if sim.workload.rng.chance(400_000) => {
+            new_put(sim, session_idx, item, WriteMode::DeleteCurrent)
         }
-        Trade::Modifier => {
-            world.crowd.sessions[number].next = Some((item, Want::Value));
-            Wish::Get { item, r: 0 }
+        SessionKind::Deleter => {
+            sim.workload.sessions[session_idx].next_write = Some((item, WriteMode::Delete));
+            OperationKind::Get { item, r: 0 }
         }
-        Trade::Reader | Trade::Scanner | Trade::Ranger | Trade::Auditor | Trade::Keeper | Trade::Sweeper => {
-            Wish::Get { item, r: 0 }
+        SessionKind::ReadModifyWriter => {
+            sim.workload.sessions[session_idx].next_write = Some((item, WriteMode::Put));
+            OperationKind::Get { item, r: 0 }
         }
+        SessionKind::Reader
+        | SessionKind::Scanner
+        | SessionKind::RangeReader
+        | SessionKind::Auditor
+        | SessionKind::ObjectClient
+        | SessionKind::ObjectGc => OperationKind::Get { item, r: 0 },
     }
 }
 
-fn choose_item(world: &mut World, trade: Trade) -> usize {
-    let (table, number) = world.crowd.choose(trade, &world.options.load);
-    let name = world.crowd.key_name(table, number);
-    let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
+    let (table, key_idx) = sim.workload.choose_key(session_kind, &sim.options.load);
+    let name = sim.workload.key_name(table, key_idx);
+    let bytes = |message: &str| Bytes::copy_from_slice(message.as_bytes());
     // Where ranges are read, the items of the first table share two keys.
-    let (key, sort) = match world.options.load.rangers > 0 && table == 0 {
-        true => (format!("shelf-{}", number % 2), name),
+    let (key, sort) = match sim.options.load.range_readers > 0 && table == 0 {
+        true => (format!("shelf-{}", key_idx % 2), name),
         false => (name, String::new()),
     };
     let address = Address::new(bytes(TABLES[table]), bytes(&key), bytes(&sort)).expect("a key within the limits");
-    let policy = if table == LATEST { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
-    let layout = &world.nodes[0].view.layout;
-    let item = world.oracle.item(&address, layout, policy);
+    let policy = if table == LWW_TABLE { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
+    let layout = &sim.nodes[0].view.layout;
+    let item = sim.oracle.get_or_insert_item(&address, layout, policy);
     // A stale read makes a sibling of a later write: no bound without R + W > N.
-    let bounded = world.options.reads_see_writes() && world.options.load.sloppy == 0;
-    if table == MODIFIED && bounded && !world.has_split_owner(item) {
-        world.oracle.items[item].modifiers = Some(world.crowd.modifiers());
+    let bounded = sim.options.reads_see_writes() && sim.options.load.sloppy == 0;
+    if table == RMW_TABLE && bounded && !sim.has_cloned_owner(item) {
+        sim.oracle.items[item].rmw_sessions = Some(sim.workload.rmw_sessions());
     }
-    if world.oracle.items[item].writes() > WRITES_PER_KEY_MAX {
-        world.crowd.renew(table, number);
+    if sim.oracle.items[item].write_count() > WRITES_PER_KEY_MAX {
+        sim.workload.rotate_key(table, key_idx);
     }
     item
 }
 
-fn wish_put(world: &mut World, number: usize, item: usize, want: Want) -> Wish {
-    let write_id = write_id(world, number, item);
+fn new_put(sim: &mut SimCluster, session_idx: usize, item: usize, want: WriteMode) -> OperationKind {
+    let write_id = choose_write_id(sim, session_idx, item);
     let value = match want {
-        Want::Value | Want::Replace => world.crowd.value(world.crowd.begun, &world.options.load),
-        Want::Delete | Want::DeleteSeen => Bytes::new(),
+        WriteMode::Put | WriteMode::Replace => sim.workload.unique_value(sim.workload.started, &sim.options.load),
+        WriteMode::Delete | WriteMode::DeleteCurrent => Bytes::new(),
     };
     let token = match want {
-        Want::DeleteSeen | Want::Replace => Bytes::new(),
-        Want::Value | Want::Delete => world.crowd.sessions[number].tokens.get(&item).cloned().unwrap_or_default(),
+        WriteMode::DeleteCurrent | WriteMode::Replace => Bytes::new(),
+        WriteMode::Put | WriteMode::Delete => {
+            sim.workload.sessions[session_idx].tokens.get(&item).cloned().unwrap_or_default()
+        }
     };
-    let expires_at = if want.is_delete() { Expiry::NEVER } else { draw_expiry(world) };
-    wish_write(world, item, want, write_id, token, value, expires_at)
+    let expires_at = if want.is_delete() { Expiry::NEVER } else { random_expiry(sim) };
+    new_write(sim, item, want, write_id, token, value, expires_at)
 }
 
 /// A write, which the oracle is told of.
-pub(crate) fn wish_write(
-    world: &mut World,
+pub(crate) fn new_write(
+    sim: &mut SimCluster,
     item: usize,
-    want: Want,
+    want: WriteMode,
     write_id: WriteId,
     token: Bytes,
     value: Bytes,
     expires_at: Expiry,
-) -> Wish {
-    let address = &world.oracle.items[item].address;
+) -> OperationKind {
+    let address = &sim.oracle.items[item].address;
     let tombstone = want.is_delete();
     let sum = checksum(address, write_id, tombstone, &value);
-    let context = context_of(world, item, &token);
-    let seen = context.fingerprint();
-    let past = match want {
-        Want::DeleteSeen | Want::Replace => Past::ReadByCoordinator,
-        Want::Value | Want::Delete => Past::Sent(context),
+    let context = decode_token(sim, item, &token);
+    let context_fingerprint = context.fingerprint();
+    let context_source = match want {
+        WriteMode::DeleteCurrent | WriteMode::Replace => ContextSource::Coordinator,
+        WriteMode::Put | WriteMode::Delete => ContextSource::Client(context),
     };
-    let write = || Write { item, sent: Vec::new(), asked: Vec::new(), acked: Vec::new(), acked_after: (0, 0) };
-    world.oracle.writes.entry(write_id).or_insert_with(write).sent.push(Sent {
+    let write =
+        || WriteHistory { item, sent: Vec::new(), coordinators: Vec::new(), acked: Vec::new(), acked_after: (0, 0) };
+    sim.oracle.writes.entry(write_id).or_insert_with(write).sent.push(SentWrite {
         tombstone,
         checksum: sum,
-        seen,
+        context_fingerprint,
         expires_at,
-        past,
-        shown: None,
+        context: context_source,
+        must_replace: None,
     });
-    Wish::Put { item, want, write_id, token, value, checksum: sum, expires_at }
+    OperationKind::Put { item, want, write_id, token, value, checksum: sum, expires_at }
 }
 
 /// A write's name: a new one, as it should be, or that of the session's last write of the item.
-fn write_id(world: &mut World, number: usize, item: usize) -> WriteId {
-    let last = world.crowd.sessions[number].last_write.filter(|(of, _)| *of == item);
-    let again = last.filter(|_| world.crowd.draw.chance(world.options.load.reused_ids));
-    let write_id = again.map_or_else(|| world.crowd.write_id(), |(_, write_id)| write_id);
-    world.crowd.sessions[number].last_write = Some((item, write_id));
+fn choose_write_id(sim: &mut SimCluster, session_idx: usize, item: usize) -> WriteId {
+    let last = sim.workload.sessions[session_idx].last_write.filter(|(of, _)| *of == item);
+    let reused = last.filter(|_| sim.workload.rng.chance(sim.options.load.reused_ids));
+    let write_id = reused.map_or_else(|| sim.workload.next_write_id(), |(_, write_id)| write_id);
+    sim.workload.sessions[session_idx].last_write = Some((item, write_id));
     write_id
 }
 
-pub(crate) fn context_of(world: &World, item: usize, token: &Bytes) -> Context {
+pub(crate) fn decode_token(sim: &SimCluster, item: usize, token: &Bytes) -> CausalContext {
     if token.is_empty() {
-        return Context::default();
+        return CausalContext::default();
     }
-    let view = &world.nodes[0].view;
-    Context::from_token(token, &world.oracle.items[item].address, &view.token_keys)
+    let view = &sim.nodes[0].view;
+    CausalContext::from_token(token, &sim.oracle.items[item].address, &view.token_keys)
         .expect("a token that a node made for this item")
 }
 
-pub(crate) fn begin(world: &mut World, number: usize, wish: Wish, node: u16) {
-    let trade = world.crowd.sessions[number].trade;
-    world.crowd.begun += 1;
-    world.crowd.begun_for_objects += u64::from(trade.has_objects());
-    world.crowd.sessions[number].busy = true;
-    let load = &world.options.load;
-    let budget = match trade {
-        Trade::Auditor => 2_000,
-        _ => world.crowd.draw.between(load.budget_ms_min, load.budget_ms_max),
+pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind: OperationKind, node: u16) {
+    let session_kind = sim.workload.sessions[session_idx].kind;
+    sim.workload.started += 1;
+    sim.workload.started_for_objects += u64::from(session_kind.uses_objects());
+    sim.workload.sessions[session_idx].busy = true;
+    let load = &sim.options.load;
+    let budget = match session_kind {
+        SessionKind::Auditor => 2_000,
+        _ => sim.workload.rng.between(load.budget_ms_min, load.budget_ms_max),
     };
-    let floor = match &wish {
-        Wish::Get { item, .. } => world.oracle.items[*item].floor.clone(),
-        Wish::Put { .. } | Wish::Scan { .. } | Wish::Range { .. } => VersionVector::new(),
+    let required = match &op_kind {
+        OperationKind::Get { item, .. } => sim.oracle.items[*item].required.clone(),
+        OperationKind::Put { .. } | OperationKind::Scan { .. } | OperationKind::Range { .. } => VersionVector::new(),
     };
-    let gone = match &wish {
-        Wish::Get { item, .. } => world.oracle.items[*item].gone.clone(),
-        Wish::Put { .. } | Wish::Scan { .. } | Wish::Range { .. } => VersionVector::new(),
+    let reaped = match &op_kind {
+        OperationKind::Get { item, .. } => sim.oracle.items[*item].reaped.clone(),
+        OperationKind::Put { .. } | OperationKind::Scan { .. } | OperationKind::Range { .. } => VersionVector::new(),
     };
     let budget_ms = u32::try_from(budget).expect("a few seconds");
-    let id = world.crowd.begun;
+    let id = sim.workload.started;
     let sloppy =
-        world.phase == Phase::Load && !trade.has_objects() && world.crowd.draw.chance(world.options.load.sloppy);
+        sim.phase == RunPhase::Load && !session_kind.uses_objects() && sim.workload.rng.chance(sim.options.load.sloppy);
     let strictness = if sloppy { Strictness::Sloppy } else { Strictness::Strict };
-    let floor = if sloppy { VersionVector::new() } else { floor };
+    let required = if sloppy { VersionVector::new() } else { required };
     // A sloppy read may miss a delete as it may miss any write: while the owners that have all of it are away, it
     // is shown what a newcomer had copied before. No strict read counts that copy until it was compared.
-    let may_be_away =
-        || !world.options.only_moves() || world.given_up.is_some() || world.nodes.iter().any(|node| node.gone);
-    let gone = if sloppy && world.options.moves() && may_be_away() { VersionVector::new() } else { gone };
-    if let Wish::Put { item, want, write_id, .. } = &wish
-        && (want.reads_first() || world.oracle.items[*item].keeps_last_only())
+    let owners_may_be_down = || {
+        !sim.options.has_only_rebalancing() || sim.declared_dead.is_some() || sim.nodes.iter().any(|node| node.removed)
+    };
+    let reaped =
+        if sloppy && sim.options.has_rebalancing() && owners_may_be_down() { VersionVector::new() } else { reaped };
+    if let OperationKind::Put { item, want, write_id, .. } = &op_kind
+        && (want.reads_first() || sim.oracle.items[*item].is_always_lww())
         && !sloppy
     {
-        world.oracle.shows(*item, *write_id);
+        sim.oracle.record_overwrite(*item, *write_id);
     }
-    let operation =
-        Operation { session: number, wish, attempt: 0, node, budget_ms, strictness, floor, gone, walls: world.walls() };
-    world.crowd.operations.insert(id, operation);
-    attempt(world, id, node);
+    let operation = Operation {
+        session: session_idx,
+        kind: op_kind,
+        attempt: 0,
+        node,
+        budget_ms,
+        strictness,
+        required,
+        reaped,
+        clock_range: sim.clock_range(),
+    };
+    sim.workload.operations.insert(id, operation);
+    send_attempt(sim, id, node);
 }
 
 /// Sends an operation's next attempt to a node.
-pub(crate) fn attempt(world: &mut World, id: u64, node: u16) {
-    let node = door(world, node);
-    let Some(operation) = world.crowd.operations.get_mut(&id) else { return };
+pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
+    let node = choose_process(sim, node);
+    let Some(operation) = sim.workload.operations.get_mut(&id) else { return };
     operation.attempt += 1;
     operation.node = node;
     let (attempt, budget, mut strictness) = (operation.attempt, operation.budget_ms, operation.strictness);
-    if world.options.mutation == Some(Mutation::CountHintsAsOwners) {
+    if sim.options.bug == Some(SimBug::CountHintsAsOwners) {
         strictness = Strictness::Sloppy;
     }
-    let (wish, session) = (operation.wish.clone(), operation.session);
-    let (kind, body) = body_of(world, &wish, attempt, strictness);
-    let header = Header::new(kind, id, budget, world.nodes[0].view.layout.id());
-    let header = if world.crowd.sessions[session].trade.has_objects() { header.as_by_model() } else { header };
+    let (op_kind, session) = (operation.kind.clone(), operation.session);
+    let (kind, body) = encode_request(sim, &op_kind, attempt, strictness);
+    let header = Header::new(kind, id, budget, sim.nodes[0].view.layout.id());
+    let header = if sim.workload.sessions[session].kind.uses_objects() { header.as_model_write() } else { header };
     let bytes = Frame::new(header, body.into()).to_bytes();
-    let travel = world.crowd.draw.between(20_000, CLIENT_LATENCY_NS_MAX);
-    let patience = u64::from(budget) * MS + PATIENCE_NS;
-    world.heap.push(world.now + travel, Event::Request { node, operation: id, attempt, bytes });
-    world.heap.push(world.now + travel + patience, Event::GiveUp { operation: id, attempt });
+    let latency = sim.workload.rng.between(20_000, CLIENT_LATENCY_NS_MAX);
+    let timeout = u64::from(budget) * MS + TIMEOUT_SLACK_NS;
+    sim.events.push(sim.now + latency, SimEvent::Request { node, operation: id, attempt, bytes });
+    sim.events.push(sim.now + latency + timeout, SimEvent::Timeout { operation: id, attempt });
 }
 
 /// What a client sends.
-fn body_of(world: &World, wish: &Wish, attempt: u32, strictness: Strictness) -> (Kind, Vec<u8>) {
+fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, strictness: Strictness) -> (Kind, Vec<u8>) {
     let mut body = Vec::new();
-    let kind = match wish {
-        Wish::Get { item, r } => {
-            let address = world.oracle.items[*item].address.clone();
+    let kind = match op_kind {
+        OperationKind::Get { item, r } => {
+            let address = sim.oracle.items[*item].address.clone();
             GetRequest { address, r: *r, strictness }.encode(&mut body);
             Kind::Get
         }
-        Wish::Put { item, want, write_id, token, value, checksum: sum, expires_at } => {
-            let address = world.oracle.items[*item].address.clone();
+        OperationKind::Put { item, want, write_id, token, value, checksum: sum, expires_at } => {
+            let address = sim.oracle.items[*item].address.clone();
             let (mut write_id, mut sum) = (*write_id, *sum);
-            if attempt > 1 && world.options.mutation == Some(Mutation::NewIdOnRetry) {
+            if attempt > 1 && sim.options.bug == Some(SimBug::NewIdOnRetry) {
                 // Any id that no client drew.
                 write_id = WriteId::new(write_id.as_u128() ^ u128::from(attempt));
                 sum = checksum(&address, write_id, want.is_delete(), value);
@@ -269,7 +290,7 @@ fn body_of(world: &World, wish: &Wish, attempt: u32, strictness: Strictness) -> 
             PutRequest {
                 address,
                 write_id,
-                want,
+                mode: want,
                 w: 0,
                 strictness,
                 token,
@@ -280,12 +301,12 @@ fn body_of(world: &World, wish: &Wish, attempt: u32, strictness: Strictness) -> 
             .encode(&mut body);
             Kind::Put
         }
-        Wish::Scan { partition, after, .. } => {
+        OperationKind::Scan { partition, after, .. } => {
             let (partition, after) = (*partition, after.clone());
-            ScanRequest { partition, limit: 5, table: Bytes::new(), after, of_quorum: true }.encode(&mut body);
+            ScanRequest { partition, limit: 5, table: Bytes::new(), after, use_quorum: true }.encode(&mut body);
             Kind::Scan
         }
-        Wish::Range { first, until, reverse, limit, .. } => {
+        OperationKind::Range { first, until, reverse, limit, .. } => {
             let range = RangeRequest::from(first.clone());
             RangeRequest { until: until.clone(), reverse: *reverse, limit: *limit, strictness, ..range }
                 .encode(&mut body);
@@ -296,129 +317,135 @@ fn body_of(world: &World, wish: &Wish, attempt: u32, strictness: Strictness) -> 
 }
 
 /// A client that has its answer, or has given up, sends its write once more: a queue that was stuck, perhaps.
-pub(crate) fn retry_late(world: &mut World, id: u64, operation: &Operation) {
+pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
     // Whoever carries out a model's requests gives up in time.
-    if world.crowd.sessions[operation.session].trade.has_objects() {
+    if sim.workload.sessions[operation.session].kind.uses_objects() {
         return;
     }
-    if !matches!(operation.wish, Wish::Put { .. }) || !world.crowd.draw.chance(world.options.load.late_retries) {
+    if !matches!(operation.kind, OperationKind::Put { .. }) || !sim.workload.rng.chance(sim.options.load.late_retries) {
         return;
     }
-    let (kind, body) = body_of(world, &operation.wish, 1, operation.strictness);
-    let header = Header::new(kind, id, operation.budget_ms, world.nodes[0].view.layout.id());
+    let (kind, body) = encode_request(sim, &operation.kind, 1, operation.strictness);
+    let header = Header::new(kind, id, operation.budget_ms, sim.nodes[0].view.layout.id());
     let bytes = Frame::new(header, body.into()).to_bytes();
-    let node = u16::try_from(world.crowd.draw.below(u64::from(world.options.nodes))).expect("at most 50");
-    let after = world.crowd.draw.between(1, LATE_MS_MAX) * MS;
-    world.heap.push(world.now + after, Event::Request { node, operation: id, attempt: LATE, bytes });
+    let node = u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("at most 50");
+    let after = sim.workload.rng.between(1, LATE_RETRY_MS_MAX) * MS;
+    sim.events.push(sim.now + after, SimEvent::Request { node, operation: id, attempt: LATE_ATTEMPT, bytes });
 }
 
 /// A client's request arrives at a node.
-pub(crate) fn request(world: &mut World, node: u16, operation: u64, attempt: u32, bytes: &Bytes) {
-    if attempt == LATE && world.phase != Phase::Load {
+pub(crate) fn deliver_request(sim: &mut SimCluster, node: u16, operation: u64, attempt: u32, bytes: &Bytes) {
+    if attempt == LATE_ATTEMPT && sim.phase != RunPhase::Load {
         return;
     }
-    if !world.nodes.get(usize::from(node)).is_some_and(|node| node.running) {
+    if !sim.nodes.get(usize::from(node)).is_some_and(|node| node.running) {
         // Refused at once: the client hears of it after a round trip.
-        world.heap.push(world.now + MS, Event::GiveUp { operation, attempt });
+        sim.events.push(sim.now + MS, SimEvent::Timeout { operation, attempt });
         return;
     }
-    let frame = frame_of(bytes);
-    world.note_asked(node, &frame);
-    let shards = world.nodes[usize::from(node)].seats.len();
-    let knows = world.crowd.draw.chance(900_000);
-    let shard = if knows { shard_for(world, operation, shards) } else { world.crowd.draw.index(shards) };
+    let frame = parse_frame(bytes);
+    sim.record_coordinator(node, &frame);
+    let shards = sim.nodes[usize::from(node)].shards.len();
+    let is_shard_aware = sim.workload.rng.chance(900_000);
+    let shard = if is_shard_aware { shard_for(sim, operation, shards) } else { sim.workload.rng.index(shards) };
     let shard = u16::try_from(shard).expect("at most 4 shards");
-    let (asker, arrived) = (Asker::Client { operation, attempt }, Instant::from_nanos(world.now));
-    world.hand(SeatId { node, shard }, Input::Request { asker, frame, arrived });
+    let (requester, arrived) = (Requester::Client { operation, attempt }, Instant::from_nanos(sim.now));
+    sim.push_input(SimShardId { node, shard }, ShardInput::Request { requester, frame, arrived });
 }
 
-fn shard_for(world: &World, operation: u64, shards: usize) -> usize {
-    let layout = &world.nodes[0].view.layout;
-    match world.crowd.operations.get(&operation).map(|operation| &operation.wish) {
-        Some(Wish::Get { item, .. } | Wish::Put { item, .. }) => {
-            let hash = KeyHash::of(&world.oracle.items[*item].address, layout.parameters().hash_seed);
+fn shard_for(sim: &SimCluster, operation: u64, shards: usize) -> usize {
+    let layout = &sim.nodes[0].view.layout;
+    match sim.workload.operations.get(&operation).map(|operation| &operation.kind) {
+        Some(OperationKind::Get { item, .. } | OperationKind::Put { item, .. }) => {
+            let hash = KeyHash::of(&sim.oracle.items[*item].address, layout.parameters().hash_seed);
             partition_of(hash, layout.partition_bits()).as_index() % shards
         }
-        Some(Wish::Range { first, .. }) => {
+        Some(OperationKind::Range { first, .. }) => {
             let hash = KeyHash::of(first, layout.parameters().hash_seed);
             partition_of(hash, layout.partition_bits()).as_index() % shards
         }
-        Some(Wish::Scan { partition, .. }) => partition.as_index() % shards,
+        Some(OperationKind::Scan { partition, .. }) => partition.as_index() % shards,
         None => 0,
     }
 }
 
 /// A session pauses before its next operation, once all of its batch is answered.
-pub(crate) fn rest(world: &mut World, number: usize) {
-    if world.crowd.operations.values().any(|operation| operation.session == number) {
+pub(crate) fn schedule_next_step(sim: &mut SimCluster, session_idx: usize) {
+    if sim.workload.operations.values().any(|operation| operation.session == session_idx) {
         return;
     }
-    world.crowd.sessions[number].busy = false;
-    let most = match world.crowd.sessions[number].trade {
-        Trade::Auditor | Trade::Keeper | Trade::Sweeper => 1,
-        _ => world.options.load.think_us_max,
+    sim.workload.sessions[session_idx].busy = false;
+    let limit = match sim.workload.sessions[session_idx].kind {
+        SessionKind::Auditor | SessionKind::ObjectClient | SessionKind::ObjectGc => 1,
+        _ => sim.options.load.think_us_max,
     };
-    let pause = world.crowd.draw.between(1, most.max(1)) * 1_000;
-    world.heap.push(world.now + pause, Event::Act { session: number });
+    let pause = sim.workload.rng.between(1, limit.max(1)) * 1_000;
+    sim.events.push(sim.now + pause, SimEvent::SessionStep { session: session_idx });
 }
 
 /// An auditor reads the next item through the next node.
-fn audit(world: &mut World, number: usize) {
-    let Some((item, node, tries)) = world.crowd.audits.pop_front() else { return };
-    world.crowd.sessions[number].next = Some((item, Want::Value));
-    world.crowd.sessions[number].home = u16::try_from(tries).unwrap_or(u16::MAX);
-    begin(world, number, Wish::Get { item, r: 0 }, node);
+fn next_audit(sim: &mut SimCluster, session_idx: usize) {
+    let Some((item, node, attempts)) = sim.workload.audits.pop_front() else { return };
+    sim.workload.sessions[session_idx].next_write = Some((item, WriteMode::Put));
+    sim.workload.sessions[session_idx].preferred_node = u16::try_from(attempts).unwrap_or(u16::MAX);
+    start_operation(sim, session_idx, OperationKind::Get { item, r: 0 }, node);
 }
 
 /// The end of a session's next value: most have none.
-fn draw_expiry(world: &mut World) -> Expiry {
-    let load = &world.options.load;
-    if load.expiring == 0 || !world.ends.chance(load.expiring) {
+fn random_expiry(sim: &mut SimCluster) -> Expiry {
+    let load = &sim.options.load;
+    if load.expiring == 0 || !sim.ttl_rng.chance(load.expiring) {
         return Expiry::NEVER;
     }
-    let end = world.wall() + world.ends.between(1, load.ttl_ms_max);
+    let end = sim.wall_clock() + sim.ttl_rng.between(1, load.ttl_ms_max);
     Expiry::from_millis(end).expect("a moment of this century")
 }
 
 /// A range of a key that somebody writes.
-fn wish_range(world: &mut World) -> Wish {
-    let item = choose_item(world, Trade::Ranger);
-    let (reverse, limit) = (world.crowd.draw.chance(300_000), world.crowd.draw.pick(&[1, 3, 100]));
-    let first = address(&world.oracle.items[item].address, Bytes::new());
-    wish_page(world, first, Bytes::new(), reverse, limit)
+fn random_range(sim: &mut SimCluster) -> OperationKind {
+    let item = choose_item(sim, SessionKind::RangeReader);
+    let (reverse, limit) = (sim.workload.rng.chance(300_000), sim.workload.rng.pick(&[1, 3, 100]));
+    let first = with_sort_key(&sim.oracle.items[item].address, Bytes::new());
+    new_range(sim, first, Bytes::new(), reverse, limit)
 }
 
 /// A page of the items of one key, up to a sort key when there is one.
-pub(crate) fn wish_page(world: &World, first: Address, until: Bytes, reverse: bool, limit: u16) -> Wish {
-    let shares = |other: &Address| {
+pub(crate) fn new_range(sim: &SimCluster, first: Address, until: Bytes, reverse: bool, limit: u16) -> OperationKind {
+    let in_range = |other: &Address| {
         let within = other.sort() >= first.sort() && (until.is_empty() || *other.sort() < until);
         within && other.table() == first.table() && other.key() == first.key()
     };
-    let expected = expected(world, |item| shares(&item.address));
-    Wish::Range { first, until, reverse, limit, expected }
+    let expected = expected_items(sim, |item| in_range(&item.address));
+    OperationKind::Range { first, until, reverse, limit, expected }
 }
 
 /// A page of the item keys of a partition.
-pub(crate) fn wish_scan(world: &World, partition: PartitionId, after: Bytes) -> Wish {
-    let expected = expected(world, |item| item.partition == partition && *item.key.as_bytes() > after);
-    Wish::Scan { partition, after, expected }
+pub(crate) fn new_scan(sim: &SimCluster, partition: PartitionId, after: Bytes) -> OperationKind {
+    let expected = expected_items(sim, |item| item.partition == partition && *item.key.as_bytes() > after);
+    OperationKind::Scan { partition, after, expected }
 }
 
 /// What is known now of the items that a page is about.
-fn expected(world: &World, is_about: impl Fn(&Item) -> bool) -> Vec<Expected> {
-    let items = world.oracle.items.iter().enumerate().filter(|(_, known)| is_about(known));
-    items.map(|(item, known)| Expected { item, floor: known.floor.clone(), gone: known.gone.clone() }).collect()
+fn expected_items(sim: &SimCluster, in_page: impl Fn(&ItemHistory) -> bool) -> Vec<ExpectedItem> {
+    let items = sim.oracle.items.iter().enumerate().filter(|(_, history)| in_page(history));
+    items
+        .map(|(item, history)| ExpectedItem {
+            item,
+            required: history.required.clone(),
+            reaped: history.reaped.clone(),
+        })
+        .collect()
 }
 
 /// Where a client's request for a node arrives: at either process, when there are two.
-fn door(world: &mut World, node: u16) -> u16 {
-    match world.twin_of {
-        Some(of) if of == node && world.crowd.draw.chance(400_000) => world.twin_place(),
+fn choose_process(sim: &mut SimCluster, node: u16) -> u16 {
+    match sim.cloned_node {
+        Some(of) if of == node && sim.workload.rng.chance(400_000) => sim.clone_index(),
         _ => node,
     }
 }
 
 /// Another item of the same key.
-pub(crate) fn address(of: &Address, sort: Bytes) -> Address {
+pub(crate) fn with_sort_key(of: &Address, sort: Bytes) -> Address {
     Address::new(of.table().as_bytes().clone(), of.key().clone(), sort).expect("a short sort key")
 }

@@ -6,240 +6,253 @@ use quorate_protocol::version::{Siblings, VersionVector};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, GetReply, Kind, PutReply, RangeReply, ScanReply, decode_control};
 
-use super::objects::{Answer, Keepers};
-use super::sessions::{Operation, Trade, Wish};
+use super::objects::{ItemResponse, ObjectWorkload};
+use super::sessions::{Operation, OperationKind, SessionKind};
 use super::{range, requests};
-use crate::checkers::history::Walls;
-use crate::checkers::violation::{Checker, Finding};
+use crate::checkers::history::ClockRange;
+use crate::checkers::violation::{Checker, Violation};
 use crate::cloned_node;
-use crate::cluster::World;
+use crate::cluster::SimCluster;
 use crate::event::MS;
-use crate::network::frame_of;
+use crate::network::parse_frame;
 
 /// How often the final read of an item through one node is tried.
-const AUDIT_TRIES_MAX: u32 = 5;
+const AUDIT_ATTEMPTS_MAX: u32 = 5;
 
 /// A client hears an answer.
-pub(crate) fn hear(world: &mut World, keepers: &Keepers, id: u64, attempt: u32, bytes: &Bytes) {
-    if world.crowd.operations.get(&id).is_none_or(|operation| operation.attempt != attempt) {
+pub(crate) fn handle_response(
+    sim: &mut SimCluster,
+    object_workload: &ObjectWorkload,
+    id: u64,
+    attempt: u32,
+    bytes: &Bytes,
+) {
+    if sim.workload.operations.get(&id).is_none_or(|operation| operation.attempt != attempt) {
         return;
     }
-    let frame = frame_of(bytes);
+    let frame = parse_frame(bytes);
     match frame.kind() {
         Some(Kind::Error) => {
             let failure = decode_control::<Failure>(&frame.body, "error").expect("a node's failure decodes");
-            failed(world, keepers, id, &failure);
+            handle_failure(sim, object_workload, id, &failure);
         }
         Some(Kind::GetReply) => {
             let reply = GetReply::decode(frame.body).expect("a node's answer decodes");
-            got(world, keepers, id, reply);
+            handle_get_reply(sim, object_workload, id, reply);
         }
         Some(Kind::PutReply) => {
             let reply = PutReply::decode(frame.body).expect("a node's answer decodes");
-            put(world, keepers, id, reply);
+            handle_put_reply(sim, object_workload, id, reply);
         }
         Some(Kind::RangeReply) => {
             let reply = RangeReply::decode(frame.body).expect("a node's answer decodes");
-            range::ranged(world, keepers, id, reply);
+            range::handle_range_reply(sim, object_workload, id, reply);
         }
         Some(Kind::ScanReply) => {
             let reply = ScanReply::decode(frame.body).expect("a node's answer decodes");
-            range::scanned(world, id, &reply);
+            range::handle_scan_reply(sim, id, &reply);
         }
         kind => {
-            let text = format!("operation {id} was answered with a frame of kind {kind:?}");
-            world.find(Checker::Termination, text);
+            let message = format!("operation {id} was answered with a frame of kind {kind:?}");
+            sim.report_violation(Checker::Termination, message);
         }
     }
 }
 
-fn got(world: &mut World, keepers: &Keepers, id: u64, reply: GetReply) {
-    let Some(operation) = world.crowd.operations.remove(&id) else { return };
-    let Wish::Get { item, .. } = operation.wish else { return };
-    let context = requests::context_of(world, item, &reply.token);
-    let (now, node) = (world.now / MS, operation.node + 1);
-    let who = format!("operation {id} (session {}, at n{node}, answered at {now} ms)", operation.session);
-    let address = world.oracle.items[item].address.clone();
-    world.log(|| format!("{who} read {address:?}: {} versions, past {:?}", reply.versions.len(), context.vector));
-    let walls = Walls { latest: world.walls().latest, ..operation.walls };
-    let gone = if cloned_node::reads_alone(world, operation.node) { VersionVector::new() } else { operation.gone };
-    if let Err(finding) = world.oracle.read(item, &reply.versions, &context, (&operation.floor, &gone), walls, &who) {
-        world.finding.get_or_insert(finding);
-    }
-    if world.options.reads_are_monotonic() && operation.strictness == Strictness::Strict && !world.has_split_owner(item)
+fn handle_get_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reply: GetReply) {
+    let Some(operation) = sim.workload.operations.remove(&id) else { return };
+    let OperationKind::Get { item, .. } = operation.kind else { return };
+    let context = requests::decode_token(sim, item, &reply.token);
+    let (now, node) = (sim.now / MS, operation.node + 1);
+    let reader = format!("operation {id} (session {}, at n{node}, answered at {now} ms)", operation.session);
+    let address = sim.oracle.items[item].address.clone();
+    sim.log(|| format!("{reader} read {address:?}: {} versions, past {:?}", reply.versions.len(), context.vector));
+    let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
+    let reaped =
+        if cloned_node::may_read_reaped(sim, operation.node) { VersionVector::new() } else { operation.reaped };
+    if let Err(violation) =
+        sim.oracle.check_read(item, &reply.versions, &context, (&operation.required, &reaped), clock_range, &reader)
     {
-        world.oracle.items[item].floor.join(&context.vector);
+        sim.violation.get_or_insert(violation);
     }
-    world.tally.gets += 1;
-    world.crowd.sessions[operation.session].tokens.insert(item, reply.token.clone());
-    keepers.hand_back(operation.session, || Answer::Item(reply));
-    requests::rest(world, operation.session);
+    if sim.options.reads_are_monotonic() && operation.strictness == Strictness::Strict && !sim.has_cloned_owner(item) {
+        sim.oracle.items[item].required.join(&context.vector);
+    }
+    sim.stats.gets += 1;
+    sim.workload.sessions[operation.session].tokens.insert(item, reply.token.clone());
+    object_workload.deliver_response(operation.session, || ItemResponse::Get(reply));
+    requests::schedule_next_step(sim, operation.session);
 }
 
-fn put(world: &mut World, keepers: &Keepers, id: u64, reply: PutReply) {
-    let Some(operation) = world.crowd.operations.remove(&id) else { return };
-    let Wish::Put { item, write_id, checksum, .. } = operation.wish else { return };
-    requests::retry_late(world, id, &operation);
-    if let Err(finding) = world.oracle.named(item, reply.dot, checksum) {
-        world.finding.get_or_insert(finding);
+fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reply: PutReply) {
+    let Some(operation) = sim.workload.operations.remove(&id) else { return };
+    let OperationKind::Put { item, write_id, checksum, .. } = operation.kind else { return };
+    requests::retry_late(sim, id, &operation);
+    if let Err(violation) = sim.oracle.check_acked_dot(item, reply.dot, checksum) {
+        sim.violation.get_or_insert(violation);
     }
-    let address = world.oracle.items[item].address.clone();
-    world.log(|| format!("operation {id} wrote {address:?} at n{}: dot {}", operation.node + 1, reply.dot));
+    let address = sim.oracle.items[item].address.clone();
+    sim.log(|| format!("operation {id} wrote {address:?} at n{}: dot {}", operation.node + 1, reply.dot));
     if usize::try_from(operation.attempt).is_ok_and(|attempt| attempt > 1) {
-        world.oracle.items[item].unknown += operation.attempt as usize - 1;
+        sim.oracle.items[item].indeterminate += operation.attempt as usize - 1;
     }
-    if operation.strictness == Strictness::Strict && reply.stored.primaries() < usize::from(world.options.w) {
-        let text = format!(
+    if operation.strictness == Strictness::Strict && reply.stored.primaries() < usize::from(sim.options.w) {
+        let message = format!(
             "operation {id} asked for a strict quorum and was confirmed with {} owners and {} stand-ins of {}",
             reply.stored.primaries(),
             reply.stored.fallbacks(),
-            world.options.w
+            sim.options.w
         );
-        world.find(Checker::Durability, text);
+        sim.report_violation(Checker::Durability, message);
     }
-    world.tally.hinted += u64::from(reply.stored.primaries() < usize::from(world.options.w));
-    check_copies(world, id, item, &reply);
-    let number = |id: quorate_protocol::types::NodeId| world.nodes[0].view.peer_of(id).map(PeerIndex::as_u16);
-    let copies = reply.stored.copies.iter().filter_map(|copy| Some((number(copy.node)?, copy.fsynced))).collect();
-    if let Some(write) = world.oracle.writes.get_mut(&write_id) {
+    sim.stats.hinted_writes += u64::from(reply.stored.primaries() < usize::from(sim.options.w));
+    check_acked_copies(sim, id, item, &reply);
+    let index_of = |id: quorate_protocol::types::NodeId| sim.nodes[0].view.peer_of(id).map(PeerIndex::as_u16);
+    let copies = reply.stored.copies.iter().filter_map(|copy| Some((index_of(copy.node)?, copy.fsynced))).collect();
+    if let Some(write) = sim.oracle.writes.get_mut(&write_id) {
         write.acked.push((reply.dot, copies));
-        write.acked_after = (write.asked.len(), world.oracle.items[item].writes());
+        write.acked_after = (write.coordinators.len(), sim.oracle.items[item].write_count());
     }
-    let whole = |node| number(node).is_some_and(|at| !world.nodes[usize::from(at)].split);
-    let primaries = reply.stored.copies.iter().filter(|copy| copy.primary && whole(copy.node)).count();
+    let is_uncloned = |node| index_of(node).is_some_and(|at| !sim.nodes[usize::from(at)].cloned);
+    let primaries = reply.stored.copies.iter().filter(|copy| copy.primary && is_uncloned(copy.node)).count();
     // While a partition moves there are more owners than one crew has: W of them are no quorum of each.
-    let counts = primaries >= usize::from(world.options.w) && (reply.stored.fallbacks() == 0 || !world.options.moves());
-    if world.options.reads_see_writes() && counts {
-        world.oracle.items[item].floor.add(reply.dot);
+    let is_quorum =
+        primaries >= usize::from(sim.options.w) && (reply.stored.fallbacks() == 0 || !sim.options.has_rebalancing());
+    if sim.options.reads_see_writes() && is_quorum {
+        sim.oracle.items[item].required.add(reply.dot);
     }
-    world.tally.puts += 1;
-    world.crowd.sessions[operation.session].tokens.insert(item, reply.token.clone());
-    keepers.hand_back(operation.session, || Answer::Written(reply));
-    requests::rest(world, operation.session);
+    sim.stats.puts += 1;
+    sim.workload.sessions[operation.session].tokens.insert(item, reply.token.clone());
+    object_workload.deliver_response(operation.session, || ItemResponse::Put(reply));
+    requests::schedule_next_step(sim, operation.session);
 }
 
 /// W is honest: whoever is named has it, and on its platter if that is said (rule 7).
-fn check_copies(world: &mut World, id: u64, item: usize, reply: &PutReply) {
-    let seen = &world.oracle.items[item];
-    let wanted = usize::from(world.options.w);
-    if reply.stored.copies.len() < wanted {
-        let text = format!("operation {id} was confirmed with {} of {wanted} copies", reply.stored.copies.len());
-        world.finding.get_or_insert(Finding::new(Checker::Durability, text));
+fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutReply) {
+    let history = &sim.oracle.items[item];
+    let write_quorum = usize::from(sim.options.w);
+    if reply.stored.copies.len() < write_quorum {
+        let message =
+            format!("operation {id} was confirmed with {} of {write_quorum} copies", reply.stored.copies.len());
+        sim.violation.get_or_insert(Violation::new(Checker::Durability, message));
     }
     for copy in &reply.stored.copies {
-        let peer = world.nodes[0].view.peer_of(copy.node);
-        let Some(node) = peer.and_then(|peer| world.nodes.get(peer.as_index())) else { continue };
+        let peer = sim.nodes[0].view.peer_of(copy.node);
+        let Some(node) = peer.and_then(|peer| sim.nodes.get(peer.as_index())) else { continue };
         // An owner of before has given away what it had.
-        let has_left = world.options.moves() && copy.primary && !node.is_settled(seen.partition);
-        if node.damaged || seen.is_over(reply.dot) || has_left {
+        let has_left = sim.options.has_rebalancing() && copy.primary && !node.is_current_owner(history.partition);
+        if node.lost_data || history.is_forgotten(reply.dot) || has_left {
             continue;
         }
-        let knows = |node: &crate::node::Node, key: &Bytes| {
-            let durably = || node.disk.held_durably(seen.partition, key);
-            let held = if copy.fsynced { durably() } else { node.disk.held(seen.partition, key) };
+        let has_dot = |node: &crate::node::SimNode, key: &Bytes| {
+            let read_durable = || node.disk.stored_durably(history.partition, key);
+            let stored = if copy.fsynced { read_durable() } else { node.disk.stored(history.partition, key) };
             // Of an entry that was stripped since, a newer version of its actor may be all that is left.
-            let covers = |item: &Siblings| seen.shortened && item.context().covers(reply.dot);
-            let item = held.and_then(|record| Siblings::decode(record).ok());
+            let covers = |item: &Siblings| history.shortened && item.context().covers(reply.dot);
+            let item = stored.and_then(|record| Siblings::decode(record).ok());
             item.is_some_and(|item| item.knows(reply.dot) || covers(&item))
         };
         // For any home: one that is passed on to another (H10) lies on the platter under its old key until the batch
         // that does both is fsynced (seed 9410011765).
-        let hinted = |home: &crate::node::Node| knows(node, seen.key.hinted(home.view.me, seen.partition).as_bytes());
-        let owners = world.owners_by(PeerIndex::as_u16(peer.unwrap_or(PeerIndex::new(0))), seen);
-        let mut owners = owners.into_iter().map(|owner| &world.nodes[usize::from(owner)]);
+        let has_hint = |target: &crate::node::SimNode| {
+            has_dot(node, history.key.hint_key(target.view.me, history.partition).as_bytes())
+        };
+        let owners = sim.owners_known_to(PeerIndex::as_u16(peer.unwrap_or(PeerIndex::new(0))), history);
+        let mut owners = owners.into_iter().map(|owner| &sim.nodes[usize::from(owner)]);
         // Nobody tells a stand-in of a move. An owner that it knows may have taken the hint, given it to the next ones
         // and dropped its copy (H9), all while the answer was on its way (seed 9310069381).
-        let has_moved = world.options.moves() && owners.clone().any(|owner| !owner.disk.has_place(seen.partition));
+        let has_moved =
+            sim.options.has_rebalancing() && owners.clone().any(|owner| !owner.disk.has_partition(history.partition));
         let found = match copy.primary {
-            true => knows(node, seen.key.as_bytes()),
+            true => has_dot(node, history.key.as_bytes()),
             // A hint, or what became of it; or the copy of an owner that stood in for one of another crew.
             false => {
-                knows(node, seen.key.as_bytes())
-                    || world.nodes.iter().any(hinted)
-                    || owners.any(|owner| knows(owner, seen.key.as_bytes()) || owner.damaged)
-                    || has_moved && world.nodes.iter().any(|heir| knows(heir, seen.key.as_bytes()))
+                has_dot(node, history.key.as_bytes())
+                    || sim.nodes.iter().any(has_hint)
+                    || owners.any(|owner| has_dot(owner, history.key.as_bytes()) || owner.lost_data)
+                    || has_moved && sim.nodes.iter().any(|new_owner| has_dot(new_owner, history.key.as_bytes()))
             }
         };
         if !found {
-            let text = format!(
+            let message = format!(
                 "operation {id} was told that dot {} of {:?} is {} on {}, and it is not there",
                 reply.dot,
-                seen.address,
+                history.address,
                 if copy.fsynced { "fsynced" } else { "stored" },
-                world.nodes[0].view.roster.name_of(copy.node)
+                sim.nodes[0].view.roster.name_of(copy.node)
             );
-            world.finding.get_or_insert(Finding::new(Checker::Durability, text));
+            sim.violation.get_or_insert(Violation::new(Checker::Durability, message));
         }
     }
 }
 
-fn failed(world: &mut World, keepers: &Keepers, id: u64, failure: &Failure) {
-    let Some(node) = world.crowd.operations.get(&id).map(|operation| operation.node + 1) else { return };
-    world.log(|| format!("operation {id} failed at n{node}: {}", failure.message));
-    world.tally.failures += 1;
-    let ours = matches!(
+fn handle_failure(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, failure: &Failure) {
+    let Some(node) = sim.workload.operations.get(&id).map(|operation| operation.node + 1) else { return };
+    sim.log(|| format!("operation {id} failed at n{node}: {}", failure.message));
+    sim.stats.failures += 1;
+    let is_unexpected = matches!(
         failure.code,
         FailureCode::BadInput | FailureCode::NotAllowed | FailureCode::Uninitialised | FailureCode::Unsupported
     );
-    if ours || failure.code == FailureCode::Stale {
-        let text = format!("operation {id} was refused though nothing is wrong with it: {}", failure.message);
-        world.find(Checker::Termination, text);
+    if is_unexpected || failure.code == FailureCode::Stale {
+        let message = format!("operation {id} was refused though nothing is wrong with it: {}", failure.message);
+        sim.report_violation(Checker::Termination, message);
     }
     match failure.code {
-        FailureCode::TooLarge | FailureCode::Conflict => give_up_for_good(world, keepers, id, &failure.message),
-        _ => retry(world, keepers, id, &failure.message),
+        FailureCode::TooLarge | FailureCode::Conflict => abandon_operation(sim, object_workload, id, &failure.message),
+        _ => retry(sim, object_workload, id, &failure.message),
     }
 }
 
 /// A client waited long enough for an attempt.
-pub(crate) fn give_up(world: &mut World, keepers: &Keepers, id: u64, attempt: u32) {
-    if world.crowd.operations.get(&id).is_some_and(|operation| operation.attempt == attempt) {
-        world.tally.timeouts += 1;
-        retry(world, keepers, id, "no answer in time");
+pub(crate) fn handle_timeout(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, attempt: u32) {
+    if sim.workload.operations.get(&id).is_some_and(|operation| operation.attempt == attempt) {
+        sim.stats.timeouts += 1;
+        retry(sim, object_workload, id, "no answer in time");
     }
 }
 
-fn retry(world: &mut World, keepers: &Keepers, id: u64, why: &str) {
-    let Some(operation) = world.crowd.operations.get(&id) else { return };
-    let most = match &operation.wish {
-        Wish::Put { .. } => world.options.load.attempts_max,
-        Wish::Get { .. } | Wish::Scan { .. } | Wish::Range { .. } => 1,
+fn retry(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reason: &str) {
+    let Some(operation) = sim.workload.operations.get(&id) else { return };
+    let max_attempts = match &operation.kind {
+        OperationKind::Put { .. } => sim.options.load.attempts_max,
+        OperationKind::Get { .. } | OperationKind::Scan { .. } | OperationKind::Range { .. } => 1,
     };
-    if operation.attempt >= most {
-        return give_up_for_good(world, keepers, id, why);
+    if operation.attempt >= max_attempts {
+        return abandon_operation(sim, object_workload, id, reason);
     }
-    let node = u16::try_from(world.crowd.draw.below(u64::from(world.options.nodes))).expect("at most 50");
-    requests::attempt(world, id, node);
+    let node = u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("at most 50");
+    requests::send_attempt(sim, id, node);
 }
 
-fn give_up_for_good(world: &mut World, keepers: &Keepers, id: u64, why: &str) {
-    let Some(operation) = world.crowd.operations.remove(&id) else { return };
+fn abandon_operation(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reason: &str) {
+    let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let session = operation.session;
-    requests::retry_late(world, id, &operation);
-    if world.crowd.sessions[session].trade == Trade::Auditor {
-        return audit_failed(world, &operation, why);
+    requests::retry_late(sim, id, &operation);
+    if sim.workload.sessions[session].kind == SessionKind::Auditor {
+        return handle_audit_failure(sim, &operation, reason);
     }
-    if let Wish::Put { item, .. } = operation.wish {
-        world.oracle.items[item].unknown += operation.attempt as usize;
+    if let OperationKind::Put { item, .. } = operation.kind {
+        sim.oracle.items[item].indeterminate += operation.attempt as usize;
     }
-    keepers.hand_back(session, || Answer::Failed);
+    object_workload.deliver_response(session, || ItemResponse::Failed);
     // What it wanted to write rested on a read that it does not have.
-    world.crowd.sessions[session].next = None;
-    requests::rest(world, session);
+    sim.workload.sessions[session].next_write = None;
+    requests::schedule_next_step(sim, session);
 }
 
-fn audit_failed(world: &mut World, operation: &Operation, why: &str) {
-    let Wish::Get { item, .. } = operation.wish else { return };
-    let tries = u32::from(world.crowd.sessions[operation.session].home) + 1;
-    if tries >= AUDIT_TRIES_MAX {
-        let address = &world.oracle.items[item].address;
-        let text = format!(
-            "all faults are mended, and {address:?} cannot be read at n{} in {tries} tries: {why}",
+fn handle_audit_failure(sim: &mut SimCluster, operation: &Operation, reason: &str) {
+    let OperationKind::Get { item, .. } = operation.kind else { return };
+    let attempts = u32::from(sim.workload.sessions[operation.session].preferred_node) + 1;
+    if attempts >= AUDIT_ATTEMPTS_MAX {
+        let address = &sim.oracle.items[item].address;
+        let message = format!(
+            "all faults are mended, and {address:?} cannot be read at n{} in {attempts} tries: {reason}",
             operation.node + 1
         );
-        world.find(Checker::Termination, text);
+        sim.report_violation(Checker::Termination, message);
         return;
     }
-    world.crowd.audits.push_back((item, operation.node, tries));
-    requests::rest(world, operation.session);
+    sim.workload.audits.push_back((item, operation.node, attempts));
+    requests::schedule_next_step(sim, operation.session);
 }

@@ -10,15 +10,15 @@ use bytes::Bytes;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::types::{Address, Expiry, PartitionId, Strictness, WriteId};
 use quorate_protocol::version::VersionVector;
-use quorate_protocol::wire::Want;
+use quorate_protocol::wire::WriteMode;
 
-use crate::checkers::history::Walls;
+use crate::checkers::history::ClockRange;
 use crate::options::LoadOptions;
-use crate::rng::Draw;
+use crate::rng::SimRng;
 
 /// What a session does all day.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trade {
+pub(crate) enum SessionKind {
     /// Reads.
     Reader,
     /// Writes without context: over what a quorum shows, or beside it.
@@ -26,157 +26,178 @@ pub(crate) enum Trade {
     /// Writes with the context of its own last write.
     ChainWriter,
     /// Reads, then writes with what it read.
-    Modifier,
+    ReadModifyWriter,
     /// Deletes, with the context of a read or with what its coordinator sees.
     Deleter,
     /// Lists keys.
     Scanner,
     /// Reads the items of one key.
-    Ranger,
+    RangeReader,
     /// Puts, reads and deletes objects.
-    Keeper,
+    ObjectClient,
     /// Collects what objects have left.
-    Sweeper,
+    ObjectGc,
     /// Reads every item through several nodes when all is over.
     Auditor,
 }
 
 /// A session.
 #[derive(Debug)]
-pub(crate) struct Session {
-    pub(crate) trade: Trade,
+pub(crate) struct WorkloadSession {
+    pub(crate) kind: SessionKind,
     /// Where it asks first.
-    pub(crate) home: u16,
+    pub(crate) preferred_node: u16,
     /// What it knows of items.
     pub(crate) tokens: BTreeMap<usize, Bytes>,
     /// It writes this next, with what it just read.
-    pub(crate) next: Option<(usize, Want)>,
+    pub(crate) next_write: Option<(usize, WriteMode)>,
     /// The item and the id of its last write.
     pub(crate) last_write: Option<(usize, WriteId)>,
     pub(crate) busy: bool,
 }
 
-impl Trade {
+impl SessionKind {
     /// Whether it has to do with objects.
-    pub(crate) const fn has_objects(self) -> bool {
-        matches!(self, Self::Keeper | Self::Sweeper)
+    pub(crate) const fn uses_objects(self) -> bool {
+        matches!(self, Self::ObjectClient | Self::ObjectGc)
     }
 }
 
-impl Session {
-    fn new(trade: Trade, home: u16) -> Self {
-        Self { trade, home, tokens: BTreeMap::new(), next: None, last_write: None, busy: false }
+impl WorkloadSession {
+    fn new(kind: SessionKind, preferred_node: u16) -> Self {
+        Self { kind, preferred_node, tokens: BTreeMap::new(), next_write: None, last_write: None, busy: false }
     }
 }
 
 /// What a range must know of an item.
 #[derive(Debug, Clone)]
-pub(crate) struct Expected {
+pub(crate) struct ExpectedItem {
     pub(crate) item: usize,
-    pub(crate) floor: VersionVector,
-    pub(crate) gone: VersionVector,
+    pub(crate) required: VersionVector,
+    pub(crate) reaped: VersionVector,
 }
 
 /// What is asked.
 #[derive(Debug, Clone)]
-pub(crate) enum Wish {
-    Get { item: usize, r: u8 },
-    Put { item: usize, want: Want, write_id: WriteId, token: Bytes, value: Bytes, checksum: u64, expires_at: Expiry },
-    Scan { partition: PartitionId, after: Bytes, expected: Vec<Expected> },
-    Range { first: Address, until: Bytes, reverse: bool, limit: u16, expected: Vec<Expected> },
+pub(crate) enum OperationKind {
+    Get {
+        item: usize,
+        r: u8,
+    },
+    Put {
+        item: usize,
+        want: WriteMode,
+        write_id: WriteId,
+        token: Bytes,
+        value: Bytes,
+        checksum: u64,
+        expires_at: Expiry,
+    },
+    Scan {
+        partition: PartitionId,
+        after: Bytes,
+        expected: Vec<ExpectedItem>,
+    },
+    Range {
+        first: Address,
+        until: Bytes,
+        reverse: bool,
+        limit: u16,
+        expected: Vec<ExpectedItem>,
+    },
 }
 
 /// A request of a session, through all its attempts.
 #[derive(Debug)]
 pub(crate) struct Operation {
     pub(crate) session: usize,
-    pub(crate) wish: Wish,
+    pub(crate) kind: OperationKind,
     pub(crate) attempt: u32,
     pub(crate) node: u16,
     pub(crate) budget_ms: u32,
     /// Whether stand-ins may help.
     pub(crate) strictness: Strictness,
     /// What a read that begins when this began must know.
-    pub(crate) floor: VersionVector,
+    pub(crate) required: VersionVector,
     /// What was deleted and reaped by then.
-    pub(crate) gone: VersionVector,
+    pub(crate) reaped: VersionVector,
     /// What the nodes' clocks said by then.
-    pub(crate) walls: Walls,
+    pub(crate) clock_range: ClockRange,
 }
 
 /// All sessions.
 #[derive(Debug)]
-pub(crate) struct Crowd {
-    pub(crate) sessions: Vec<Session>,
+pub(crate) struct Workload {
+    pub(crate) sessions: Vec<WorkloadSession>,
     pub(crate) operations: BTreeMap<u64, Operation>,
-    pub(crate) begun: u64,
+    pub(crate) started: u64,
     /// Those among them that have to do with objects.
-    pub(crate) begun_for_objects: u64,
+    pub(crate) started_for_objects: u64,
     /// Items and nodes still to be read at the end, and how often each was tried.
     pub(crate) audits: VecDeque<(usize, u16, u32)>,
     /// How often each key was given up for a new one.
     generations: BTreeMap<(u8, u64), u64>,
-    pub(crate) draw: Draw,
+    pub(crate) rng: SimRng,
 }
 
 /// The tables: siblings for everybody, siblings written only after reading, last writer wins.
 pub(crate) const TABLES: [&str; 3] = ["items", "carts", "latest"];
 /// The table that only modifiers write.
-pub(crate) const MODIFIED: usize = 1;
+pub(crate) const RMW_TABLE: usize = 1;
 /// The last-writer-wins table.
-pub(crate) const LATEST: usize = 2;
+pub(crate) const LWW_TABLE: usize = 2;
 /// Writes after which a key is left for a new one: checking a state is linear in the writes of its item.
 pub(crate) const WRITES_PER_KEY_MAX: usize = 250;
 /// Above what replicas send whole whatever they are asked.
 const LARGE_BYTES: u64 = 4_097;
 /// Largest value that the simulated nodes take.
-pub(crate) const VALUE_BYTES_TAKEN: usize = 128 * 1024;
-const VALUE_BYTES_MAX: u64 = VALUE_BYTES_TAKEN as u64;
+pub(crate) const VALUE_BYTES_LIMIT: usize = 128 * 1024;
+const VALUE_BYTES_MAX: u64 = VALUE_BYTES_LIMIT as u64;
 const BULK_BYTES: u64 = BULK_FRAME_BYTES as u64;
 /// Sessions that read everything at the end.
 const AUDITORS: usize = 16;
 
-impl Crowd {
+impl Workload {
     pub(crate) fn new(load: &LoadOptions, nodes: u16, seed: u64) -> Self {
-        let mut draw = Draw::new(seed, "load");
-        let trades = [
-            (Trade::Reader, load.readers),
-            (Trade::BlindWriter, load.blind_writers),
-            (Trade::ChainWriter, load.chain_writers),
-            (Trade::Modifier, load.modifiers),
-            (Trade::Deleter, load.deleters),
-            (Trade::Scanner, load.scanners),
-            (Trade::Ranger, load.rangers),
-            (Trade::Keeper, load.keepers),
+        let mut rng = SimRng::new(seed, "load");
+        let kinds = [
+            (SessionKind::Reader, load.readers),
+            (SessionKind::BlindWriter, load.blind_writers),
+            (SessionKind::ChainWriter, load.chain_writers),
+            (SessionKind::ReadModifyWriter, load.rmw_writers),
+            (SessionKind::Deleter, load.deleters),
+            (SessionKind::Scanner, load.scanners),
+            (SessionKind::RangeReader, load.range_readers),
+            (SessionKind::ObjectClient, load.object_clients),
             // Two, for sweepers do not agree on whose turn it is.
-            (Trade::Sweeper, load.keepers.min(2)),
+            (SessionKind::ObjectGc, load.object_clients.min(2)),
         ];
         let mut sessions = Vec::new();
-        for (trade, count) in trades {
+        for (kind, count) in kinds {
             for _ in 0..count {
-                let home = u16::try_from(draw.below(u64::from(nodes))).expect("at most 50");
-                sessions.push(Session::new(trade, home));
+                let preferred_node = u16::try_from(rng.below(u64::from(nodes))).expect("at most 50");
+                sessions.push(WorkloadSession::new(kind, preferred_node));
             }
         }
         Self {
             sessions,
             operations: BTreeMap::new(),
-            begun: 0,
-            begun_for_objects: 0,
+            started: 0,
+            started_for_objects: 0,
             audits: VecDeque::new(),
             generations: BTreeMap::new(),
-            draw,
+            rng,
         }
     }
 
     /// Whether so many operations were begun, objects left aside.
-    pub(crate) const fn has_begun(&self, operations: u64) -> bool {
-        self.begun - self.begun_for_objects >= operations
+    pub(crate) const fn has_started(&self, operations: u64) -> bool {
+        self.started - self.started_for_objects >= operations
     }
 
     /// Adds a session that reads all objects at the end, and says which it is.
-    pub(crate) fn add_inspector(&mut self) -> usize {
-        self.sessions.push(Session::new(Trade::Keeper, 0));
+    pub(crate) fn add_object_auditor(&mut self) -> usize {
+        self.sessions.push(WorkloadSession::new(SessionKind::ObjectClient, 0));
         self.sessions.len() - 1
     }
 
@@ -184,19 +205,19 @@ impl Crowd {
     pub(crate) fn add_auditors(&mut self) -> std::ops::Range<usize> {
         let first = self.sessions.len();
         for _ in 0..AUDITORS {
-            self.sessions.push(Session::new(Trade::Auditor, 0));
+            self.sessions.push(WorkloadSession::new(SessionKind::Auditor, 0));
         }
         first..self.sessions.len()
     }
 
     /// A table and a key for a session's next operation.
-    pub(crate) fn choose(&mut self, trade: Trade, load: &LoadOptions) -> (usize, u64) {
-        let table = match trade {
-            Trade::Modifier => self.draw.pick(&[MODIFIED, MODIFIED, 0, LATEST]),
-            Trade::Reader => self.draw.pick(&[0, MODIFIED, LATEST]),
-            _ => self.draw.pick(&[0, 0, LATEST]),
+    pub(crate) fn choose_key(&mut self, kind: SessionKind, load: &LoadOptions) -> (usize, u64) {
+        let table = match kind {
+            SessionKind::ReadModifyWriter => self.rng.pick(&[RMW_TABLE, RMW_TABLE, 0, LWW_TABLE]),
+            SessionKind::Reader => self.rng.pick(&[0, RMW_TABLE, LWW_TABLE]),
+            _ => self.rng.pick(&[0, 0, LWW_TABLE]),
         };
-        let key = if self.draw.chance(load.hot) { 0 } else { self.draw.below(load.keys) };
+        let key = if self.rng.chance(load.hot) { 0 } else { self.rng.below(load.keys) };
         (table, key)
     }
 
@@ -207,29 +228,29 @@ impl Crowd {
     }
 
     /// Leaves a key for a new one.
-    pub(crate) fn renew(&mut self, table: usize, key: u64) {
+    pub(crate) fn rotate_key(&mut self, table: usize, key: u64) {
         *self.generations.entry((u8::try_from(table).unwrap_or(0), key)).or_default() += 1;
     }
 
     /// How many sessions write after reading.
-    pub(crate) fn modifiers(&self) -> usize {
-        self.sessions.iter().filter(|session| session.trade == Trade::Modifier).count()
+    pub(crate) fn rmw_sessions(&self) -> usize {
+        self.sessions.iter().filter(|session| session.kind == SessionKind::ReadModifyWriter).count()
     }
 
-    pub(crate) fn write_id(&mut self) -> WriteId {
-        WriteId::new(u128::from(self.draw.bits()) << 64 | u128::from(self.draw.bits()))
+    pub(crate) fn next_write_id(&mut self) -> WriteId {
+        WriteId::new(u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64()))
     }
 
     /// A value that no other write has.
-    pub(crate) fn value(&mut self, number: u64, load: &LoadOptions) -> Bytes {
-        let mut value = number.to_be_bytes().to_vec();
-        let length = self.draw.between(8, load.value_bytes_max.max(8));
-        let mut length = match self.draw.chance(load.bulk) {
+    pub(crate) fn unique_value(&mut self, serial: u64, load: &LoadOptions) -> Bytes {
+        let mut value = serial.to_be_bytes().to_vec();
+        let length = self.rng.between(8, load.value_bytes_max.max(8));
+        let mut length = match self.rng.chance(load.bulk) {
             // About where the bulk lane begins, and up to the largest value that is taken, and one byte more.
-            true => self.draw.pick(&[BULK_BYTES - length, BULK_BYTES, 70_000, VALUE_BYTES_MAX, VALUE_BYTES_MAX + 1]),
+            true => self.rng.pick(&[BULK_BYTES - length, BULK_BYTES, 70_000, VALUE_BYTES_MAX, VALUE_BYTES_MAX + 1]),
             false => length,
         };
-        if load.large > 0 && self.draw.chance(load.large) {
+        if load.large > 0 && self.rng.chance(load.large) {
             length = (length + LARGE_BYTES).min(VALUE_BYTES_MAX + 1);
         }
         value.resize(usize::try_from(length).expect("below 200 KB"), b'.');

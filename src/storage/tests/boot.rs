@@ -7,13 +7,13 @@ use quorate_protocol::types::BootGeneration;
 use rocksdb::WriteBatch;
 
 use super::*;
-use crate::column_family::{FORMAT_KEY, FamilyName};
+use crate::column_family::{CfName, FORMAT_KEY};
 use crate::{BootError, CloseError, CommitError, DirectoryError, DiskIdentity, OpenError, ShardStorage};
 
 #[test]
 fn directory_is_made_for_its_owner_only() {
-    let home = tempfile::tempdir().unwrap();
-    let path = home.path().join("a/b");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("a/b");
     let store = open(&path, Durability::Os);
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
     assert_eq!(store.partitions(), [0, 1, 2, 3].map(PartitionId::new));
@@ -21,24 +21,24 @@ fn directory_is_made_for_its_owner_only() {
 
 #[test]
 fn second_open_of_a_directory_is_refused_and_names_the_holder() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
-    let error = Store::open(options(home.path(), Durability::Os)).unwrap_err();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
     assert!(matches!(error, OpenError::Directory(DirectoryError::InUse { .. })), "{error}");
     let text = error.to_string();
-    assert!(text.contains(&home.path().display().to_string()), "{text}");
+    assert!(text.contains(&temp_dir.path().display().to_string()), "{text}");
     assert!(text.contains(&format!("process {}", std::process::id())), "{text}");
     drop(store);
-    drop(Store::open(options(home.path(), Durability::Os)).unwrap());
+    drop(Store::open(options(temp_dir.path(), Durability::Os)).unwrap());
 }
 
 #[test]
 fn directory_stays_locked_while_partitions_are_created() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let store = store.create_partitions(&[PartitionId::new(9)]).unwrap();
     assert!(matches!(
-        Store::open(options(home.path(), Durability::Os)),
+        Store::open(options(temp_dir.path(), Durability::Os)),
         Err(OpenError::Directory(DirectoryError::InUse { .. }))
     ));
     assert_eq!(store.partitions(), [0, 1, 2, 3, 9].map(PartitionId::new));
@@ -49,11 +49,11 @@ fn directory_stays_locked_while_partitions_are_created() {
 
 #[test]
 fn generation_grows_with_each_boot_and_the_disk_keeps_its_name() {
-    let home = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     for generation in 1..=4 {
-        let mut store = open(home.path(), Durability::Os);
-        let boot = store.begin_boot(NodeId::new(1), ClusterId::new(2), DiskId::new(100 + generation)).unwrap();
-        store.settle_boot().unwrap();
+        let mut store = open(temp_dir.path(), Durability::Os);
+        let boot = store.start_boot(NodeId::new(1), ClusterId::new(2), DiskId::new(100 + generation)).unwrap();
+        store.finish_boot().unwrap();
         assert_eq!(boot.generation, BootGeneration::new(u64::try_from(generation).unwrap()));
         assert_eq!(boot.disk, DiskId::new(101), "minted at the first boot");
         assert_eq!(boot.fresh, generation == 1);
@@ -68,65 +68,69 @@ fn generation_grows_with_each_boot_and_the_disk_keeps_its_name() {
 
 #[test]
 fn boot_tells_how_the_one_before_it_ended() {
-    let home = tempfile::tempdir().unwrap();
-    let mut store = open(home.path(), Durability::Os);
-    assert!(begin_boot(&mut store).clean, "nothing is missing from a fresh directory");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut store = open(temp_dir.path(), Durability::Os);
+    assert!(boot_store(&mut store).clean, "nothing is missing from a fresh directory");
     drop(store);
 
-    let mut store = open(home.path(), Durability::Os);
-    assert!(!begin_boot(&mut store).clean, "dropped, not closed");
+    let mut store = open(temp_dir.path(), Durability::Os);
+    assert!(!boot_store(&mut store).clean, "dropped, not closed");
     store.close().unwrap();
 
-    let mut store = open(home.path(), Durability::Os);
-    assert!(begin_boot(&mut store).clean);
+    let mut store = open(temp_dir.path(), Durability::Os);
+    assert!(boot_store(&mut store).clean);
     // The marker is not left lying about for a boot that ends badly.
     drop(store);
-    let mut store = open(home.path(), Durability::Os);
-    assert!(!begin_boot(&mut store).clean);
+    let mut store = open(temp_dir.path(), Durability::Os);
+    assert!(!boot_store(&mut store).clean);
 }
 
 /// A user would have lost what was acknowledged without an fsync: the machine lost its power, and the next process,
 /// told to sync, took it that the one before had synced too.
 #[test]
 fn boot_tells_what_the_one_before_it_did_before_it_acknowledged() {
-    let home = tempfile::tempdir().unwrap();
-    let boot = |durability| begin_boot(&mut open(home.path(), durability));
-    assert_eq!(boot(Durability::Interval).durability_before, Durability::Os, "nothing is known: the least is promised");
-    assert_eq!(boot(Durability::Sync).durability_before, Durability::Interval);
-    assert_eq!(boot(Durability::Os).durability_before, Durability::Sync);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let boot = |durability| boot_store(&mut open(temp_dir.path(), durability));
+    assert_eq!(
+        boot(Durability::Interval).previous_durability,
+        Durability::Os,
+        "nothing is known: the least is promised"
+    );
+    assert_eq!(boot(Durability::Sync).previous_durability, Durability::Interval);
+    assert_eq!(boot(Durability::Os).previous_durability, Durability::Sync);
     // Who ends before it has noted what follows leaves that to the next.
-    let mut store = open(home.path(), Durability::Sync);
-    let found = store.begin_boot(NodeId::new(1), ClusterId::new(2), DiskId::new(3)).unwrap();
-    assert_eq!(found.durability_before, Durability::Os);
+    let mut store = open(temp_dir.path(), Durability::Sync);
+    let found = store.start_boot(NodeId::new(1), ClusterId::new(2), DiskId::new(3)).unwrap();
+    assert_eq!(found.previous_durability, Durability::Os);
     drop(store);
-    assert_eq!(boot(Durability::Sync).durability_before, Durability::Os);
+    assert_eq!(boot(Durability::Sync).previous_durability, Durability::Os);
 }
 
 #[test]
 fn copy_of_a_directory_is_known_though_it_has_the_name_and_the_inodes_of_the_first() {
-    let home = tempfile::tempdir().unwrap();
-    let (here, aside) = (home.path().join("data"), home.path().join("aside"));
-    let boot = |path: &Path| begin_boot(&mut open(path, Durability::Os));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (here, aside) = (temp_dir.path().join("data"), temp_dir.path().join("aside"));
+    let boot = |path: &Path| boot_store(&mut open(path, Durability::Os));
     assert!(!boot(&here).moved, "a new one is where it is");
     assert!(!boot(&here).moved);
     // To give it another name is no copy.
     std::fs::rename(&here, &aside).unwrap();
     assert!(!boot(&aside).moved);
-    copy(&aside, &here);
+    copy_dir(&aside, &here);
     assert!(boot(&here).moved);
     assert!(!boot(&here).moved, "it is at home here now");
     // What is removed first leaves its inodes to the copy.
     std::fs::remove_dir_all(&here).unwrap();
-    copy(&aside, &here);
+    copy_dir(&aside, &here);
     assert!(boot(&here).moved);
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
         let target = to.join(entry.file_name());
         match entry.file_type().unwrap().is_dir() {
-            true => copy(&entry.path(), &target),
+            true => copy_dir(&entry.path(), &target),
             false => drop(std::fs::copy(entry.path(), target).unwrap()),
         }
     }
@@ -134,62 +138,62 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn tool_that_does_not_boot_keeps_the_verdict() {
-    let home = tempfile::tempdir().unwrap();
-    let mut store = open(home.path(), Durability::Os);
-    begin_boot(&mut store);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut store = open(temp_dir.path(), Durability::Os);
+    boot_store(&mut store);
     drop(store);
     // Opened and closed without a boot after an unclean stop, and after a clean one.
-    open(home.path(), Durability::Os).close().unwrap();
-    let mut store = open(home.path(), Durability::Os);
-    assert!(!begin_boot(&mut store).clean);
+    open(temp_dir.path(), Durability::Os).close().unwrap();
+    let mut store = open(temp_dir.path(), Durability::Os);
+    assert!(!boot_store(&mut store).clean);
     store.close().unwrap();
-    open(home.path(), Durability::Os).close().unwrap();
-    let mut store = open(home.path(), Durability::Os);
-    assert!(begin_boot(&mut store).clean);
+    open(temp_dir.path(), Durability::Os).close().unwrap();
+    let mut store = open(temp_dir.path(), Durability::Os);
+    assert!(boot_store(&mut store).clean);
 }
 
 #[test]
 fn directory_of_another_node_or_cluster_is_refused_with_both_ids() {
-    let home = tempfile::tempdir().unwrap();
-    let mut store = open(home.path(), Durability::Os);
-    begin_boot(&mut store);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut store = open(temp_dir.path(), Durability::Os);
+    boot_store(&mut store);
     store.close().unwrap();
 
-    let mut store = open(home.path(), Durability::Os);
-    let error = store.begin_boot(NodeId::new(9), ClusterId::new(2), DiskId::new(3)).unwrap_err();
+    let mut store = open(temp_dir.path(), Durability::Os);
+    let error = store.start_boot(NodeId::new(9), ClusterId::new(2), DiskId::new(3)).unwrap_err();
     assert!(matches!(error, BootError::ForeignNode { .. }), "{error}");
     let text = error.to_string();
     assert!(text.contains(&NodeId::new(9).to_string()) && text.contains(&NodeId::new(1).to_string()), "{text}");
 
-    let error = store.begin_boot(NodeId::new(1), ClusterId::new(8), DiskId::new(3)).unwrap_err();
+    let error = store.start_boot(NodeId::new(1), ClusterId::new(8), DiskId::new(3)).unwrap_err();
     assert!(matches!(error, BootError::ForeignCluster { .. }), "{error}");
     let text = error.to_string();
     assert!(text.contains(&ClusterId::new(8).to_string()) && text.contains(&ClusterId::new(2).to_string()), "{text}");
 
     // Neither counted.
-    assert_eq!(begin_boot(&mut store).generation, BootGeneration::new(2));
+    assert_eq!(boot_store(&mut store).generation, BootGeneration::new(2));
 }
 
 #[test]
 fn records_of_the_node_survive() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
-    assert_eq!(store.meta().creation().unwrap(), None);
-    store.meta().put_creation(b"created").unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    assert_eq!(store.meta().cluster_spec().unwrap(), None);
+    store.meta().put_cluster_spec(b"created").unwrap();
     store.meta().put_record("roster", b"all").unwrap();
     drop(store);
-    let store = open(home.path(), Durability::Os);
-    assert_eq!(store.meta().creation().unwrap(), Some(Bytes::from_static(b"created")));
+    let store = open(temp_dir.path(), Durability::Os);
+    assert_eq!(store.meta().cluster_spec().unwrap(), Some(Bytes::from_static(b"created")));
     assert_eq!(store.meta().record("roster").unwrap(), Some(Bytes::from_static(b"all")));
 }
 
 #[test]
 fn unknown_format_is_refused_with_both_formats() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     rewrite_format(&store, Some(&2_u16.to_be_bytes()));
     drop(store);
-    let error = Store::open(options(home.path(), Durability::Os)).unwrap_err();
+    let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
     assert!(matches!(error, OpenError::FormatUnknown { found: 2, .. }), "{error}");
     let text = error.to_string();
     for word in ["p0002", "format 2", "format 1", "newer quorate"] {
@@ -200,22 +204,22 @@ fn unknown_format_is_refused_with_both_formats() {
 #[test]
 fn data_without_a_format_is_refused() {
     for record in [None, Some(&b"junk"[..])] {
-        let home = tempfile::tempdir().unwrap();
-        let store = open(home.path(), Durability::Os);
+        let temp_dir = tempfile::tempdir().unwrap();
+        let store = open(temp_dir.path(), Durability::Os);
         let (callbacks, _events) = callbacks();
-        let seat = store.shard_seat(callbacks);
-        seat.storage().commit(&batch(vec![put(2, &item_key("t", 1, b""), b"v")])).unwrap();
-        drop(seat);
+        let shard_handle = store.shard_handle(callbacks);
+        shard_handle.storage().commit(&batch(vec![put(2, &item_key("t", 1, b""), b"v")])).unwrap();
+        drop(shard_handle);
         rewrite_format(&store, record);
         drop(store);
-        let error = Store::open(options(home.path(), Durability::Os)).unwrap_err();
+        let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
         assert!(matches!(error, OpenError::FormatMissing { .. }), "{error}");
     }
 }
 
 /// Gives partition 2 another format record.
 fn rewrite_format(store: &Store, record: Option<&[u8]>) {
-    let handle = store.database.handle(FamilyName::Partition(PartitionId::new(2))).unwrap();
+    let handle = store.database.cf_handle(CfName::Partition(PartitionId::new(2))).unwrap();
     let mut writes = WriteBatch::default();
     match record {
         Some(record) => writes.put_cf(&handle, FORMAT_KEY, record),
@@ -226,97 +230,100 @@ fn rewrite_format(store: &Store, record: Option<&[u8]>) {
 
 #[test]
 fn foreign_column_family_is_refused() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     store.database.db().create_cf("p12", &rocksdb::Options::default()).unwrap();
     drop(store);
-    let error = Store::open(options(home.path(), Durability::Os)).unwrap_err();
+    let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
     assert!(matches!(error, OpenError::FamilyUnknown { .. }), "{error}");
 }
 
 #[test]
 fn store_with_a_running_shard_is_not_closed_and_not_clean() {
-    let home = tempfile::tempdir().unwrap();
-    let mut store = open(home.path(), Durability::Os);
-    begin_boot(&mut store);
-    let seat = store.shard_seat(callbacks().0);
-    assert!(matches!(store.close(), Err(CloseError::ShardsRunning { seats: 1, .. })));
-    drop(seat);
-    let store = open(home.path(), Durability::Os);
-    let seat = store.shard_seat(callbacks().0);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut store = open(temp_dir.path(), Durability::Os);
+    boot_store(&mut store);
+    let shard_handle = store.shard_handle(callbacks().0);
+    assert!(matches!(store.close(), Err(CloseError::ShardsRunning { shards: 1, .. })));
+    drop(shard_handle);
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
     let more = store.create_partitions(&[PartitionId::new(7)]);
-    assert!(matches!(more, Err(OpenError::ShardsRunning { seats: 1, .. })));
-    drop(seat);
-    assert!(!begin_boot(&mut open(home.path(), Durability::Os)).clean);
+    assert!(matches!(more, Err(OpenError::ShardsRunning { shards: 1, .. })));
+    drop(shard_handle);
+    assert!(!boot_store(&mut open(temp_dir.path(), Durability::Os)).clean);
 }
 
 /// Waits until there is a place for partition 7.
-fn place_seven(storage: &mut ShardStorage<'_>, events: &Receiver<Event>) {
+fn create_partition_7(storage: &mut ShardStorage<'_>, events: &Receiver<Event>) {
     let seven = PartitionId::new(7);
-    storage.make_place(seven);
-    assert_eq!(next(events), Event::Completed(ReadCompletion::Placed(seven)));
-    storage.take_up(seven);
+    storage.create_partition(seven);
+    assert_eq!(next_event(events), Event::Completed(ReadCompletion::PartitionCreated(seven)));
+    storage.activate_partition(seven);
 }
 
 #[test]
 fn partition_is_created_while_a_shard_runs() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
     let (seven, key) = (PartitionId::new(7), item_key("t", 1, b""));
     let missing = storage.commit(&batch(vec![put(0, &key, b"v"), put(7, &key, b"v")]));
     assert_eq!(missing, Err(CommitError::PartitionMissing(seven)));
     assert!(matches!(storage.read(ReadId::new(1), seven, &key), Lookup::Ready(Err(_))), "unknown, not absent");
-    assert!(storage.load(seven).is_err() && !storage.has(seven));
-    place_seven(&mut storage, &events);
-    place_seven(&mut storage, &events);
+    assert!(storage.load(seven).is_err() && !storage.has_partition(seven));
+    create_partition_7(&mut storage, &events);
+    create_partition_7(&mut storage, &events);
     storage.commit(&batch(vec![put(7, &key, b"v")])).unwrap();
     assert_eq!(storage.read(ReadId::new(2), seven, &key), Lookup::Ready(Ok(Some(Bytes::from_static(b"v")))));
     let zero = storage.read(ReadId::new(3), PartitionId::new(0), &key);
     assert_eq!(zero, Lookup::Ready(Ok(None)), "of a refused batch nothing is written");
     drop(storage);
-    drop(seat);
+    drop(shard_handle);
     drop(store);
-    assert!(open(home.path(), Durability::Os).partitions().contains(&seven));
+    assert!(open(temp_dir.path(), Durability::Os).partitions().contains(&seven));
 }
 
 /// Handles, the cache of items and the files are those of the new place: a copy that surfaced from the old one would
 /// bring back what was deleted since.
 #[test]
 fn a_partition_that_comes_back_has_no_memory_of_before() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
     let (seven, key) = (PartitionId::new(7), item_key("t", 1, b""));
     for round in 0..3 {
-        place_seven(&mut storage, &events);
+        create_partition_7(&mut storage, &events);
         assert_eq!(storage.read(ReadId::new(round), seven, &key), Lookup::Ready(Ok(None)), "round {round}");
         assert!(storage.load(seven).unwrap().clock.is_none());
         storage.commit(&batch(vec![put(7, &key, b"v")])).unwrap();
-        storage.give_back(seven);
-        assert!(!storage.has(seven), "its old place may still be there, and is not to be used");
+        storage.drop_partition(seven);
+        assert!(!storage.has_partition(seven), "its old place may still be there, and is not to be used");
         assert_eq!(storage.commit(&batch(vec![put(7, &key, b"v")])), Err(CommitError::PartitionMissing(seven)));
     }
     drop(storage);
-    drop(seat);
+    drop(shard_handle);
     wait_for("the place is given back", || !store.partitions().contains(&seven));
     store.close().unwrap();
-    assert!(!open(home.path(), Durability::Os).partitions().contains(&seven));
+    assert!(!open(temp_dir.path(), Durability::Os).partitions().contains(&seven));
 }
 
 #[test]
 fn who_owns_the_partitions_is_written_before_any_shard_goes_by_it() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
-    store.put_holdings([(PartitionId::new(300), b"a".to_vec()), (PartitionId::new(2), b"b".to_vec())]).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    store.put_replica_configs([(PartitionId::new(300), b"a".to_vec()), (PartitionId::new(2), b"b".to_vec())]).unwrap();
     drop(store);
-    let store = open(home.path(), Durability::Os);
-    let seat = store.shard_seat(callbacks().0);
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
     let mut found = Vec::new();
-    seat.storage().load_holdings(&mut |partition, record| found.push((partition.as_u16(), record.to_vec()))).unwrap();
+    shard_handle
+        .storage()
+        .load_replica_configs(&mut |partition, record| found.push((partition.as_u16(), record.to_vec())))
+        .unwrap();
     assert_eq!(found, [(2, b"b".to_vec()), (300, b"a".to_vec())]);
 }

@@ -9,12 +9,12 @@ use rocksdb::properties::BACKGROUND_ERRORS;
 use rocksdb::{DB, FlushOptions, Options};
 
 use super::*;
-use crate::Meta;
-use crate::column_family::FamilyName;
-use crate::corruption_monitor::Watch;
-use crate::database::sync_log;
+use crate::MetaStore;
+use crate::column_family::CfName;
+use crate::corruption_monitor::CorruptionMonitor;
+use crate::database::sync_wal;
 use crate::open::open_database;
-use crate::rebuild::{Rebuild, Rebuilt};
+use crate::rebuild::{RebuildReport, Rebuilder};
 use crate::tuning::Tuning;
 
 const ZERO: PartitionId = PartitionId::new(0);
@@ -23,7 +23,7 @@ const ITEMS: u64 = 3000;
 const TRIMMED: u64 = 0x0102_0304_0506_0700;
 
 /// Bytes that are overwritten.
-const ROT: [u8; 100] = [0xA5; 100];
+const GARBAGE: [u8; 100] = [0xA5; 100];
 
 /// Hashes spread over the whole space, as real ones are.
 fn key(n: u64) -> ItemKey {
@@ -31,7 +31,7 @@ fn key(n: u64) -> ItemKey {
 }
 
 fn value(n: u64, generation: u64) -> Vec<u8> {
-    [&generation.to_be_bytes()[..], &noise(n * 1000 + generation, 500)].concat()
+    [&generation.to_be_bytes()[..], &random_bytes(n * 1000 + generation, 500)].concat()
 }
 
 fn generation_of(value: &[u8]) -> u64 {
@@ -40,18 +40,18 @@ fn generation_of(value: &[u8]) -> u64 {
 
 /// Puts items and flushes them into a table file of their own.
 fn write(store: &Store, partition: u16, items: impl Iterator<Item = u64>, generation: u64) {
-    let seat = store.shard_seat(callbacks().0);
+    let shard_handle = store.shard_handle(callbacks().0);
     let puts = items.map(|n| put(partition, &key(n), &value(n, generation))).collect();
-    seat.storage().commit(&batch(puts)).unwrap();
+    shard_handle.storage().commit(&batch(puts)).unwrap();
     flush(store, partition);
 }
 
 fn flush(store: &Store, partition: u16) {
-    flush_family(store, FamilyName::Partition(PartitionId::new(partition)));
+    flush_family(store, CfName::Partition(PartitionId::new(partition)));
 }
 
-fn flush_family(store: &Store, name: FamilyName) {
-    let handle = store.database.handle(name).unwrap();
+fn flush_family(store: &Store, name: CfName) {
+    let handle = store.database.cf_handle(name).unwrap();
     let mut options = FlushOptions::default();
     options.set_wait(true);
     store.database.db().flush_cf_opt(&handle, &options).unwrap();
@@ -65,26 +65,26 @@ fn newest_table(store: &Store, family: &str) -> PathBuf {
     store.database.db().path().join(files.last().unwrap().name.trim_start_matches('/'))
 }
 
-fn rot(file: &Path, at: usize) {
+fn corrupt_file(file: &Path, at: usize) {
     let mut bytes = fs::read(file).unwrap();
-    bytes.get_mut(at..at + ROT.len()).unwrap().copy_from_slice(&ROT);
+    bytes.get_mut(at..at + GARBAGE.len()).unwrap().copy_from_slice(&GARBAGE);
     fs::write(file, bytes).unwrap();
 }
 
 /// A closed directory: generation 1 of all items at the bottom, generation 2 of the even ones in one file above, whose
 /// name it is; a clock, a log entry and the end of older ones; and other partitions.
-fn two_generations(home: &Path) -> PathBuf {
-    let store = open(home, Durability::Os);
+fn two_generations(temp_dir: &Path) -> PathBuf {
+    let store = open(temp_dir, Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
     write(&store, 1, 0..100, 1);
-    let handle = store.database.handle(FamilyName::Partition(ZERO)).unwrap();
+    let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
     store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
     drop(handle);
     let record = |key: Vec<u8>| Mutation { partition: ZERO, key: key.into(), value: Some(Bytes::from_static(b"r")) };
-    let seat = store.shard_seat(callbacks().0);
-    let log = [logged(TRIMMED + 1, Some(b"r".to_vec())), logged(TRIMMED, None)];
-    seat.storage().commit(&batch([record(vec![2])].into_iter().chain(log).collect())).unwrap();
-    drop(seat);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let log = [log_mutation(TRIMMED + 1, Some(b"r".to_vec())), log_mutation(TRIMMED, None)];
+    shard_handle.storage().commit(&batch([record(vec![2])].into_iter().chain(log).collect())).unwrap();
+    drop(shard_handle);
     write(&store, 0, (0..ITEMS).step_by(2), 2);
     let file = newest_table(&store, "p0000");
     store.close().unwrap();
@@ -94,11 +94,11 @@ fn two_generations(home: &Path) -> PathBuf {
 /// What each item of partition 0 is, by its generation; an error is unreadable.
 fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, String>> {
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
     let mut read = |n| match storage.read(ReadId::new(n), ZERO, &key(n)) {
         Lookup::Ready(result) => result,
-        Lookup::Pending => match next(&events) {
+        Lookup::Pending => match next_event(&events) {
             Event::Completed(ReadCompletion::Read { result, .. }) => result,
             other => unreachable!("{other:?} for a read"),
         },
@@ -107,23 +107,23 @@ fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, String>> {
     (0..ITEMS).map(|n| (n, read(n).map(generation).map_err(|error| error.to_string()))).collect()
 }
 
-fn newest(n: u64) -> u64 {
+fn newest_generation(n: u64) -> u64 {
     if n.is_multiple_of(2) { 2 } else { 1 }
 }
 
 /// Opens, reads all, and closes without a rebuild having been necessary: the damage is noted.
-fn damage_is_met(home: &Path) -> usize {
-    let store = open(home, Durability::Os);
+fn detect_corruption(temp_dir: &Path) -> usize {
+    let store = open(temp_dir, Durability::Os);
     let found = read_all(&store);
     let mut unreadable = 0;
     for (n, found) in &found {
         match found {
-            Ok(found) => assert_eq!(*found, Some(newest(*n)), "item {n}"),
+            Ok(found) => assert_eq!(*found, Some(newest_generation(*n)), "item {n}"),
             Err(_) => unreadable += 1,
         }
     }
     assert!(unreadable > 0, "the damage is somewhere");
-    assert_eq!(store.damaged(), 1);
+    assert_eq!(store.corrupt_family_count(), 1);
     wait_for("the damage is on record", || store.meta().record("damaged").unwrap().is_some());
     // Whatever else is there goes on, and so does the partition itself.
     write(&store, 0, ITEMS..ITEMS + 10, 1);
@@ -133,28 +133,28 @@ fn damage_is_met(home: &Path) -> usize {
 }
 
 /// After a rebuild: the newest of each item, or nothing. Says how many are gone.
-fn newest_or_gone(store: &Store) -> usize {
-    let mut gone = 0;
+fn count_lost_items(store: &Store) -> usize {
+    let mut lost = 0;
     for (n, found) in read_all(store) {
         match found {
-            Ok(None) => gone += 1,
-            Ok(Some(generation)) => assert_eq!(generation, newest(n), "item {n} went back in time"),
+            Ok(None) => lost += 1,
+            Ok(Some(generation)) => assert_eq!(generation, newest_generation(n), "item {n} went back in time"),
             Err(error) => unreachable!("item {n} is unreadable after a rebuild: {error}"),
         }
     }
-    gone
+    lost
 }
 
 #[test]
 fn paranoid_database_writes_nothing_more_once_a_compaction_met_damage() {
     // What RocksDB does by default, and why ours is set up otherwise.
     for paranoid in [true, false] {
-        let home = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let mut options = Options::default();
         options.create_if_missing(true);
         options.set_paranoid_checks(paranoid);
         options.set_disable_auto_compactions(true);
-        let db = DB::open(&options, home.path()).unwrap();
+        let db = DB::open(&options, temp_dir.path()).unwrap();
         for generation in 0..2_u64 {
             for n in 0..500 {
                 db.put(key(n).as_bytes(), value(n, generation)).unwrap();
@@ -162,7 +162,7 @@ fn paranoid_database_writes_nothing_more_once_a_compaction_met_damage() {
             db.flush().unwrap();
         }
         let file = db.live_files().unwrap().remove(0);
-        rot(&home.path().join(file.name.trim_start_matches('/')), 20_000);
+        corrupt_file(&temp_dir.path().join(file.name.trim_start_matches('/')), 20_000);
         db.compact_range(None::<&[u8]>, None::<&[u8]>);
         let errors = db.property_int_value(BACKGROUND_ERRORS).unwrap().unwrap();
         let write = db.put(b"another", b"write");
@@ -173,42 +173,42 @@ fn paranoid_database_writes_nothing_more_once_a_compaction_met_damage() {
 
 #[test]
 fn damaged_data_block_is_rebuilt_around_and_no_older_version_surfaces() {
-    let home = tempfile::tempdir().unwrap();
-    let file = two_generations(home.path());
-    rot(&file, 300_000);
-    let unreadable = damage_is_met(home.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = two_generations(temp_dir.path());
+    corrupt_file(&file, 300_000);
+    let unreadable = detect_corruption(temp_dir.path());
 
-    let store = open(home.path(), Durability::Os);
-    let rebuilt = store.rebuilt().unwrap();
-    let [Rebuilt { partition: Some(ZERO), kept, gaps }] = rebuilt.as_slice() else { unreachable!("{rebuilt:?}") };
-    let gone = newest_or_gone(&store);
-    println!("{unreadable} of {ITEMS} items unreadable; {kept} kept, {gaps} gaps, {gone} gone after the rebuild");
-    assert_eq!(u64::try_from(gone).unwrap() + kept, ITEMS + 10);
+    let store = open(temp_dir.path(), Durability::Os);
+    let rebuilt = store.rebuild_reports().unwrap();
+    let [RebuildReport { partition: Some(ZERO), kept, gaps }] = rebuilt.as_slice() else { unreachable!("{rebuilt:?}") };
+    let lost = count_lost_items(&store);
+    println!("{unreadable} of {ITEMS} items unreadable; {kept} kept, {gaps} gaps, {lost} gone after the rebuild");
+    assert_eq!(u64::try_from(lost).unwrap() + kept, ITEMS + 10);
     // The damaged block hides its own items, and those of lower levels that lie between them.
-    assert!(gone >= unreadable && gone <= 4 * unreadable + 4, "{gone} gone for {unreadable}");
+    assert!(lost >= unreadable && lost <= 4 * unreadable + 4, "{lost} gone for {unreadable}");
     assert!(*gaps >= 1);
     // The clock knows dots whose items are gone: with it, exchanges would refuse to bring them back.
-    let seat = store.shard_seat(callbacks().0);
-    assert_eq!(seat.storage().load(ZERO).unwrap(), PartitionImage::default());
-    drop(seat);
-    let aside = home.path().join("quarantine/p0000").join(file.file_name().unwrap());
-    assert!(aside.exists(), "{} is set aside", aside.display());
-    assert!(home.path().join("quarantine/p0000/reasons.txt").exists());
-    assert_eq!(store.damaged(), 0);
+    let shard_handle = store.shard_handle(callbacks().0);
+    assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default());
+    drop(shard_handle);
+    let quarantined = temp_dir.path().join("quarantine/p0000").join(file.file_name().unwrap());
+    assert!(quarantined.exists(), "{} is set aside", quarantined.display());
+    assert!(temp_dir.path().join("quarantine/p0000/reasons.txt").exists());
+    assert_eq!(store.corrupt_family_count(), 0);
     store.close().unwrap();
 
     // The report stays until it is taken note of; nothing is rebuilt again.
-    let store = open(home.path(), Durability::Os);
-    assert_eq!(store.rebuilt().unwrap(), rebuilt);
-    store.forget_rebuilt().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    assert_eq!(store.rebuild_reports().unwrap(), rebuilt);
+    store.clear_rebuild_reports().unwrap();
     drop(store);
-    let store = open(home.path(), Durability::Os);
-    assert_eq!(store.rebuilt().unwrap(), []);
-    assert_eq!(newest_or_gone(&store), gone);
+    let store = open(temp_dir.path(), Durability::Os);
+    assert_eq!(store.rebuild_reports().unwrap(), []);
+    assert_eq!(count_lost_items(&store), lost);
     // And what an exchange brings back stays.
     write(&store, 0, 0..ITEMS, 3);
     store.close().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let store = open(temp_dir.path(), Durability::Os);
     assert!(read_all(&store).values().all(|found| *found == Ok(Some(3))));
 }
 
@@ -216,54 +216,61 @@ fn damaged_data_block_is_rebuilt_around_and_no_older_version_surfaces() {
 /// start healed it, because this one had noted it.
 #[test]
 fn damaged_change_log_is_rebuilt_around_by_the_first_open() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
     let entry = |n: u64| {
-        let (key, value) = ([&[3][..], &n.to_be_bytes()].concat(), noise(n, 200));
+        let (key, value) = ([&[3][..], &n.to_be_bytes()].concat(), random_bytes(n, 200));
         Mutation { partition: ZERO, key: key.into(), value: Some(value.into()) }
     };
-    store.shard_seat(callbacks().0).storage().commit(&batch((1..500).map(entry).collect())).unwrap();
+    store.shard_handle(callbacks().0).storage().commit(&batch((1..500).map(entry).collect())).unwrap();
     flush(&store, 0);
     let file = newest_table(&store, "p0000");
     store.close().unwrap();
-    rot(&file, 50_000);
+    corrupt_file(&file, 50_000);
 
-    let store = open(home.path(), Durability::Os);
-    let rebuilt = store.rebuilt().unwrap();
-    assert!(matches!(rebuilt.as_slice(), [Rebuilt { partition: Some(ZERO), kept: ITEMS, gaps: 1.. }]), "{rebuilt:?}");
+    let store = open(temp_dir.path(), Durability::Os);
+    let rebuilt = store.rebuild_reports().unwrap();
+    assert!(
+        matches!(rebuilt.as_slice(), [RebuildReport { partition: Some(ZERO), kept: ITEMS, gaps: 1.. }]),
+        "{rebuilt:?}"
+    );
     assert!(read_all(&store).values().all(|found| *found == Ok(Some(1))), "the items were elsewhere");
-    let seat = store.shard_seat(callbacks().0);
-    assert_eq!(seat.storage().load(ZERO).unwrap(), PartitionImage::default(), "no clock that would hide what is gone");
+    let shard_handle = store.shard_handle(callbacks().0);
+    assert_eq!(
+        shard_handle.storage().load(ZERO).unwrap(),
+        PartitionImage::default(),
+        "no clock that would hide what is gone"
+    );
 }
 
 /// The same of hints, which a shard counts before it serves: no start healed that.
 #[test]
 fn damaged_hints_are_rebuilt_around_by_the_first_open() {
     const HINTS: u64 = 500;
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
-    let hint = |n: u64| put(0, &key(n).hinted(NodeId::new(7), ZERO), &value(n, 1));
-    store.shard_seat(callbacks().0).storage().commit(&batch((0..HINTS).map(hint).collect())).unwrap();
-    flush_family(&store, FamilyName::Hints);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let hint = |n: u64| put(0, &key(n).hint_key(NodeId::new(7), ZERO), &value(n, 1));
+    store.shard_handle(callbacks().0).storage().commit(&batch((0..HINTS).map(hint).collect())).unwrap();
+    flush_family(&store, CfName::Hints);
     let file = newest_table(&store, "hints");
     store.close().unwrap();
-    rot(&file, 100_000);
+    corrupt_file(&file, 100_000);
 
-    let store = open(home.path(), Durability::Os);
+    let store = open(temp_dir.path(), Durability::Os);
     let mut left = 0_u64;
-    let seat = store.shard_seat(callbacks().0);
-    seat.storage().load_hints(&mut |_, _| left += 1).unwrap();
+    let shard_handle = store.shard_handle(callbacks().0);
+    shard_handle.storage().load_hints(&mut |_, _| left += 1).unwrap();
     assert!(left > HINTS / 2 && left < HINTS, "{left} of {HINTS} are left");
-    let rebuilt = store.rebuilt().unwrap();
+    let rebuilt = store.rebuild_reports().unwrap();
     assert!(
-        matches!(rebuilt.as_slice(), [Rebuilt { partition: None, kept, gaps: 1.. }] if *kept == left),
+        matches!(rebuilt.as_slice(), [RebuildReport { partition: None, kept, gaps: 1.. }] if *kept == left),
         "{rebuilt:?}"
     );
 }
 
 /// Where the rot is in a file; `None` for a file that is gone.
-type Place = fn(&[u8]) -> Option<usize>;
+type CorruptionOffset = fn(&[u8]) -> Option<usize>;
 
 /// A range tombstone has the first key that it leaves, and lies behind the rows and their index.
 fn range_tombstones(file: &[u8]) -> usize {
@@ -274,101 +281,104 @@ fn range_tombstones(file: &[u8]) -> usize {
 #[test]
 fn damage_is_survived_wherever_in_the_file_it_is() {
     // First block, index and filters, footer; and a file that is gone.
-    let places: [(&str, Place); 6] = [
+    let offsets: [(&str, CorruptionOffset); 6] = [
         ("the first block", |_| Some(100)),
         ("the filter or the index", |file| Some(file.len() - 3_000)),
         ("the range tombstones", |file| Some(range_tombstones(file))),
         ("the properties", |file| Some(file.len() - 700)),
-        ("the footer", |file| Some(file.len() - ROT.len())),
+        ("the footer", |file| Some(file.len() - GARBAGE.len())),
         ("all of it", |_| None),
     ];
-    for (what, place) in places {
-        let home = tempfile::tempdir().unwrap();
-        let file = two_generations(home.path());
-        match place(&fs::read(&file).unwrap()) {
-            Some(at) => rot(&file, at),
+    for (what, offset) in offsets {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let file = two_generations(temp_dir.path());
+        match offset(&fs::read(&file).unwrap()) {
+            Some(at) => corrupt_file(&file, at),
             None => fs::remove_file(&file).unwrap(),
         }
         // It opens, reads all that it can, and never something old.
-        let store = open(home.path(), Durability::Os);
-        let early = store.rebuilt().unwrap();
+        let store = open(temp_dir.path(), Durability::Os);
+        let early = store.rebuild_reports().unwrap();
         if early.is_empty() {
             for (n, found) in read_all(&store) {
                 assert!(matches!(found, Err(_) | Ok(Some(_))), "{what}: item {n}: {found:?}");
-                assert!(found.is_err() || found == Ok(Some(newest(n))), "{what}: item {n}: {found:?}");
+                assert!(found.is_err() || found == Ok(Some(newest_generation(n))), "{what}: item {n}: {found:?}");
             }
-            if store.damaged() > 0 {
+            if store.corrupt_family_count() > 0 {
                 wait_for("the damage is on record", || store.meta().record("damaged").unwrap().is_some());
             }
         }
         store.close().unwrap();
-        let store = open(home.path(), Durability::Os);
-        let gone = newest_or_gone(&store);
-        println!("{what}: {early:?} at the first open, then {:?}; {gone} of {ITEMS} gone", store.rebuilt().unwrap());
+        let store = open(temp_dir.path(), Durability::Os);
+        let lost = count_lost_items(&store);
+        println!(
+            "{what}: {early:?} at the first open, then {:?}; {lost} of {ITEMS} gone",
+            store.rebuild_reports().unwrap()
+        );
         write(&store, 0, 0..ITEMS, 3);
         assert!(read_all(&store).values().all(|found| *found == Ok(Some(3))), "{what}");
     }
 }
 
 /// Opens without the record of damage, so that nothing is rebuilt.
-fn open_as_it_is(home: &Path) -> Store {
-    let database = home.join("rocksdb");
-    let tuning = Tuning::new(&options(home, Durability::Os));
-    let names = DB::list_cf(&tuning.database(), &database).unwrap();
-    let all = tuning.families();
-    let of = |name: &String| FamilyName::parse(name).unwrap_or(FamilyName::Meta);
-    let families = names.iter().map(|name| rocksdb::ColumnFamilyDescriptor::new(name, all.of(of(name)).clone()));
-    let db = DB::open_cf_descriptors(&tuning.database(), &database, families).unwrap();
+fn open_without_rebuild(temp_dir: &Path) -> Store {
+    let database = temp_dir.join("rocksdb");
+    let tuning = Tuning::new(&options(temp_dir, Durability::Os));
+    let names = DB::list_cf(&tuning.db_options(), &database).unwrap();
+    let all = tuning.cf_options();
+    let of = |name: &String| CfName::parse(name).unwrap_or(CfName::Meta);
+    let families = names.iter().map(|name| rocksdb::ColumnFamilyDescriptor::new(name, all.get(of(name)).clone()));
+    let db = DB::open_cf_descriptors(&tuning.db_options(), &database, families).unwrap();
     let meta = db.cf_handle("meta").unwrap();
     db.delete_cf(&meta, "damaged").unwrap();
     drop(meta);
     drop(db);
-    open(home, Durability::Os)
+    open(temp_dir, Durability::Os)
 }
 
 #[test]
 fn block_that_rots_while_the_family_is_copied_takes_no_other_with_it() {
-    let home = tempfile::tempdir().unwrap();
-    let file = two_generations(home.path());
-    let store = open(home.path(), Durability::Os);
-    let rebuild = Rebuild::new(&store.database, home.path());
-    let name = FamilyName::Partition(ZERO);
-    let found = rebuild.find(name).unwrap();
-    rot(&file, 300_000);
-    let staged = rebuild.stage_found(name, found).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = two_generations(temp_dir.path());
+    let store = open(temp_dir.path(), Durability::Os);
+    let rebuild = Rebuilder::new(&store.database, temp_dir.path());
+    let name = CfName::Partition(ZERO);
+    let found = rebuild.find_readable(name).unwrap();
+    corrupt_file(&file, 300_000);
+    let staged = rebuild.stage_probed(name, found).unwrap();
     assert!(staged.gaps > 0 && staged.kept < ITEMS, "the damage was met: {staged:?}");
     rebuild.swap(name).unwrap();
     drop(store);
-    let store = open(home.path(), Durability::Os);
-    let gone = newest_or_gone(&store);
-    println!("{staged:?}; {gone} of {ITEMS} gone");
+    let store = open(temp_dir.path(), Durability::Os);
+    let lost = count_lost_items(&store);
+    println!("{staged:?}; {lost} of {ITEMS} gone");
     // One block, and what lies between its items in the level below: not the half of the partition after it.
-    assert!(gone > 0 && gone < 200, "{gone} gone");
-    let seat = store.shard_seat(callbacks().0);
-    assert_eq!(seat.storage().load(ZERO).unwrap(), PartitionImage::default(), "no clock over a gap");
+    assert!(lost > 0 && lost < 200, "{lost} gone");
+    let shard_handle = store.shard_handle(callbacks().0);
+    assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default(), "no clock over a gap");
 }
 
 #[test]
 fn rebuild_that_was_cut_off_goes_on_at_the_next_open() {
     for steps in [1, 2] {
-        let home = tempfile::tempdir().unwrap();
-        let file = two_generations(home.path());
-        rot(&file, 300_000);
-        damage_is_met(home.path());
+        let temp_dir = tempfile::tempdir().unwrap();
+        let file = two_generations(temp_dir.path());
+        corrupt_file(&file, 300_000);
+        detect_corruption(temp_dir.path());
         // As an open does, up to a crash.
-        let store = open_as_it_is(home.path());
-        let rebuild = Rebuild::new(&store.database, home.path());
-        let name = FamilyName::Partition(ZERO);
+        let store = open_without_rebuild(temp_dir.path());
+        let rebuild = Rebuilder::new(&store.database, temp_dir.path());
+        let name = CfName::Partition(ZERO);
         let staged = rebuild.stage(name).unwrap();
         if steps > 1 {
             rebuild.swap(name).unwrap();
         }
         drop(store);
-        let store = open(home.path(), Durability::Os);
-        assert_eq!(store.rebuilt().unwrap(), [staged], "after {steps} steps");
-        let gone = newest_or_gone(&store);
-        assert_eq!(u64::try_from(gone).unwrap() + staged.kept, ITEMS + 10);
-        assert!(!home.path().join("rebuild/p0000").exists());
+        let store = open(temp_dir.path(), Durability::Os);
+        assert_eq!(store.rebuild_reports().unwrap(), [staged], "after {steps} steps");
+        let lost = count_lost_items(&store);
+        assert_eq!(u64::try_from(lost).unwrap() + staged.kept, ITEMS + 10);
+        assert!(!temp_dir.path().join("rebuild/p0000").exists());
     }
 }
 
@@ -379,142 +389,149 @@ fn staged_copy_is_over_wherever_its_removal_is_cut_off() {
     // Files go in whatever order the disk has them in. `None`: the crash came before the rename.
     let cuts: [Option<&[&str]>; 5] =
         [None, Some(&[]), Some(&["report"]), Some(&["000000.sst"]), Some(&["report", "000000.sst"])];
-    for gone in cuts {
-        let home = tempfile::tempdir().unwrap();
-        two_generations(home.path());
-        let store = open(home.path(), Durability::Os);
-        let rebuild = Rebuild::new(&store.database, home.path());
-        let name = FamilyName::Partition(ZERO);
+    for lost in cuts {
+        let temp_dir = tempfile::tempdir().unwrap();
+        two_generations(temp_dir.path());
+        let store = open(temp_dir.path(), Durability::Os);
+        let rebuild = Rebuilder::new(&store.database, temp_dir.path());
+        let name = CfName::Partition(ZERO);
         let report = rebuild.stage(name).unwrap();
         rebuild.swap(name).unwrap();
-        rebuild.record(name, report).unwrap();
-        if let Some(gone) = gone {
-            let part = rebuild.retire(name).unwrap();
-            for file in gone {
+        rebuild.record_report(name, report).unwrap();
+        if let Some(lost) = lost {
+            let part = rebuild.retire_staged(name).unwrap();
+            for file in lost {
                 fs::remove_file(part.join(file)).unwrap();
             }
             // What was written since the rename.
             write(&store, 0, ITEMS..ITEMS + 10, 1);
         }
         drop(store);
-        let store = open(home.path(), Durability::Os);
-        assert_eq!(store.rebuilt().unwrap(), [report], "without {gone:?}");
-        assert_eq!(newest_or_gone(&store), 0, "without {gone:?}");
-        let handle = store.database.handle(name).unwrap();
+        let store = open(temp_dir.path(), Durability::Os);
+        assert_eq!(store.rebuild_reports().unwrap(), [report], "without {lost:?}");
+        assert_eq!(count_lost_items(&store), 0, "without {lost:?}");
+        let handle = store.database.cf_handle(name).unwrap();
         let late = store.database.db().get_cf(&handle, key(ITEMS).as_bytes()).unwrap();
-        assert_eq!(late.is_some(), gone.is_some(), "without {gone:?}");
-        assert_eq!(fs::read_dir(home.path().join("rebuild")).unwrap().count(), 0, "without {gone:?}");
+        assert_eq!(late.is_some(), lost.is_some(), "without {lost:?}");
+        assert_eq!(fs::read_dir(temp_dir.path().join("rebuild")).unwrap().count(), 0, "without {lost:?}");
     }
 }
 
 /// What version 0.1 left of a copy when it was killed while removing it.
 #[test]
 fn staged_copy_without_a_report_is_none() {
-    let home = tempfile::tempdir().unwrap();
-    two_generations(home.path());
-    let left = home.path().join("rebuild/p0000");
+    let temp_dir = tempfile::tempdir().unwrap();
+    two_generations(temp_dir.path());
+    let left = temp_dir.path().join("rebuild/p0000");
     fs::create_dir_all(&left).unwrap();
     fs::write(left.join("000001.sst"), b"the rest").unwrap();
-    let store = open(home.path(), Durability::Os);
-    assert_eq!(store.rebuilt().unwrap(), []);
-    assert_eq!(newest_or_gone(&store), 0);
+    let store = open(temp_dir.path(), Durability::Os);
+    assert_eq!(store.rebuild_reports().unwrap(), []);
+    assert_eq!(count_lost_items(&store), 0);
     assert!(!left.exists());
 }
 
 /// The partition was on the disk, and the node did not know that it had it.
 #[test]
 fn family_that_a_crash_left_dropped_is_there_after_the_next_open() {
-    let home = tempfile::tempdir().unwrap();
-    two_generations(home.path());
-    let store = open(home.path(), Durability::Os);
-    Rebuild::new(&store.database, home.path()).stage(FamilyName::Partition(ZERO)).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    two_generations(temp_dir.path());
+    let store = open(temp_dir.path(), Durability::Os);
+    Rebuilder::new(&store.database, temp_dir.path()).stage(CfName::Partition(ZERO)).unwrap();
     store.database.db().drop_cf("p0000").unwrap();
     drop(store);
     // Not `open`, which creates what is missing.
-    let store = Store::open(options(home.path(), Durability::Os)).unwrap();
+    let store = Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
     assert!(store.partitions().contains(&ZERO));
-    assert_eq!(newest_or_gone(&store), 0);
+    assert_eq!(count_lost_items(&store), 0);
 }
 
 #[test]
 fn damage_that_only_a_compaction_meets_is_found_and_stops_nobody() {
-    let home = tempfile::tempdir().unwrap();
-    let file = two_generations(home.path());
-    rot(&file, 300_000);
-    let store = open(home.path(), Durability::Os);
-    let handle = store.database.handle(FamilyName::Partition(ZERO)).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = two_generations(temp_dir.path());
+    corrupt_file(&file, 300_000);
+    let store = open(temp_dir.path(), Durability::Os);
+    let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
     store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
     drop(handle);
     write(&store, 1, 0..10, 2);
-    wait_for("the family is found", || store.damaged() == 1);
+    wait_for("the family is found", || store.corrupt_family_count() == 1);
     wait_for("the damage is on record", || store.meta().record("damaged").unwrap().is_some());
-    assert_eq!(store.database.check(), Ok(()), "the disk has not failed");
+    assert_eq!(store.database.check_failure(), Ok(()), "the disk has not failed");
     drop(store);
-    let store = open(home.path(), Durability::Os);
-    let rebuilt = store.rebuilt().unwrap();
-    assert!(matches!(rebuilt.as_slice(), [Rebuilt { partition: Some(ZERO), gaps: 1.., .. }]), "{rebuilt:?}");
+    let store = open(temp_dir.path(), Durability::Os);
+    let rebuilt = store.rebuild_reports().unwrap();
+    assert!(matches!(rebuilt.as_slice(), [RebuildReport { partition: Some(ZERO), gaps: 1.., .. }]), "{rebuilt:?}");
 }
 
 /// Unfound, it would fail every compaction, until so many files wait that RocksDB takes no more writes.
 #[test]
 fn damage_under_a_range_tombstone_is_found_and_costs_nothing() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     write(&store, 0, 0..10, 1);
-    let seat = store.shard_seat(callbacks().0);
-    seat.storage().commit(&batch((1..=1_000).map(|at| logged(at, Some(noise(at, 500)))).collect())).unwrap();
+    let shard_handle = store.shard_handle(callbacks().0);
+    shard_handle
+        .storage()
+        .commit(&batch((1..=1_000).map(|at| log_mutation(at, Some(random_bytes(at, 500)))).collect()))
+        .unwrap();
     flush(&store, 0);
     let file = newest_table(&store, "p0000");
-    seat.storage().commit(&batch(vec![logged(999, None)])).unwrap();
-    drop(seat);
+    shard_handle.storage().commit(&batch(vec![log_mutation(999, None)])).unwrap();
+    drop(shard_handle);
     write(&store, 0, 0..10, 2);
     store.close().unwrap();
-    rot(&file, 250_000);
+    corrupt_file(&file, 250_000);
 
-    let log = |store: &Store| store.shard_seat(callbacks().0).storage().load(ZERO).unwrap().log.len();
-    let store = open(home.path(), Durability::Os);
-    assert_eq!((log(&store), store.damaged(), store.rebuilt().unwrap().len()), (1, 0, 0), "no reader meets it");
-    let handle = store.database.handle(FamilyName::Partition(ZERO)).unwrap();
+    let log = |store: &Store| store.shard_handle(callbacks().0).storage().load(ZERO).unwrap().log.len();
+    let store = open(temp_dir.path(), Durability::Os);
+    assert_eq!(
+        (log(&store), store.corrupt_family_count(), store.rebuild_reports().unwrap().len()),
+        (1, 0, 0),
+        "no reader meets it"
+    );
+    let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
     store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
     drop(handle);
     wait_for("the damage is on record", || store.meta().record("damaged").unwrap().is_some());
     drop(store);
-    let store = open(home.path(), Durability::Os);
-    assert_eq!(store.rebuilt().unwrap(), [Rebuilt { partition: Some(ZERO), kept: 10, gaps: 0 }]);
+    let store = open(temp_dir.path(), Durability::Os);
+    assert_eq!(store.rebuild_reports().unwrap(), [RebuildReport { partition: Some(ZERO), kept: 10, gaps: 0 }]);
     assert_eq!(log(&store), 1);
 }
 
 /// The next start would have repaired a partition that had moved away, and not the one that was damaged.
 #[test]
 fn damage_is_on_record_though_another_damaged_family_has_gone_meanwhile() {
-    let home = tempfile::tempdir().unwrap();
-    let (tuning, partitions) = (Tuning::new(&options(home.path(), Durability::Os)), [0, 1].map(PartitionId::new));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (tuning, partitions) = (Tuning::new(&options(temp_dir.path(), Durability::Os)), [0, 1].map(PartitionId::new));
     // Without a flusher, which would look in between.
-    let path = home.path().join("rocksdb");
-    let database = open_database(&path, &tuning, &partitions, Arc::new(sync_log), Arc::default()).unwrap();
-    let [zero, one] = partitions.map(FamilyName::Partition);
-    let mut watch = Watch::default();
-    let recorded = || Meta::new(&database).record("damaged").unwrap();
-    database.note_damage(zero, "rot");
-    watch.round(&database, 1);
+    let path = temp_dir.path().join("rocksdb");
+    let database = open_database(&path, &tuning, &partitions, Arc::new(sync_wal), Arc::default()).unwrap();
+    let [zero, one] = partitions.map(CfName::Partition);
+    let mut monitor = CorruptionMonitor::default();
+    let recorded = || MetaStore::new(&database).record("damaged").unwrap();
+    database.record_corruption(zero, "rot");
+    monitor.tick(&database, 1);
     assert_eq!(recorded().as_deref(), Some(&b"p0000\n"[..]));
-    database.remove(zero).unwrap();
-    database.note_damage(one, "rot");
-    watch.round(&database, 2);
+    database.drop_family(zero).unwrap();
+    database.record_corruption(one, "rot");
+    monitor.tick(&database, 2);
     assert_eq!(recorded().as_deref(), Some(&b"p0001\n"[..]));
 }
 
 #[test]
 fn family_that_was_noted_and_is_whole_keeps_everything() {
-    let home = tempfile::tempdir().unwrap();
-    two_generations(home.path());
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    two_generations(temp_dir.path());
+    let store = open(temp_dir.path(), Durability::Os);
     store.meta().put_record("damaged", b"p0000\n").unwrap();
     store.close().unwrap();
-    let store = open(home.path(), Durability::Os);
-    assert_eq!(store.rebuilt().unwrap(), [Rebuilt { partition: Some(ZERO), kept: ITEMS, gaps: 0 }]);
-    assert_eq!(newest_or_gone(&store), 0);
-    let seat = store.shard_seat(callbacks().0);
-    let image = seat.storage().load(ZERO).unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    assert_eq!(store.rebuild_reports().unwrap(), [RebuildReport { partition: Some(ZERO), kept: ITEMS, gaps: 0 }]);
+    assert_eq!(count_lost_items(&store), 0);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let image = shard_handle.storage().load(ZERO).unwrap();
     assert!(image.clock.is_some() && image.log.len() == 1, "nothing is missing, so the clock is true: {image:?}");
 }

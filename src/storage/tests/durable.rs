@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE};
 
 use super::*;
-use crate::column_family::FamilyName;
+use crate::column_family::CfName;
 use crate::{CloseError, CommitError, MetaError};
 
-fn one(n: u64) -> Batch {
+fn single_put(n: u64) -> Batch {
     batch(vec![put(0, &item_key("t", n, b""), b"v")])
 }
 
 #[test]
 fn fsync_covers_what_was_committed_when_it_began_and_no_more() {
-    let home = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let (entered_tx, entered) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
     let released = Mutex::new(released);
@@ -26,72 +26,79 @@ fn fsync_covers_what_was_committed_when_it_began_and_no_more() {
             entered_tx.send(()).unwrap();
             released.lock().unwrap().recv().unwrap();
         }
-        crate::database::sync_log(db)
+        crate::database::sync_wal(db)
     };
-    let store = Store::open_with(options(home.path(), Durability::Sync), Arc::new(sync)).unwrap();
+    let store = Store::open_with(options(temp_dir.path(), Durability::Sync), Arc::new(sync)).unwrap();
     let store = store.create_partitions(&[PartitionId::new(0)]).unwrap();
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
     armed.store(true, Ordering::SeqCst);
 
-    let first = storage.commit(&one(1)).unwrap();
+    let first = storage.commit(&single_put(1)).unwrap();
     storage.request_sync(first);
     entered.recv_timeout(DEADLINE).unwrap();
     // The fsync is under way: two more come too late for it, and share the next one.
-    let second = storage.commit(&one(2)).unwrap();
+    let second = storage.commit(&single_put(2)).unwrap();
     storage.request_sync(second);
-    let third = storage.commit(&one(3)).unwrap();
+    let third = storage.commit(&single_put(3)).unwrap();
     storage.request_sync(third);
     assert!(first < second && second < third);
     release.send(()).unwrap();
-    assert_eq!(next(&events), Event::Durable(first));
+    assert_eq!(next_event(&events), Event::Durable(first));
     entered.recv_timeout(DEADLINE).unwrap();
     release.send(()).unwrap();
-    assert_eq!(next(&events), Event::Durable(third));
+    assert_eq!(next_event(&events), Event::Durable(third));
     // What is durable already costs no fsync.
     storage.request_sync(second);
     armed.store(false, Ordering::SeqCst);
-    let fourth = storage.commit(&one(4)).unwrap();
+    let fourth = storage.commit(&single_put(4)).unwrap();
     storage.request_sync(fourth);
-    assert_eq!(next(&events), Event::Durable(fourth));
+    assert_eq!(next_event(&events), Event::Durable(fourth));
 }
 
 /// RocksDB tries for ever to write a memtable; whoever stops a node would wait as long.
 #[test]
 fn store_that_can_write_no_files_any_more_is_closed_all_the_same() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, _events) = callbacks();
-    let seat = store.shard_seat(callbacks);
+    let shard_handle = store.shard_handle(callbacks);
     let value = vec![7; 1 << 20];
     let writes = (0..8).flat_map(|n| (0..4).map(move |partition| (partition, n)));
-    seat.storage().commit(&batch(writes.map(|(at, n)| put(at, &item_key("t", n, b""), &value)).collect())).unwrap();
-    drop(seat);
+    shard_handle
+        .storage()
+        .commit(&batch(writes.map(|(at, n)| put(at, &item_key("t", n, b""), &value)).collect()))
+        .unwrap();
+    drop(shard_handle);
     let tables = || {
-        std::fs::read_dir(home.path().join("rocksdb")).unwrap().flatten().filter(|file| is_table(&file.path())).count()
+        std::fs::read_dir(temp_dir.path().join("rocksdb"))
+            .unwrap()
+            .flatten()
+            .filter(|file| is_sst_file(&file.path()))
+            .count()
     };
     let before = tables();
     let closing = std::thread::spawn(|| store.close());
     // The first memtable is being written, the others wait for it.
     wait_for("a table file", || tables() > before);
-    std::fs::remove_dir_all(home.path()).unwrap();
+    std::fs::remove_dir_all(temp_dir.path()).unwrap();
     closing.join().unwrap().unwrap();
 }
 
-fn is_table(file: &Path) -> bool {
+fn is_sst_file(file: &Path) -> bool {
     file.extension().is_some_and(|ending| ending == "sst")
 }
 
 #[test]
 fn every_shard_hears_of_its_commits_in_order() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Sync);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Sync);
     let run = |partition: u16| {
         let (callbacks, events) = callbacks();
-        let seat = store.shard_seat(callbacks);
+        let shard_handle = store.shard_handle(callbacks);
         std::thread::spawn(move || {
-            let mut storage = seat.storage();
+            let mut storage = shard_handle.storage();
             let (mut last, mut durable) = (0, 0);
             for n in 0..200 {
                 let key = item_key("t", n, b"");
@@ -101,7 +108,7 @@ fn every_shard_hears_of_its_commits_in_order() {
                 storage.request_sync(sequence);
             }
             while durable < last {
-                let Event::Durable(sequence) = next(&events) else { unreachable!("no failure and no read here") };
+                let Event::Durable(sequence) = next_event(&events) else { unreachable!("no failure and no read here") };
                 assert!(sequence > durable);
                 durable = sequence;
             }
@@ -117,27 +124,27 @@ fn every_shard_hears_of_its_commits_in_order() {
 #[test]
 fn interval_syncs_without_being_asked_and_os_only_when_asked() {
     for durability in [Durability::Interval, Durability::Os] {
-        let home = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let syncs = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&syncs);
         let sync = move |_: &rocksdb::DB| {
             count.fetch_add(1, Ordering::SeqCst);
             Ok(())
         };
-        let store = Store::open_with(options(home.path(), durability), Arc::new(sync)).unwrap();
+        let store = Store::open_with(options(temp_dir.path(), durability), Arc::new(sync)).unwrap();
         let store = store.create_partitions(&[PartitionId::new(0)]).unwrap();
         let (callbacks, events) = callbacks();
-        let seat = store.shard_seat(callbacks);
+        let shard_handle = store.shard_handle(callbacks);
         let before = syncs.load(Ordering::SeqCst);
-        let sequence = seat.storage().commit(&one(1)).unwrap();
+        let sequence = shard_handle.storage().commit(&single_put(1)).unwrap();
         if durability == Durability::Interval {
             // A sync that was due for the records of the open may come first.
-            while next(&events) != Event::Durable(sequence) {}
+            while next_event(&events) != Event::Durable(sequence) {}
         } else {
             assert!(events.recv_timeout(Duration::from_millis(100)).is_err());
             assert_eq!(syncs.load(Ordering::SeqCst), before);
-            seat.storage().request_sync(sequence);
-            assert_eq!(next(&events), Event::Durable(sequence));
+            shard_handle.storage().request_sync(sequence);
+            assert_eq!(next_event(&events), Event::Durable(sequence));
         }
     }
 }
@@ -146,7 +153,7 @@ fn interval_syncs_without_being_asked_and_os_only_when_asked() {
 /// and a second fsync succeeds without them.
 #[test]
 fn fsync_error_is_final() {
-    let home = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let broken = Arc::new(AtomicBool::new(false));
     let calls = Arc::new(AtomicU32::new(0));
     let (disk, count) = (Arc::clone(&broken), Arc::clone(&calls));
@@ -155,58 +162,60 @@ fn fsync_error_is_final() {
         if disk.load(Ordering::SeqCst) {
             return Err("input/output error".to_owned());
         }
-        crate::database::sync_log(db)
+        crate::database::sync_wal(db)
     };
-    let store = Store::open_with(options(home.path(), Durability::Sync), Arc::new(sync)).unwrap();
+    let store = Store::open_with(options(temp_dir.path(), Durability::Sync), Arc::new(sync)).unwrap();
     let mut store = store.create_partitions(&[PartitionId::new(0)]).unwrap();
-    begin_boot(&mut store);
+    boot_store(&mut store);
     let (callbacks, events) = callbacks();
     let (other_callbacks, other_events) = super::callbacks();
-    let (seat, other) = (store.shard_seat(callbacks), store.shard_seat(other_callbacks));
-    let mut storage = seat.storage();
-    let first = storage.commit(&one(1)).unwrap();
+    let (shard_handle, other) = (store.shard_handle(callbacks), store.shard_handle(other_callbacks));
+    let mut storage = shard_handle.storage();
+    let first = storage.commit(&single_put(1)).unwrap();
     storage.request_sync(first);
-    assert_eq!(next(&events), Event::Durable(first));
-    assert_eq!(next(&other_events), Event::Durable(first));
+    assert_eq!(next_event(&events), Event::Durable(first));
+    assert_eq!(next_event(&other_events), Event::Durable(first));
 
     broken.store(true, Ordering::SeqCst);
-    let second = storage.commit(&one(2)).unwrap();
+    let second = storage.commit(&single_put(2)).unwrap();
     storage.request_sync(second);
-    assert_eq!(next(&events), Event::Failed("input/output error".to_owned()));
-    assert_eq!(next(&other_events), Event::Failed("input/output error".to_owned()));
+    assert_eq!(next_event(&events), Event::Failed("input/output error".to_owned()));
+    assert_eq!(next_event(&other_events), Event::Failed("input/output error".to_owned()));
 
     // The disk comes back, and nobody asks it: no commit, no fsync, no word of anything durable.
     broken.store(false, Ordering::SeqCst);
-    let asked = calls.load(Ordering::SeqCst);
+    let calls_before = calls.load(Ordering::SeqCst);
     let failed = Err(CommitError::Failed { message: "input/output error".to_owned() });
-    assert_eq!(storage.commit(&one(3)), failed);
-    assert_eq!(other.storage().commit(&one(3)), failed);
+    assert_eq!(storage.commit(&single_put(3)), failed);
+    assert_eq!(other.storage().commit(&single_put(3)), failed);
     storage.request_sync(second);
-    assert!(matches!(store.meta().put_creation(b"x"), Err(MetaError::Failed { .. })));
+    assert!(matches!(store.meta().put_cluster_spec(b"x"), Err(MetaError::Failed { .. })));
     assert!(events.recv_timeout(Duration::from_millis(50)).is_err());
     drop(storage);
-    drop((seat, other));
+    drop((shard_handle, other));
     assert!(matches!(store.close(), Err(CloseError::Meta { .. })));
-    assert_eq!(calls.load(Ordering::SeqCst), asked);
+    assert_eq!(calls.load(Ordering::SeqCst), calls_before);
     // What else it took along the next process has to judge, once.
-    let next = begin_boot(&mut open(home.path(), Durability::Sync));
+    let next = boot_store(&mut open(temp_dir.path(), Durability::Sync));
     assert!(!next.clean && next.unsynced);
-    assert!(!begin_boot(&mut open(home.path(), Durability::Sync)).unsynced);
+    assert!(!boot_store(&mut open(temp_dir.path(), Durability::Sync)).unsynced);
 }
 
 #[test]
 fn failed_commit_is_final_for_every_shard() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
     let (other_callbacks, other_events) = super::callbacks();
-    let (seat, other) = (store.shard_seat(callbacks), store.shard_seat(other_callbacks));
-    let (mut storage, mut other) = (seat.storage(), other.storage());
+    let (shard_handle, other) = (store.shard_handle(callbacks), store.shard_handle(other_callbacks));
+    let (mut storage, mut other) = (shard_handle.storage(), other.storage());
     // The nearest thing to a broken disk that a test can have: RocksDB refuses a family that is gone.
     store.database.db().drop_cf("p0000").unwrap();
-    let Err(CommitError::Failed { message }) = storage.commit(&one(1)) else { unreachable!("the family is gone") };
-    assert_eq!(next(&events), Event::Failed(message.clone()));
-    assert_eq!(next(&other_events), Event::Failed(message.clone()));
+    let Err(CommitError::Failed { message }) = storage.commit(&single_put(1)) else {
+        unreachable!("the family is gone")
+    };
+    assert_eq!(next_event(&events), Event::Failed(message.clone()));
+    assert_eq!(next_event(&other_events), Event::Failed(message.clone()));
     let healthy = batch(vec![put(1, &item_key("t", 1, b""), b"v")]);
     assert_eq!(other.commit(&healthy), Err(CommitError::Failed { message }));
 }
@@ -215,8 +224,8 @@ fn failed_commit_is_final_for_every_shard() {
 /// have lost a write that another shard had acknowledged.
 #[test]
 fn commit_waits_for_the_one_under_way_and_fails_with_it() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let (entered_tx, entered) = mpsc::channel();
     let (fail, failing) = mpsc::channel::<()>();
     let database = Arc::clone(&store.database);
@@ -227,9 +236,9 @@ fn commit_waits_for_the_one_under_way_and_fails_with_it() {
     };
     let first = std::thread::spawn(move || database.commit(torn));
     entered.recv_timeout(DEADLINE).unwrap();
-    let seat = store.shard_seat(callbacks().0);
+    let shard_handle = store.shard_handle(callbacks().0);
     let (answer_tx, answer) = mpsc::channel();
-    let second = std::thread::spawn(move || answer_tx.send(seat.storage().commit(&one(1))).unwrap());
+    let second = std::thread::spawn(move || answer_tx.send(shard_handle.storage().commit(&single_put(1))).unwrap());
     assert!(answer.recv_timeout(Duration::from_millis(50)).is_err(), "it is not known yet what comes before it");
     fail.send(()).unwrap();
     let failed = CommitError::Failed { message: "no space left".to_owned() };
@@ -241,26 +250,26 @@ fn commit_waits_for_the_one_under_way_and_fails_with_it() {
 /// What a power loss leaves of a log: some of its tail is missing, in the middle of a record.
 #[test]
 fn torn_log_loses_only_its_tail() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
-    let seat = store.shard_seat(callbacks().0);
-    let mut storage = seat.storage();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
     for n in 0..20 {
         // Two partitions in each commit: all of it or nothing.
         let key = item_key("t", n, b"");
         storage.commit(&batch(vec![put(0, &key, b"v"), put(1, &key, b"v")])).unwrap();
     }
     drop(storage);
-    drop(seat);
+    drop(shard_handle);
     drop(store);
-    let entries = std::fs::read_dir(home.path().join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
+    let entries = std::fs::read_dir(temp_dir.path().join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
     let log = entries.filter(|path| path.extension().is_some_and(|end| end == "log")).max().unwrap();
     let file = std::fs::OpenOptions::new().write(true).open(log).unwrap();
     file.set_len(file.metadata().unwrap().len() - 10).unwrap();
 
-    let store = open(home.path(), Durability::Os);
+    let store = open(temp_dir.path(), Durability::Os);
     let found = |partition: u16| {
-        let handle = store.database.handle(FamilyName::Partition(PartitionId::new(partition))).unwrap();
+        let handle = store.database.cf_handle(CfName::Partition(PartitionId::new(partition))).unwrap();
         let there = |n: &u64| store.database.db().get_cf(&handle, item_key("t", *n, b"").as_bytes()).unwrap().is_some();
         (0..20).filter(there).collect::<Vec<_>>()
     };
@@ -272,13 +281,13 @@ fn torn_log_loses_only_its_tail() {
 /// that was written once keeps them all.
 #[test]
 fn idle_partition_is_flushed_after_a_minute() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
-    let seat = store.shard_seat(callbacks().0);
-    seat.storage().commit(&one(1)).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    shard_handle.storage().commit(&single_put(1)).unwrap();
     let database = &store.database;
     let unflushed = || {
-        let handle = database.handle(FamilyName::Partition(PartitionId::new(0))).unwrap();
+        let handle = database.cf_handle(CfName::Partition(PartitionId::new(0))).unwrap();
         database.db().property_int_value_cf(&handle, "rocksdb.num-entries-active-mem-table").unwrap()
     };
     assert!(unflushed() > Some(0));
@@ -286,7 +295,7 @@ fn idle_partition_is_flushed_after_a_minute() {
         database.advance_tick();
     }
     wait_for("a flush", || unflushed() == Some(0));
-    let family = database.family(FamilyName::Partition(PartitionId::new(0))).unwrap();
+    let family = database.family(CfName::Partition(PartitionId::new(0))).unwrap();
     assert_eq!(family.unflushed_since(), None);
 }
 
@@ -294,18 +303,18 @@ fn idle_partition_is_flushed_after_a_minute() {
 /// partition again.
 #[test]
 fn flush_that_failed_is_made_up_for() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
-    let seat = store.shard_seat(callbacks().0);
-    seat.storage().commit(&one(1)).unwrap();
-    let (database, name) = (&store.database, FamilyName::Partition(PartitionId::new(0)));
-    let refused = refuse_tables(home.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    shard_handle.storage().commit(&single_put(1)).unwrap();
+    let (database, name) = (&store.database, CfName::Partition(PartitionId::new(0)));
+    let blockers = block_sst_files(temp_dir.path());
     crate::flusher::flush(database, &database.family(name).unwrap(), false);
     wait_for("the failure", || database.db().property_int_value(BACKGROUND_ERRORS).unwrap() > Some(0));
-    for table in refused {
+    for table in blockers {
         std::fs::remove_dir(table).unwrap();
     }
-    let waiting = || database.number(name, NUM_IMMUTABLE_MEM_TABLE);
+    let waiting = || database.int_property(name, NUM_IMMUTABLE_MEM_TABLE);
     assert_eq!(waiting(), 1);
     wait_for("a second attempt", || {
         // A minute.
@@ -316,26 +325,26 @@ fn flush_that_failed_is_made_up_for() {
 
 #[test]
 fn log_files_do_not_pile_up() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
-    let seat = store.shard_seat(callbacks().0);
-    let mut storage = seat.storage();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
     // Partition 1 is written once; partition 0 is flushed again and again.
     storage.commit(&batch(vec![put(1, &item_key("t", 1, b""), b"v")])).unwrap();
-    let busy = store.database.family(FamilyName::Partition(PartitionId::new(0))).unwrap();
+    let busy = store.database.family(CfName::Partition(PartitionId::new(0))).unwrap();
     for n in 0..60 {
-        storage.commit(&one(n)).unwrap();
+        storage.commit(&single_put(n)).unwrap();
         crate::flusher::flush(&store.database, &busy, true);
     }
-    wait_for("fewer log files", || crate::sampling::log_files(&store.database) < 32);
+    wait_for("fewer log files", || crate::sampling::wal_file_count(&store.database) < 32);
 }
 
 #[test]
 fn family_names_have_one_spelling() {
-    let partition = FamilyName::Partition(PartitionId::new(12));
-    assert_eq!(FamilyName::parse("p0012"), Some(partition));
-    assert_eq!(FamilyName::parse("p65535"), Some(FamilyName::Partition(PartitionId::new(65_535))));
+    let partition = CfName::Partition(PartitionId::new(12));
+    assert_eq!(CfName::parse("p0012"), Some(partition));
+    assert_eq!(CfName::parse("p65535"), Some(CfName::Partition(PartitionId::new(65_535))));
     for name in ["p12", "p00012", "p+012", "p", "q0012", "p65536", "p-001", "default", ""] {
-        assert_eq!(FamilyName::parse(name), None, "{name}");
+        assert_eq!(CfName::parse(name), None, "{name}");
     }
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use quorate_protocol::replica::{Digest, Lookup, ReadId, Storage};
-use quorate_protocol::version::Head;
+use quorate_protocol::replica::{Lookup, ReadId, RecordDigest, Storage};
+use quorate_protocol::version::ItemHeader;
 
 use super::*;
-use crate::column_family::FamilyName;
+use crate::column_family::CfName;
 use crate::{ShardStorage, flusher};
 
 const ZERO: PartitionId = PartitionId::new(0);
@@ -24,18 +24,18 @@ enum Step {
     /// A write in a commit that fails.
     Fail,
     /// The disk holds another byte.
-    Rot,
+    Corrupt,
     Read,
-    Head,
+    Header,
     Flush,
-    Distrust,
+    ClearCache,
     /// A write of which the memory is not told: what the test is there to find.
-    Forgotten,
+    UncachedWrite,
 }
 
 /// What there is of an item.
 #[derive(Debug)]
-struct Truth {
+struct ExpectedItem {
     /// What was committed last; none once a read has met the rot.
     written: Option<Bytes>,
     on_disk: Bytes,
@@ -46,7 +46,7 @@ struct Session<'a> {
     store: &'a Store,
     storage: ShardStorage<'a>,
     events: Receiver<Event>,
-    map: &'a mut BTreeMap<u64, Truth>,
+    map: &'a mut BTreeMap<u64, ExpectedItem>,
 }
 
 fn step() -> impl Strategy<Value = (u64, Step)> {
@@ -54,46 +54,46 @@ fn step() -> impl Strategy<Value = (u64, Step)> {
     let step = prop_oneof![
         8 => (bytes, any::<bool>()).prop_map(|(bytes, coordinated)| Step::Write { bytes, coordinated }),
         1 => Just(Step::Fail),
-        2 => Just(Step::Rot),
+        2 => Just(Step::Corrupt),
         6 => Just(Step::Read),
-        6 => Just(Step::Head),
-        1 => prop_oneof![Just(Step::Flush), Just(Step::Distrust)],
+        6 => Just(Step::Header),
+        1 => prop_oneof![Just(Step::Flush), Just(Step::ClearCache)],
     ];
     (0..6_u64, step)
 }
 
 /// The first thing that the storage says and is not so, in processes that follow each other.
-fn lie(sessions: &[Vec<(u64, Step)>]) -> Option<String> {
-    let home = tempfile::tempdir().unwrap();
-    let (mut map, mut write) = (BTreeMap::<u64, Truth>::new(), 0);
+fn first_mismatch(sessions: &[Vec<(u64, Step)>]) -> Option<String> {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (mut map, mut write) = (BTreeMap::<u64, ExpectedItem>::new(), 0);
     sessions.iter().find_map(|steps| {
         // Room for about three large items, so that some are always gone.
-        let store = Store::open(StoreOptions { item_cache_bytes: 5_000, ..options(home.path(), Durability::Os) });
+        let store = Store::open(StoreOptions { item_cache_bytes: 5_000, ..options(temp_dir.path(), Durability::Os) });
         let store = store.unwrap().create_partitions(&[ZERO]).unwrap();
         let (callbacks, events) = callbacks();
-        let seat = store.shard_seat(callbacks);
-        map.values_mut().for_each(Truth::meet);
-        let mut session = Session { store: &store, storage: seat.storage(), events, map: &mut map };
+        let shard_handle = store.shard_handle(callbacks);
+        map.values_mut().for_each(ExpectedItem::invalidate_cached);
+        let mut session = Session { store: &store, storage: shard_handle.storage(), events, map: &mut map };
         steps.iter().find_map(|(item, step)| {
             write += 1;
-            session.take(*item, *step, write).err().map(|lie| format!("step {write}, item {item}: {lie}"))
+            session.apply(*item, *step, write).err().map(|mismatch| format!("step {write}, item {item}: {mismatch}"))
         })
     })
 }
 
-impl Truth {
+impl ExpectedItem {
     fn of(record: Bytes) -> Self {
         Self { written: Some(record.clone()), on_disk: record }
     }
 
     /// Nothing but what the disk holds is known from here on.
-    fn meet(&mut self) {
+    fn invalidate_cached(&mut self) {
         self.written.take_if(|written| *written != self.on_disk);
     }
 }
 
 impl Session<'_> {
-    fn take(&mut self, item: u64, step: Step, write: u64) -> Result<(), String> {
+    fn apply(&mut self, item: u64, step: Step, write: u64) -> Result<(), String> {
         let key = item_key("t", item, b"");
         let mutation = |value| Mutation { partition: ZERO, key: key.as_bytes().clone(), value };
         match step {
@@ -102,68 +102,70 @@ impl Session<'_> {
                 let coordinated = coordinated.then_some(0).into_iter().collect();
                 self.storage.commit(&Batch { mutations: vec![mutation(record.clone())], coordinated }).unwrap();
                 self.map.remove(&item);
-                self.map.extend(record.map(|record| (item, Truth::of(record))));
+                self.map.extend(record.map(|record| (item, ExpectedItem::of(record))));
             }
             Step::Fail => {
                 let mutations = vec![mutation(Some(record_of(&key, write, 500))), put(9, &key, b"has no place")];
                 self.storage.commit(&Batch { mutations, coordinated: vec![0] }).unwrap_err();
             }
-            Step::Rot => {
-                let Some(truth) = self.map.get_mut(&item) else { return Ok(()) };
-                let mut rotten = truth.on_disk.to_vec();
-                let last = rotten.last_mut().unwrap();
+            Step::Corrupt => {
+                let Some(expected) = self.map.get_mut(&item) else { return Ok(()) };
+                let mut corrupt = expected.on_disk.to_vec();
+                let last = corrupt.last_mut().unwrap();
                 *last = last.wrapping_add(1);
-                truth.on_disk = rotten.clone().into();
-                self.write_behind_its_back(&key, &rotten);
+                expected.on_disk = corrupt.clone().into();
+                self.write_bypassing_cache(&key, &corrupt);
             }
-            Step::Forgotten => {
+            Step::UncachedWrite => {
                 let record = record_of(&key, write, 500);
-                self.write_behind_its_back(&key, &record);
-                self.map.insert(item, Truth::of(record));
+                self.write_bypassing_cache(&key, &record);
+                self.map.insert(item, ExpectedItem::of(record));
             }
-            Step::Read => return self.read(item, &key),
-            Step::Head => return self.head(item, &key),
+            Step::Read => return self.check_read(item, &key),
+            Step::Header => return self.check_header(item, &key),
             Step::Flush => {
                 for family in self.store.database.families() {
                     flusher::flush(&self.store.database, &family, true);
                 }
             }
-            Step::Distrust => {
-                self.storage.distrust_memory();
-                self.map.values_mut().for_each(Truth::meet);
+            Step::ClearCache => {
+                self.storage.invalidate_cache();
+                self.map.values_mut().for_each(ExpectedItem::invalidate_cached);
             }
         }
         Ok(())
     }
 
-    fn write_behind_its_back(&self, key: &ItemKey, record: &[u8]) {
-        let handle = self.store.database.handle(FamilyName::Partition(ZERO)).unwrap();
+    fn write_bypassing_cache(&self, key: &ItemKey, record: &[u8]) {
+        let handle = self.store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
         self.store.database.db().put_cf(&handle, key.as_bytes(), record).unwrap();
     }
 
-    fn read(&mut self, item: u64, key: &ItemKey) -> Result<(), String> {
+    fn check_read(&mut self, item: u64, key: &ItemKey) -> Result<(), String> {
         let found = match self.storage.read(ReadId::new(1), ZERO, key) {
             Lookup::Ready(result) => result.unwrap(),
-            Lookup::Pending => match next(&self.events) {
+            Lookup::Pending => match next_event(&self.events) {
                 Event::Completed(ReadCompletion::Read { result, .. }) => result.unwrap(),
                 other => unreachable!("{other:?} for a read"),
             },
         };
         match (found, self.map.get_mut(&item)) {
             (None, None) => {}
-            (Some(found), Some(truth)) if found == truth.on_disk => truth.meet(),
+            (Some(found), Some(expected)) if found == expected.on_disk => expected.invalidate_cached(),
             // A small record that was read is kept as it is, rotten too: whoever gets it verifies it.
-            (Some(found), Some(truth)) if found[..found.len() - 1] == truth.on_disk[..truth.on_disk.len() - 1] => {}
-            (found, truth) => return Err(format!("it is read as {found:?}, and is {truth:?}")),
+            (Some(found), Some(expected))
+                if found[..found.len() - 1] == expected.on_disk[..expected.on_disk.len() - 1] => {}
+            (found, expected) => return Err(format!("it is read as {found:?}, and is {expected:?}")),
         }
         Ok(())
     }
 
-    fn head(&mut self, item: u64, key: &ItemKey) -> Result<(), String> {
-        let Some(found) = self.storage.head(ZERO, key) else { return Ok(()) };
-        let written = self.map.get(&item).and_then(|truth| truth.written.as_ref());
-        let head = written.map(|record| (Head::of(record).unwrap(), Digest::of(key.as_bytes(), record)));
-        if head.as_ref() == Some(&found) { Ok(()) } else { Err(format!("its head is {found:?}, not {head:?}")) }
+    fn check_header(&mut self, item: u64, key: &ItemKey) -> Result<(), String> {
+        let Some(found) = self.storage.cached_header(ZERO, key) else { return Ok(()) };
+        let written = self.map.get(&item).and_then(|expected| expected.written.as_ref());
+        let header =
+            written.map(|record| (ItemHeader::extract(record).unwrap(), RecordDigest::of(key.as_bytes(), record)));
+        if header.as_ref() == Some(&found) { Ok(()) } else { Err(format!("its head is {found:?}, not {header:?}")) }
     }
 }
 
@@ -172,15 +174,18 @@ proptest! {
 
     #[test]
     fn memory_says_what_a_plain_map_says_or_nothing(sessions in vec(vec(step(), 1..300), 1..4)) {
-        prop_assert_eq!(lie(&sessions), None);
+        prop_assert_eq!(first_mismatch(&sessions), None);
     }
 }
 
 #[test]
 fn one_forgotten_write_is_a_lie() {
     let write = Step::Write { bytes: Some(1_000), coordinated: true };
-    for look in [Step::Read, Step::Head] {
-        assert_eq!(lie(&[vec![(1, write), (1, write), (1, look)]]), None);
-        assert!(lie(&[vec![(1, write), (1, Step::Forgotten), (1, look)]]).is_some(), "{look:?}");
+    for read_step in [Step::Read, Step::Header] {
+        assert_eq!(first_mismatch(&[vec![(1, write), (1, write), (1, read_step)]]), None);
+        assert!(
+            first_mismatch(&[vec![(1, write), (1, Step::UncachedWrite), (1, read_step)]]).is_some(),
+            "{read_step:?}"
+        );
     }
 }

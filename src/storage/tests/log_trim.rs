@@ -6,8 +6,8 @@ use quorate_protocol::replica::{Partition, Storage, change_sequence};
 use quorate_protocol::types::WallTime;
 
 use super::*;
-use crate::cf_writer::LOGGED_BETWEEN_TRIMS;
-use crate::column_family::FamilyName;
+use crate::cf_writer::LOG_TRIM_INTERVAL_BYTES;
+use crate::column_family::CfName;
 use crate::flusher;
 
 const ZERO: PartitionId = PartitionId::new(0);
@@ -20,22 +20,22 @@ fn key(write: u64) -> ItemKey {
 }
 
 /// One process, with a turn for each write. Returns the most bytes of trimmed entries that a start would have found.
-fn live(home: &Path, writes: RangeInclusive<u64>) -> usize {
-    let store = open(home, Durability::Os);
-    let seat = store.shard_seat(callbacks().0);
-    let mut storage = seat.storage();
+fn run_process(temp_dir: &Path, writes: RangeInclusive<u64>) -> usize {
+    let store = open(temp_dir, Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
     let mut partition = Partition::load(ZERO, &storage.load(ZERO).unwrap()).unwrap();
-    partition.bound_log(LOG_BYTES);
-    let mut most = 0;
+    partition.set_log_bytes_max(LOG_BYTES);
+    let mut max_bytes = 0;
     for write in writes {
         let record = record_of(&key(write), write, 10);
         partition.record(&key(write), &Siblings::decode(&record).unwrap());
         let mut turn = batch(vec![put(0, &key(write), &record)]);
-        partition.seal(WallTime::default(), &mut turn);
+        partition.flush_into(WallTime::default(), &mut turn);
         storage.commit(&turn).unwrap();
         // Tombstones meet their rows in the memtable, and in the files below it.
         if write % 70 == 0 {
-            flusher::flush(&store.database, &store.database.family(FamilyName::Partition(ZERO)).unwrap(), true);
+            flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
         }
 
         let image = storage.load(ZERO).unwrap();
@@ -43,19 +43,20 @@ fn live(home: &Path, writes: RangeInclusive<u64>) -> usize {
         assert_eq!(found, (found[0]..=write).collect::<Vec<_>>());
         assert!(found.len() >= partition.uses().count(), "an entry that was not trimmed is gone");
         assert_eq!(Partition::load(ZERO, &image).unwrap().clock(), partition.clock());
-        most = most.max(image.log.iter().map(|(_, entry)| entry.len()).sum::<usize>().saturating_sub(LOG_BYTES));
+        max_bytes =
+            max_bytes.max(image.log.iter().map(|(_, entry)| entry.len()).sum::<usize>().saturating_sub(LOG_BYTES));
     }
-    most
+    max_bytes
 }
 
 #[test]
 fn disk_has_the_whole_log_and_a_bounded_rest_of_what_was_trimmed() {
-    let home = tempfile::tempdir().unwrap();
-    let most = live(home.path(), 1..=500);
-    assert!((LOGGED_BETWEEN_TRIMS * 9 / 10..=LOGGED_BETWEEN_TRIMS).contains(&most), "{most} bytes");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let max_bytes = run_process(temp_dir.path(), 1..=500);
+    assert!((LOG_TRIM_INTERVAL_BYTES * 9 / 10..=LOG_TRIM_INTERVAL_BYTES).contains(&max_bytes), "{max_bytes} bytes");
 
-    let store = open(home.path(), Durability::Os);
-    let handle = store.database.handle(FamilyName::Partition(ZERO)).unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
     store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
     assert!((1..=500).all(|write| store.database.db().get_cf(&handle, key(write).as_bytes()).unwrap().is_some()));
 }
@@ -63,10 +64,10 @@ fn disk_has_the_whole_log_and_a_bounded_rest_of_what_was_trimmed() {
 /// Each trims what the one before it left, from the oldest on: a tombstone at its first trim alone takes a single row.
 #[test]
 fn processes_that_write_little_do_not_leave_more_and_more_behind() {
-    let home = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     for first in (1..200).step_by(20) {
-        let most = live(home.path(), first..=first + 19);
-        assert!(most < LOG_BYTES, "{most} bytes from write {first} on");
+        let max_bytes = run_process(temp_dir.path(), first..=first + 19);
+        assert!(max_bytes < LOG_BYTES, "{max_bytes} bytes from write {first} on");
     }
 }
 

@@ -23,7 +23,7 @@ use quorate_protocol::types::{
 };
 use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, checksum};
 
-use crate::{Boot, ReadCompletion, ShardCallbacks, Store, StoreOptions};
+use crate::{BootInfo, ReadCompletion, ShardCallbacks, Store, StoreOptions};
 
 /// What a shard heard.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ fn callbacks() -> (ShardCallbacks, Receiver<Event>) {
 }
 
 /// The next event, or an end of the test.
-fn next(events: &Receiver<Event>) -> Event {
+fn next_event(events: &Receiver<Event>) -> Event {
     events.recv_timeout(DEADLINE).expect("an event within the deadline")
 }
 
@@ -79,9 +79,9 @@ fn open(path: &Path, durability: Durability) -> Store {
     store.create_partitions(&[0, 1, 2, 3].map(PartitionId::new)).unwrap()
 }
 
-fn begin_boot(store: &mut Store) -> Boot {
-    let boot = store.begin_boot(NodeId::new(1), ClusterId::new(2), DiskId::new(3)).unwrap();
-    store.settle_boot().unwrap();
+fn boot_store(store: &mut Store) -> BootInfo {
+    let boot = store.start_boot(NodeId::new(1), ClusterId::new(2), DiskId::new(3)).unwrap();
+    store.finish_boot().unwrap();
     boot
 }
 
@@ -94,15 +94,15 @@ pub(crate) fn item_key(table: &str, hash: u64, sort: &[u8]) -> ItemKey {
 /// The record of an item after a write with this number, whose value has so many bytes.
 pub(crate) fn record_of(key: &ItemKey, write: u64, bytes: usize) -> Bytes {
     let (address, write_id) = (key.parts().unwrap().1, WriteId::new(write.into()));
-    let value = Bytes::from(noise(write, bytes));
+    let value = Bytes::from(random_bytes(write, bytes));
     let version = Version {
         dot: Dot::new(ActorId::new(1), write),
         hlc: Hlc::default(),
         write_id,
         tombstone: false,
         expires_at: Expiry::NEVER,
-        seen: 0,
-        turned: false,
+        context_hash: 0,
+        policy_flipped: false,
         checksum: checksum(&address, write_id, false, &value),
         value,
     };
@@ -115,7 +115,7 @@ fn put(partition: u16, key: &ItemKey, value: &[u8]) -> Mutation {
 }
 
 /// An entry of partition 0's change log, or its end.
-fn logged(sequence: u64, entry: Option<Vec<u8>>) -> Mutation {
+fn log_mutation(sequence: u64, entry: Option<Vec<u8>>) -> Mutation {
     Mutation { partition: PartitionId::new(0), key: change_key(sequence), value: entry.map(Bytes::from) }
 }
 
@@ -124,14 +124,14 @@ fn batch(mutations: Vec<Mutation>) -> Batch {
 }
 
 /// Bytes that do not compress.
-fn noise(seed: u64, length: usize) -> Vec<u8> {
+fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
     let word = |n: u64| xxhash_rust::xxh3::xxh3_64_with_seed(&n.to_be_bytes(), seed).to_be_bytes();
     (0..).flat_map(word).take(length).collect()
 }
 
 /// Has the next table files fail, as on a disk that is full for a while: directories lie where they are to be. Which.
-fn refuse_tables(home: &Path) -> Vec<PathBuf> {
-    let database = home.join("rocksdb");
+fn block_sst_files(temp_dir: &Path) -> Vec<PathBuf> {
+    let database = temp_dir.join("rocksdb");
     let names = std::fs::read_dir(&database).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     // Of logs for people it is the time.
     let numbered = names.filter(|name| !name.starts_with("LOG"));

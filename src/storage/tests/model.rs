@@ -24,7 +24,7 @@ enum Step {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum End {
+enum Shutdown {
     Close,
     Drop,
 }
@@ -47,7 +47,7 @@ fn item(n: u8) -> ItemKey {
 }
 
 fn value(seed: u8) -> Vec<u8> {
-    noise(u64::from(seed), usize::from(seed) * 8)
+    random_bytes(u64::from(seed), usize::from(seed) * 8)
 }
 
 type Model = BTreeMap<(u16, Bytes), Vec<u8>>;
@@ -57,29 +57,29 @@ proptest! {
 
     #[test]
     fn store_agrees_with_an_ordered_map(
-        sessions in vec((vec(step(), 1..30), prop_oneof![Just(End::Close), Just(End::Drop)]), 1..4)
+        sessions in vec((vec(step(), 1..30), prop_oneof![Just(Shutdown::Close), Just(Shutdown::Drop)]), 1..4)
     ) {
-        let home = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let mut model = Model::new();
         for (steps, end) in sessions {
-            let store = open(home.path(), Durability::Os);
+            let store = open(temp_dir.path(), Durability::Os);
             let (callbacks, events) = callbacks();
-            let seat = store.shard_seat(callbacks);
-            let mut storage = seat.storage();
+            let shard_handle = store.shard_handle(callbacks);
+            let mut storage = shard_handle.storage();
             for step in steps {
-                take(&step, &store, &mut storage, &events, &mut model)?;
+                apply_step(&step, &store, &mut storage, &events, &mut model)?;
             }
             drop(storage);
-            drop(seat);
+            drop(shard_handle);
             match end {
-                End::Close => store.close().unwrap(),
-                End::Drop => drop(store),
+                Shutdown::Close => store.close().unwrap(),
+                Shutdown::Drop => drop(store),
             }
         }
     }
 }
 
-fn take(
+fn apply_step(
     step: &Step,
     store: &Store,
     storage: &mut ShardStorage<'_>,
@@ -97,7 +97,7 @@ fn take(
             let key = item(*n);
             let found = match storage.read(ReadId::new(1), PartitionId::new(*partition), &key) {
                 Lookup::Ready(result) => result.unwrap(),
-                Lookup::Pending => match next(events) {
+                Lookup::Pending => match next_event(events) {
                     Event::Completed(ReadCompletion::Read { result, .. }) => result.unwrap(),
                     other => unreachable!("{other:?} for a read"),
                 },
@@ -109,7 +109,7 @@ fn take(
             let table = if *table { Bytes::from_static(b"t2") } else { Bytes::new() };
             let found = scan_all(storage, events, PartitionId::new(*partition), &table, *limit);
             let wanted = |key: &Bytes| table.is_empty() || key[9..].starts_with(b"t2\0");
-            let keys = model.keys().filter(|(place, key)| place == partition && wanted(key));
+            let keys = model.keys().filter(|(stored_partition, key)| stored_partition == partition && wanted(key));
             let expected: Vec<_> = keys.map(|(_, key)| key.clone()).collect();
             prop_assert_eq!(found, expected);
         }
@@ -140,7 +140,7 @@ fn scan_all(
     let (mut found, mut after) = (Vec::new(), None);
     loop {
         storage.scan(ReadId::new(2), partition, ScanRange { table: table.clone(), after, limit });
-        let Event::Completed(ReadCompletion::Scan { result, .. }) = next(events) else {
+        let Event::Completed(ReadCompletion::Scan { result, .. }) = next_event(events) else {
             unreachable!("a scan's page");
         };
         let page = result.unwrap();

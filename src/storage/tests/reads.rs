@@ -8,10 +8,10 @@ use quorate_protocol::replica::{Lookup, PartitionImage, ReadError, ReadId, ScanP
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
 use super::*;
-use crate::column_family::FamilyName;
+use crate::column_family::CfName;
 use crate::read_pool::JOBS_MAX;
-use crate::scan::{LISTED_ENTRIES_MAX, PAGE_KEYS_MAX, SKIPPED_MAX, SORTED_MAX};
-use crate::{Rebuilt, ShardStorage, flusher};
+use crate::scan::{PAGE_KEYS_MAX, SCAN_MEMTABLE_ENTRIES_MAX, SKIPPED_MAX, SORTED_ENTRIES_MAX};
+use crate::{RebuildReport, ShardStorage, flusher};
 
 const ZERO: PartitionId = PartitionId::new(0);
 
@@ -19,7 +19,7 @@ const ZERO: PartitionId = PartitionId::new(0);
 fn read(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, key: &ItemKey) -> Result<Option<Bytes>, ReadError> {
     match storage.read(ReadId::new(77), ZERO, key) {
         Lookup::Ready(result) => result,
-        Lookup::Pending => match next(events) {
+        Lookup::Pending => match next_event(events) {
             Event::Completed(ReadCompletion::Read { id, result }) => {
                 assert_eq!(id, ReadId::new(77));
                 result
@@ -31,7 +31,7 @@ fn read(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, key: &ItemKey)
 
 fn scan(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, range: ScanRange) -> ScanPage {
     storage.scan(ReadId::new(5), ZERO, range);
-    match next(events) {
+    match next_event(events) {
         Event::Completed(ReadCompletion::Scan { id, result }) => {
             assert_eq!(id, ReadId::new(5));
             result.unwrap()
@@ -42,10 +42,10 @@ fn scan(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, range: ScanRan
 
 #[test]
 fn what_was_just_written_is_ready() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
-    let seat = store.shard_seat(callbacks().0);
-    let mut storage = seat.storage();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
     let key = item_key("t", 1, b"");
     assert_eq!(storage.read(ReadId::new(1), ZERO, &key), Lookup::Ready(Ok(None)));
     storage.commit(&batch(vec![put(0, &key, b"v")])).unwrap();
@@ -55,56 +55,56 @@ fn what_was_just_written_is_ready() {
 /// Else an item in memory would hide that its record on the disk has rotted, until it leaves memory.
 #[test]
 fn memory_that_is_distrusted_is_emptied_and_reads_meet_the_disk() {
-    let home = tempfile::tempdir().unwrap();
-    let key = close_with_200_items(home.path()).pop().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let key = close_with_200_items(temp_dir.path()).pop().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
     storage.commit(&batch(vec![put(0, &key, b"newer")])).unwrap();
     assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"newer"[..]));
     // Behind its back, as rot comes.
-    let handle = store.database.handle(FamilyName::Partition(ZERO)).unwrap();
+    let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
     store.database.db().put_cf(&handle, key.as_bytes(), b"rot").unwrap();
     assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"newer"[..]));
-    storage.distrust_memory();
-    assert_eq!(storage.item_numbers().bytes, 0);
+    storage.invalidate_cache();
+    assert_eq!(storage.item_cache_stats().bytes, 0);
     assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"rot"[..]));
 }
 
 #[test]
 fn read_that_misses_the_cache_comes_through_the_pool_and_is_cached() {
-    let home = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     // The last one: the first shares a block with the format record, which the open has read.
-    let key = close_with_200_items(home.path()).pop().unwrap();
-    let value = noise(199, 1024);
-    let store = open(home.path(), Durability::Os);
+    let key = close_with_200_items(temp_dir.path()).pop().unwrap();
+    let value = random_bytes(199, 1024);
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
     assert_eq!(storage.read(ReadId::new(1), ZERO, &key), Lookup::Pending);
     let found = Event::Completed(ReadCompletion::Read { id: ReadId::new(1), result: Ok(Some(value.clone().into())) });
-    assert_eq!(next(&events), found);
+    assert_eq!(next_event(&events), found);
     assert_eq!(storage.read(ReadId::new(2), ZERO, &key), Lookup::Ready(Ok(Some(value.into()))));
 }
 
 /// A replica would have reported "not found" for an item that it cannot read, and a read quorum would have lost it.
 #[test]
 fn damaged_table_file_is_an_error_and_never_absent() {
-    let home = tempfile::tempdir().unwrap();
-    let keys = close_with_200_items(home.path());
-    damage_largest_table(home.path(), 100_000);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let keys = close_with_200_items(temp_dir.path());
+    corrupt_largest_table(temp_dir.path(), 100_000);
 
-    let store = open(home.path(), Durability::Os);
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
     // Twice: what the first read left in the cache must not hide it.
     for _ in 0..2 {
         let mut unreadable = 0;
         for (n, key) in (0..).zip(&keys) {
             match read(&mut storage, &events, key) {
-                Ok(found) => assert_eq!(found, Some(noise(n, 1024).into()), "item {n}"),
+                Ok(found) => assert_eq!(found, Some(random_bytes(n, 1024).into()), "item {n}"),
                 Err(error) => {
                     assert!(error.0.contains("Corruption"), "{error}");
                     unreadable += 1;
@@ -115,41 +115,43 @@ fn damaged_table_file_is_an_error_and_never_absent() {
     }
     // A scan over it does not end early as if there were no more.
     storage.scan(ReadId::new(5), ZERO, ScanRange { table: Bytes::new(), after: None, limit: 1000 });
-    let Event::Completed(ReadCompletion::Scan { result, .. }) = next(&events) else { unreachable!("a scan's page") };
+    let Event::Completed(ReadCompletion::Scan { result, .. }) = next_event(&events) else {
+        unreachable!("a scan's page")
+    };
     assert!(result.is_err(), "{result:?}");
 }
 
 #[test]
 fn damaged_format_record_of_a_partition_is_rebuilt_with_the_rest() {
-    let home = tempfile::tempdir().unwrap();
-    close_with_200_items(home.path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    close_with_200_items(temp_dir.path());
     // The format record is in the first block.
-    damage_largest_table(home.path(), 1000);
-    let store = Store::open(options(home.path(), Durability::Os)).unwrap();
-    let rebuilt = store.rebuilt().unwrap();
+    corrupt_largest_table(temp_dir.path(), 1000);
+    let store = Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
+    let rebuilt = store.rebuild_reports().unwrap();
     assert!(
-        matches!(rebuilt.as_slice(), [Rebuilt { partition: Some(ZERO), kept: 180..200, gaps: 1.. }]),
+        matches!(rebuilt.as_slice(), [RebuildReport { partition: Some(ZERO), kept: 180..200, gaps: 1.. }]),
         "{rebuilt:?}"
     );
     drop(store);
-    Store::open(options(home.path(), Durability::Os)).unwrap();
+    Store::open(options(temp_dir.path(), Durability::Os)).unwrap();
 }
 
 /// Leaves 200 KiB in one table file of partition 0.
-fn close_with_200_items(home: &Path) -> Vec<ItemKey> {
+fn close_with_200_items(temp_dir: &Path) -> Vec<ItemKey> {
     let keys: Vec<_> = (0..200).map(|n| item_key("t", n, b"")).collect();
-    let store = open(home, Durability::Os);
-    let seat = store.shard_seat(callbacks().0);
-    let puts = keys.iter().zip(0..).map(|(key, n)| put(0, key, &noise(n, 1024))).collect();
-    seat.storage().commit(&batch(puts)).unwrap();
-    drop(seat);
+    let store = open(temp_dir, Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let puts = keys.iter().zip(0..).map(|(key, n)| put(0, key, &random_bytes(n, 1024))).collect();
+    shard_handle.storage().commit(&batch(puts)).unwrap();
+    drop(shard_handle);
     store.close().unwrap();
     keys
 }
 
 /// Flips bits of a hundred bytes.
-fn damage_largest_table(home: &Path, at: usize) {
-    let path = largest_table(home);
+fn corrupt_largest_table(temp_dir: &Path, at: usize) {
+    let path = largest_table(temp_dir);
     let mut bytes = fs::read(&path).unwrap();
     for byte in &mut bytes[at..at + 100] {
         *byte ^= 0x55;
@@ -157,19 +159,19 @@ fn damage_largest_table(home: &Path, at: usize) {
     fs::write(&path, bytes).unwrap();
 }
 
-fn largest_table(home: &Path) -> PathBuf {
-    let files = fs::read_dir(home.join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
+fn largest_table(temp_dir: &Path) -> PathBuf {
+    let files = fs::read_dir(temp_dir.join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
     let tables = files.filter(|path| path.extension().is_some_and(|end| end == "sst"));
     tables.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap()
 }
 
 #[test]
 fn scan_of_a_rare_table_finds_all_of_it_and_always_advances() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
     // Hash order: 2 rare ones, a gap of 2.5 steps, a rare one, a gap, a rare one; then a tail without any.
     let rare = [0, 1, 10_400, 15_000].map(|hash| item_key("rare", hash, b""));
     let tail = 15_000 + 2 * u64::try_from(SKIPPED_MAX).unwrap();
@@ -205,12 +207,12 @@ fn scan_of_a_rare_table_finds_all_of_it_and_always_advances() {
 /// All items of a key are in one bucket of the memtable, which turns from a list into a skip list on the way.
 #[test]
 fn many_sort_keys_of_one_key_are_found_and_in_order_beside_others() {
-    let home = tempfile::tempdir().unwrap();
-    let store = Store::open(StoreOptions { item_cache_bytes: 0, ..options(home.path(), Durability::Os) }).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = Store::open(StoreOptions { item_cache_bytes: 0, ..options(temp_dir.path(), Durability::Os) }).unwrap();
     let store = store.create_partitions(&[ZERO]).unwrap();
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
     let wide = |n: u64| item_key("t", 7, &(n * 7919 % 1000).to_be_bytes());
     let other = |n: u64| item_key("t", 1000 * n, b"");
     for generation in [b"1", b"2"] {
@@ -220,37 +222,39 @@ fn many_sort_keys_of_one_key_are_found_and_in_order_beside_others() {
     }
     let mut expected: Vec<Bytes> = (0..1000).flat_map(|n| [wide(n), other(n)]).map(|k| k.as_bytes().clone()).collect();
     expected.sort_unstable();
-    for place in ["the memtable", "a table file"] {
+    for location in ["the memtable", "a table file"] {
         for n in 0..1000 {
             for key in [wide(n), other(n)] {
-                assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"2"[..]), "in {place}");
+                assert_eq!(read(&mut storage, &events, &key).unwrap().as_deref(), Some(&b"2"[..]), "in {location}");
             }
         }
         let all = scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: usize::MAX });
-        assert!(all.keys == expected, "in {place}: {} keys, in order or not", all.keys.len());
+        assert!(all.keys == expected, "in {location}: {} keys, in order or not", all.keys.len());
         let rest = ScanRange { table: Bytes::new(), after: ItemKey::from_bytes(expected[700].clone()), limit: 500 };
-        assert_eq!(scan(&mut storage, &events, rest).keys, expected[701..1201], "in {place}");
-        flusher::flush(&store.database, &store.database.family(FamilyName::Partition(ZERO)).unwrap(), true);
+        assert_eq!(scan(&mut storage, &events, rest).keys, expected[701..1201], "in {location}");
+        flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
     }
 }
 
 /// Each listing of a partition with large objects made a table file of one chunk.
 #[test]
 fn memtable_with_many_entries_is_flushed_when_it_is_listed_and_one_with_large_ones_is_not() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
-    let unflushed = || store.database.number(FamilyName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
+    let unflushed = || store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     let all = || ScanRange { table: Bytes::new(), after: None, limit: usize::MAX };
-    storage.commit(&batch((0..2).map(|n| put(0, &item_key("t", n, b""), &noise(n, 1 << 20))).collect())).unwrap();
+    storage
+        .commit(&batch((0..2).map(|n| put(0, &item_key("t", n, b""), &random_bytes(n, 1 << 20))).collect()))
+        .unwrap();
     assert_eq!(scan(&mut storage, &events, all()).keys.len(), 2);
     let few = unflushed();
     assert!(few >= 2, "{few} entries stay");
-    storage.commit(&small(2)).unwrap();
+    storage.commit(&oversized_memtable_batch(2)).unwrap();
     let keys = scan(&mut storage, &events, all()).keys.len();
-    assert_eq!(u64::try_from(keys).unwrap(), 3 + LISTED_ENTRIES_MAX, "whether it is flushed or not");
+    assert_eq!(u64::try_from(keys).unwrap(), 3 + SCAN_MEMTABLE_ENTRIES_MAX, "whether it is flushed or not");
     assert_eq!(unflushed(), 0);
     assert_eq!(scan(&mut storage, &events, all()).keys.len(), keys);
 }
@@ -258,15 +262,15 @@ fn memtable_with_many_entries_is_flushed_when_it_is_listed_and_one_with_large_on
 /// A partition that had just come was sorted anew for each leaf of its first exchanges.
 #[test]
 fn memtable_that_is_listed_again_and_again_is_flushed() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
-    let unflushed = || store.database.number(FamilyName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
+    let unflushed = || store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     storage.commit(&batch((0..1_000).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())).unwrap();
     let entries = unflushed();
-    for _ in 0..=SORTED_MAX / entries {
+    for _ in 0..=SORTED_ENTRIES_MAX / entries {
         assert_eq!(unflushed(), entries);
         scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: 1 });
     }
@@ -276,9 +280,9 @@ fn memtable_that_is_listed_again_and_again_is_flushed() {
 /// The settings of memtables are text, which no compiler checks.
 #[test]
 fn memtables_of_partitions_are_hashed_and_make_no_histogram() {
-    let home = tempfile::tempdir().unwrap();
-    drop(open(home.path(), Durability::Os));
-    let files = std::fs::read_dir(home.path().join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
+    let temp_dir = tempfile::tempdir().unwrap();
+    drop(open(temp_dir.path(), Durability::Os));
+    let files = std::fs::read_dir(temp_dir.path().join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
     let newest = files.filter(|path| path.to_string_lossy().contains("/OPTIONS-")).max().unwrap();
     let settings = std::fs::read_to_string(newest).unwrap();
     let memtable = settings.lines().find(|line| line.contains("id=HashLinkListRepFactory")).unwrap();
@@ -290,16 +294,16 @@ fn memtables_of_partitions_are_hashed_and_make_no_histogram() {
 /// slowed down for them.
 #[test]
 fn listing_flushes_nothing_while_a_memtable_waits() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
-    let number = |property| store.database.number(FamilyName::Partition(ZERO), property);
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
+    let number = |property| store.database.int_property(CfName::Partition(ZERO), property);
     // The first one waits for as long as it takes.
-    refuse_tables(home.path());
-    for unflushed in [0, 1 + LISTED_ENTRIES_MAX] {
-        storage.commit(&small(0)).unwrap();
+    block_sst_files(temp_dir.path());
+    for unflushed in [0, 1 + SCAN_MEMTABLE_ENTRIES_MAX] {
+        storage.commit(&oversized_memtable_batch(0)).unwrap();
         scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: 1 });
         assert_eq!(number(NUM_ENTRIES_ACTIVE_MEM_TABLE), unflushed);
         assert_eq!(number(NUM_IMMUTABLE_MEM_TABLE), 1);
@@ -307,16 +311,16 @@ fn listing_flushes_nothing_while_a_memtable_waits() {
 }
 
 /// One small item more than a memtable may have when it is listed, from this hash on.
-fn small(from: u64) -> Batch {
-    batch((from..=from + LISTED_ENTRIES_MAX).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())
+fn oversized_memtable_batch(from: u64) -> Batch {
+    batch((from..=from + SCAN_MEMTABLE_ENTRIES_MAX).map(|n| put(0, &item_key("t", n, b""), b"small")).collect())
 }
 
 #[test]
 fn load_gives_clock_and_log_by_rising_sequence() {
-    let home = tempfile::tempdir().unwrap();
-    let store = open(home.path(), Durability::Os);
-    let seat = store.shard_seat(callbacks().0);
-    let mut storage = seat.storage();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
     assert_eq!(storage.load(ZERO), Ok(PartitionImage::default()));
     let record = |key: Vec<u8>, value: &'static [u8]| Mutation {
         partition: ZERO,
@@ -337,9 +341,9 @@ fn load_gives_clock_and_log_by_rising_sequence() {
 
 #[test]
 fn full_queue_answers_unknown_and_blocks_nobody() {
-    let home = tempfile::tempdir().unwrap();
-    let key = close_with_200_items(home.path()).pop().unwrap();
-    let store = Store::open(StoreOptions { read_threads: 1, ..options(home.path(), Durability::Os) }).unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let key = close_with_200_items(temp_dir.path()).pop().unwrap();
+    let store = Store::open(StoreOptions { read_threads: 1, ..options(temp_dir.path(), Durability::Os) }).unwrap();
     let (callbacks, events) = callbacks();
     // The only thread of the pool waits in the callback until the test has filled the queue.
     let (entered_tx, entered) = mpsc::channel();
@@ -353,8 +357,8 @@ fn full_queue_answers_unknown_and_blocks_nobody() {
         }
         forward(completion);
     };
-    let seat = store.shard_seat(ShardCallbacks { completed: Arc::new(completed), ..callbacks });
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(ShardCallbacks { completed: Arc::new(completed), ..callbacks });
+    let mut storage = shard_handle.storage();
     let range = ScanRange { table: Bytes::new(), after: None, limit: 1 };
     storage.scan(ReadId::new(0), ZERO, range.clone());
     entered.recv_timeout(DEADLINE).unwrap();
@@ -366,12 +370,12 @@ fn full_queue_answers_unknown_and_blocks_nobody() {
     };
     assert!(error.0.contains("1024 reads wait"), "{error}");
     storage.scan(ReadId::new(9999), ZERO, range);
-    let refused = next(&events);
-    assert!(matches!(&refused, Event::Completed(ReadCompletion::Scan { result: Err(_), .. })), "{refused:?}");
+    let rejected = next_event(&events);
+    assert!(matches!(&rejected, Event::Completed(ReadCompletion::Scan { result: Err(_), .. })), "{rejected:?}");
     release.send(()).unwrap();
     for _ in 0..=JOBS_MAX {
         assert!(matches!(
-            next(&events),
+            next_event(&events),
             Event::Completed(
                 ReadCompletion::Read { result: Ok(Some(_)), .. } | ReadCompletion::Scan { result: Ok(_), .. }
             )

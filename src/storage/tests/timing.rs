@@ -31,21 +31,21 @@ fn measure(name: &str, count: u64, mut call: impl FnMut(u64)) {
 #[test]
 #[ignore = "a measurement"]
 fn cost_of_reads_and_commits() {
-    let home = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let partitions: Vec<_> = (0..64).map(PartitionId::new).collect();
-    let large = StoreOptions { write_buffer_bytes: 256 << 20, ..options(home.path(), Durability::Sync) };
+    let large = StoreOptions { write_buffer_bytes: 256 << 20, ..options(temp_dir.path(), Durability::Sync) };
     let store = Store::open(large).unwrap().create_partitions(&partitions).unwrap();
-    println!("with 64 empty partitions open: {}", resident());
+    println!("with 64 empty partitions open: {}", resident_memory());
     let (callbacks, events) = callbacks();
-    let seat = store.shard_seat(callbacks);
-    let mut storage = seat.storage();
+    let shard_handle = store.shard_handle(callbacks);
+    let mut storage = shard_handle.storage();
     let keys: Vec<_> = (0..4096).map(|n| item_key("table", n << 40, b"")).collect();
     let spread = |n: u64| (u16::try_from(n % 64).unwrap(), &keys[usize::try_from(n % 4096).unwrap()]);
     for length in [128, 1024] {
         let turn = |n: u64, puts: u64| {
             let put = |i| {
                 let (partition, key) = spread(n * puts + i);
-                put(partition, key, &noise(n, length))
+                put(partition, key, &random_bytes(n, length))
             };
             batch((0..puts).map(put).collect())
         };
@@ -72,9 +72,9 @@ fn cost_of_reads_and_commits() {
         black_box(store.database.db().cf_handle(&names[usize::try_from(n % 64).unwrap()]));
     });
     measure("commit of 1 put of 1024 B, until it is durable", 64, |n| {
-        let sequence = storage.commit(&batch(vec![put(0, spread(n).1, &noise(n, 1024))])).unwrap();
+        let sequence = storage.commit(&batch(vec![put(0, spread(n).1, &random_bytes(n, 1024))])).unwrap();
         storage.request_sync(sequence);
-        while !matches!(next(&events), Event::Durable(covered) if covered >= sequence) {}
+        while !matches!(next_event(&events), Event::Durable(covered) if covered >= sequence) {}
     });
     for family in store.database.families() {
         crate::flusher::flush(&store.database, &family, true);
@@ -97,16 +97,16 @@ fn cost_of_reads_and_commits() {
 fn cost_of_commits_that_meet() {
     for shards in [1, 2, 4] {
         for puts in [1, 64] {
-            let home = tempfile::tempdir().unwrap();
-            let large = StoreOptions { write_buffer_bytes: 256 << 20, ..options(home.path(), Durability::Os) };
+            let temp_dir = tempfile::tempdir().unwrap();
+            let large = StoreOptions { write_buffer_bytes: 256 << 20, ..options(temp_dir.path(), Durability::Os) };
             let store = Store::open(large).unwrap().create_partitions(&[0, 1, 2, 3].map(PartitionId::new)).unwrap();
             std::thread::scope(|scope| {
                 for partition in 0..shards {
-                    let seat = store.shard_seat(callbacks().0);
-                    let put = |n| put(partition, &item_key("table", n << 40, b""), &noise(n, 128));
+                    let shard_handle = store.shard_handle(callbacks().0);
+                    let put = |n| put(partition, &item_key("table", n << 40, b""), &random_bytes(n, 128));
                     let turn = batch((0..puts).map(put).collect());
                     scope.spawn(move || {
-                        let mut storage = seat.storage();
+                        let mut storage = shard_handle.storage();
                         measure(&format!("{shards} shards, commit of {puts} puts of 128 B"), 16_384, |_| {
                             storage.commit(&turn).unwrap();
                         });
@@ -118,7 +118,7 @@ fn cost_of_commits_that_meet() {
 }
 
 /// Memory of this process that is really there.
-fn resident() -> String {
+fn resident_memory() -> String {
     let status = procfs::process::Process::myself().and_then(|process| process.status()).unwrap();
     format!("{} KiB resident", status.vmrss.unwrap_or_default())
 }

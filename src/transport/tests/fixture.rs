@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::tls::{quic_client_config, quic_server_config};
-use quorate_pki::{Authority, Credentials, Expected, Identity, Moment, Role};
+use quorate_pki::{Authority, CertTime, Credentials, ExpectedNode, Identity, Role};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::wire::{Frame, Header, Hello, Kind, PROTOCOL_VERSION};
 
-use crate::client_session::Listener;
+use crate::client_session::ReplyHandler;
 use crate::*;
 
 pub(super) const CLUSTER: ClusterId = ClusterId::new(7);
@@ -28,7 +28,7 @@ pub(super) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T 
 }
 
 /// Waits until the condition holds, and looks again whenever other tasks had their turn.
-pub(super) async fn until(what: &str, condition: impl Fn() -> bool) {
+pub(super) async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     within(what, async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -59,70 +59,70 @@ pub(super) fn frame(kind: Kind, correlation: u64, body: impl Into<Bytes>) -> Byt
 }
 
 /// Answers every `Get` with its own body.
-pub(super) fn echo(_peer: &Peer, lane: &LaneSender, asked: Frame) {
-    let header = Header::new(Kind::GetReply, asked.header.correlation, 0, LayoutId::default());
+pub(super) fn echo(_peer: &Peer, sender: &FrameSender, request: Frame) {
+    let header = Header::new(Kind::GetReply, request.header.correlation, 0, LayoutId::default());
     // A full lane loses the answer, as a node would.
-    lane.try_send(Frame::new(header, asked.body).to_bytes()).ok();
+    sender.try_send(Frame::new(header, request.body).to_bytes()).ok();
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "it is a policy")]
-pub(super) fn any_identity(_: &Identity) -> Result<(), String> {
+pub(super) fn allow_all(_: &Identity) -> Result<(), String> {
     Ok(())
 }
 
 /// Who trusts whom.
-pub(super) struct World {
+pub(super) struct Fixture {
     pub(super) authority: Authority,
     /// What sessions pay from, if they have to.
-    pub(super) purses: Option<Purses>,
+    pub(super) budgets: Option<SessionBudgets>,
 }
 
-impl World {
+impl Fixture {
     pub(super) fn new() -> Self {
-        Self { authority: Authority::generate(CLUSTER, 10 * HOUR, Moment::now()).unwrap(), purses: None }
+        Self { authority: Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap(), budgets: None }
     }
 
     pub(super) fn credentials(&self, role: Role) -> Credentials {
-        let leaf = self.authority.issue("x", role, HOUR, Moment::now()).unwrap();
-        Credentials::from_leaf(&self.authority, &leaf, Moment::now()).unwrap()
+        let leaf = self.authority.issue("x", role, HOUR, CertTime::now()).unwrap();
+        Credentials::from_leaf(&self.authority, &leaf, CertTime::now()).unwrap()
     }
 
-    pub(super) fn server_config(&self, purpose: Purpose) -> quinn::ServerConfig {
+    pub(super) fn server_config(&self, purpose: ConnectionPurpose) -> quinn::ServerConfig {
         let crypto = quic_server_config(&self.credentials(Role::Node(SERVER))).unwrap();
-        server_config(crypto, purpose, Offload::On)
+        server_config(crypto, purpose, SegmentationOffload::On)
     }
 
-    pub(super) fn client_config(&self, role: Role, purpose: Purpose) -> quinn::ClientConfig {
-        let crypto = quic_client_config(&self.credentials(role), Expected::AnyNode).unwrap();
-        client_config(crypto, purpose, Offload::On)
+    pub(super) fn client_config(&self, role: Role, purpose: ConnectionPurpose) -> quinn::ClientConfig {
+        let crypto = quic_client_config(&self.credentials(role), ExpectedNode::AnyNode).unwrap();
+        client_config(crypto, purpose, SegmentationOffload::On)
     }
 
     /// Serves on a free port until the test ends.
-    pub(super) fn serve<H: Handler + Clone + Send + Sync + 'static>(&self, handler: H) -> Server {
-        self.serve_as(Terms::new(Purpose::Data), hello(Some(SERVER)), any_identity, handler)
+    pub(super) fn serve<H: RequestHandler + Clone + Send + Sync + 'static>(&self, handler: H) -> TestServer {
+        self.serve_with(SessionOptions::new(ConnectionPurpose::Data), hello(Some(SERVER)), allow_all, handler)
     }
 
-    pub(super) fn serve_as<H, P>(&self, terms: Terms, hello: Hello, policy: P, handler: H) -> Server
+    pub(super) fn serve_with<H, P>(&self, options: SessionOptions, hello: Hello, policy: P, handler: H) -> TestServer
     where
-        H: Handler + Clone + Send + Sync + 'static,
-        P: Policy + Clone + Send + Sync + 'static,
+        H: RequestHandler + Clone + Send + Sync + 'static,
+        P: AuthPolicy + Clone + Send + Sync + 'static,
     {
-        let endpoint = bind(loopback(), Some(self.server_config(terms.purpose)), None).unwrap();
-        let server = Server::new(&endpoint);
-        let (shared, purses) = (server.clone(), self.purses.clone());
+        let endpoint = bind(loopback(), Some(self.server_config(options.purpose)), None).unwrap();
+        let server = TestServer::new(&endpoint);
+        let (shared, budgets) = (server.clone(), self.budgets.clone());
         tokio::spawn(async move {
             while let Some(incoming) = endpoint.accept().await {
                 let (server, hello, policy, handler) = (shared.clone(), hello.clone(), policy.clone(), handler.clone());
-                let purses = purses.clone();
+                let budgets = budgets.clone();
                 tokio::spawn(async move {
-                    let error = match accept(incoming, &hello, &policy, terms, &server.tally).await {
+                    let error = match accept(incoming, &hello, &policy, options, &server.stats).await {
                         Ok(session) => {
-                            let session = purses.iter().fold(session, Session::paid_from);
-                            session.serve(Some(server.gate), server.tally.clone(), handler).await
+                            let session = budgets.iter().fold(session, Session::with_budgets);
+                            session.serve(Some(server.gate), server.stats.clone(), handler).await
                         }
                         Err(error) => error,
                     };
-                    server.ends.lock().unwrap().push(error.to_string());
+                    server.close_reasons.lock().unwrap().push(error.to_string());
                 });
             }
         });
@@ -130,27 +130,28 @@ impl World {
     }
 
     /// A greeted connection to a server, from an endpoint of its own.
-    pub(super) async fn connect(&self, role: Role, server: &Server) -> Result<Session, SessionError> {
+    pub(super) async fn connect(&self, role: Role, server: &TestServer) -> Result<Session, SessionError> {
         let hello = hello(match role {
             Role::Node(node) => Some(node),
             Role::Client(_) | Role::Admin(_) => None,
         });
-        self.connect_saying(role, server, &hello).await
+        self.connect_with_hello(role, server, &hello).await
     }
 
-    pub(super) async fn connect_saying(
+    pub(super) async fn connect_with_hello(
         &self,
         role: Role,
-        server: &Server,
+        server: &TestServer,
         hello: &Hello,
     ) -> Result<Session, SessionError> {
         let endpoint = bind(loopback(), None, None).unwrap();
-        let config = self.client_config(role, Purpose::Data);
-        connect(&endpoint, config, server.address, Some(SERVER), hello, Terms::new(Purpose::Data)).await
+        let config = self.client_config(role, ConnectionPurpose::Data);
+        connect(&endpoint, config, server.address, Some(SERVER), hello, SessionOptions::new(ConnectionPurpose::Data))
+            .await
     }
 
-    pub(super) async fn converse(&self, role: Role, server: &Server) -> Talk {
-        Talk::over(self.connect(role, server).await.unwrap()).await
+    pub(super) async fn open_client(&self, role: Role, server: &TestServer) -> TestClient {
+        TestClient::start(self.connect(role, server).await.unwrap()).await
     }
 }
 
@@ -164,35 +165,35 @@ pub(super) fn client() -> Role {
 
 /// A server and how its connections ended.
 #[derive(Clone)]
-pub(super) struct Server {
+pub(super) struct TestServer {
     pub(super) address: SocketAddr,
-    pub(super) gate: Gate,
-    pub(super) tally: Arc<Tally>,
-    pub(super) ends: Arc<Mutex<Vec<String>>>,
+    pub(super) gate: ReadGate,
+    pub(super) stats: Arc<TransportStats>,
+    pub(super) close_reasons: Arc<Mutex<Vec<String>>>,
 }
 
-impl Server {
+impl TestServer {
     fn new(endpoint: &quinn::Endpoint) -> Self {
         let address = endpoint.local_addr().unwrap();
-        Self { address, gate: Gate::new(), tally: Arc::default(), ends: Arc::default() }
+        Self { address, gate: ReadGate::new(), stats: Arc::default(), close_reasons: Arc::default() }
     }
 
     /// Waits until a connection has ended, and checks why.
-    pub(super) async fn ended_with(&self, words: &str) {
-        until("the server's end of the session", || !self.ends.lock().unwrap().is_empty()).await;
-        let ends = self.ends.lock().unwrap().clone();
-        assert!(ends.iter().any(|end| end.contains(words)), "{ends:?}");
+    pub(super) async fn assert_closed_with(&self, expected: &str) {
+        wait_until("the server's end of the session", || !self.close_reasons.lock().unwrap().is_empty()).await;
+        let close_reasons = self.close_reasons.lock().unwrap().clone();
+        assert!(close_reasons.iter().any(|reason| reason.contains(expected)), "{close_reasons:?}");
     }
 }
 
 /// The frames that came back, and how the session ended.
 #[derive(Default)]
-pub(super) struct Heard {
+pub(super) struct ReplyRecorder {
     pub(super) frames: Mutex<Vec<Frame>>,
-    pub(super) end: Mutex<Option<String>>,
+    pub(super) close_reason: Mutex<Option<String>>,
 }
 
-impl Listener for Heard {
+impl ReplyHandler for ReplyRecorder {
     fn on_frame(&self, frame: Frame) {
         self.frames.lock().unwrap().push(frame);
     }
@@ -202,39 +203,39 @@ impl Listener for Heard {
     }
 }
 
-impl Heard {
+impl ReplyRecorder {
     pub(super) fn len(&self) -> usize {
         self.frames.lock().unwrap().len()
     }
 
-    pub(super) fn end(&self) -> Option<String> {
-        self.end.lock().unwrap().clone()
+    pub(super) fn close_reason(&self) -> Option<String> {
+        self.close_reason.lock().unwrap().clone()
     }
 }
 
 /// An asking side that remembers everything.
-pub(super) struct Talk {
-    pub(super) lanes: Lanes,
-    pub(super) heard: Arc<Heard>,
+pub(super) struct TestClient {
+    pub(super) senders: SessionSenders,
+    pub(super) received: Arc<ReplyRecorder>,
 }
 
-impl Talk {
-    pub(super) async fn over(session: Session) -> Self {
-        let (lanes, conversation) = session.converse().await.unwrap();
-        let heard = Arc::new(Heard::default());
-        let listener = heard.clone();
+impl TestClient {
+    pub(super) async fn start(session: Session) -> Self {
+        let (senders, client_session) = session.into_client().await.unwrap();
+        let received = Arc::new(ReplyRecorder::default());
+        let recorder = received.clone();
         tokio::spawn(async move {
-            let error = conversation.run(None, Arc::default(), &*listener).await;
-            *listener.end.lock().unwrap() = Some(error.to_string());
+            let error = client_session.run(None, Arc::default(), &*recorder).await;
+            *recorder.close_reason.lock().unwrap() = Some(error.to_string());
         });
-        Self { lanes, heard }
+        Self { senders, received }
     }
 
     /// Queues a frame, waiting while the lane is full.
-    pub(super) async fn send(&self, class: Class, frame: Bytes) {
+    pub(super) async fn send(&self, class: StreamClass, frame: Bytes) {
         within("room in the lane", async {
-            while let Err(error) = self.lanes.send(class, frame.clone()) {
-                assert!(matches!(error, LaneError::Full { .. }), "{error}; {:?}", self.heard.end());
+            while let Err(error) = self.senders.send(class, frame.clone()) {
+                assert!(matches!(error, SendError::Full { .. }), "{error}; {:?}", self.received.close_reason());
                 tokio::task::yield_now().await;
             }
         })
@@ -242,15 +243,23 @@ impl Talk {
     }
 
     /// Waits until this many frames have come.
-    pub(super) async fn heard(&self, count: usize) {
-        until(&format!("{count} answers"), || self.heard.len() >= count || self.heard.end().is_some()).await;
-        assert!(self.heard.len() >= count, "{} of {count} answers; {:?}", self.heard.len(), self.heard.end());
+    pub(super) async fn wait_for_replies(&self, count: usize) {
+        wait_until(&format!("{count} answers"), || {
+            self.received.len() >= count || self.received.close_reason().is_some()
+        })
+        .await;
+        assert!(
+            self.received.len() >= count,
+            "{} of {count} answers; {:?}",
+            self.received.len(),
+            self.received.close_reason()
+        );
     }
 
     /// Waits until the session has ended, and checks why.
-    pub(super) async fn ended_with(&self, words: &str) {
-        until("the end of the session", || self.heard.end().is_some()).await;
-        let end = self.heard.end().unwrap();
-        assert!(end.contains(words), "{end}");
+    pub(super) async fn assert_closed_with(&self, expected: &str) {
+        wait_until("the end of the session", || self.received.close_reason().is_some()).await;
+        let reason = self.received.close_reason().unwrap();
+        assert!(reason.contains(expected), "{reason}");
     }
 }

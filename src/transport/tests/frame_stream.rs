@@ -9,113 +9,114 @@ use quorate_pki::Role;
 use quorate_protocol::wire::{Frame, FrameDecoder, Kind};
 
 use super::fixture::*;
-use crate::frame_stream::{LANE_BYTES_MAX, gather};
-use crate::{Class, CloseCode, Gate, LaneError, LaneSender, Peer};
+use crate::frame_stream::{SEND_QUEUE_BYTES_MAX, coalesce};
+use crate::{CloseCode, FrameSender, Peer, ReadGate, SendError, StreamClass};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
 #[tokio::test]
 async fn thousands_of_pipelined_frames_come_back_in_order() {
-    let world = World::new();
-    let server = world.serve(echo);
-    let talk = world.converse(Role::Node(PEER), &server).await;
+    let fixture = Fixture::new();
+    let server = fixture.serve(echo);
+    let conn = fixture.open_client(Role::Node(PEER), &server).await;
     let count = 20_000;
     for n in 0..count {
         // Small ones, which share a piece, and larger ones between them.
         let body = vec![b'x'; if n % 7 == 0 { 3000 } else { 90 }];
-        talk.send(Class::Normal, frame(Kind::Get, n, body)).await;
+        conn.send(StreamClass::Normal, frame(Kind::Get, n, body)).await;
     }
-    talk.heard(usize::try_from(count).unwrap()).await;
-    let frames = talk.heard.frames.lock().unwrap();
+    conn.wait_for_replies(usize::try_from(count).unwrap()).await;
+    let frames = conn.received.frames.lock().unwrap();
     assert!(frames.iter().map(|frame| frame.header.correlation).eq(0..count));
     assert!(frames.iter().all(|frame| frame.body.len() == if frame.header.correlation % 7 == 0 { 3000 } else { 90 }));
 }
 
 #[tokio::test]
 async fn large_frame_on_bulk_does_not_hold_up_requests() {
-    let world = World::new();
-    let server = world.serve(echo);
-    let talk = world.converse(Role::Node(PEER), &server).await;
+    let fixture = Fixture::new();
+    let server = fixture.serve(echo);
+    let conn = fixture.open_client(Role::Node(PEER), &server).await;
     let large = u64::MAX;
-    talk.send(Class::Bulk, frame(Kind::Get, large, vec![0; 48 * MIB])).await;
+    conn.send(StreamClass::Bulk, frame(Kind::Get, large, vec![0; 48 * MIB])).await;
     // One at a time, so that each has to get past what is left of the large one.
     for n in 0..20 {
-        talk.send(Class::Normal, frame(Kind::Get, n, &b"small"[..])).await;
-        let heard = talk.heard.clone();
-        until("a small answer", || heard.frames.lock().unwrap().iter().any(|f| f.header.correlation == n)).await;
+        conn.send(StreamClass::Normal, frame(Kind::Get, n, &b"small"[..])).await;
+        let received = conn.received.clone();
+        wait_until("a small answer", || received.frames.lock().unwrap().iter().any(|f| f.header.correlation == n))
+            .await;
     }
-    talk.heard(21).await;
-    let frames = talk.heard.frames.lock().unwrap();
-    let place = frames.iter().position(|frame| frame.header.correlation == large).unwrap();
-    assert!(place >= 10, "the large answer was number {place} of 21");
-    assert_eq!(frames[place].body.len(), 48 * MIB);
+    conn.wait_for_replies(21).await;
+    let frames = conn.received.frames.lock().unwrap();
+    let position = frames.iter().position(|frame| frame.header.correlation == large).unwrap();
+    assert!(position >= 10, "the large answer was number {position} of 21");
+    assert_eq!(frames[position].body.len(), 48 * MIB);
 }
 
 #[tokio::test]
 async fn full_lane_fails_at_once_while_the_peer_does_not_read() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let received = Arc::new(AtomicUsize::new(0));
     let counter = received.clone();
-    let server = world.serve(move |_: &Peer, _: &LaneSender, _: Frame| {
+    let server = fixture.serve(move |_: &Peer, _: &FrameSender, _: Frame| {
         counter.fetch_add(1, Ordering::Relaxed);
     });
-    let talk = world.converse(Role::Node(PEER), &server).await;
-    server.gate.shut();
-    let piece = frame(Kind::Get, 1, vec![0; 64 * KIB]);
+    let conn = fixture.open_client(Role::Node(PEER), &server).await;
+    server.gate.close();
+    let chunk = frame(Kind::Get, 1, vec![0; 64 * KIB]);
     let (mut sent, mut full) = (0, 0);
     // As long as it takes to fill the windows of both ends, and then as often again.
     while full < 20_000 {
-        match talk.lanes.send(Class::Normal, piece.clone()) {
+        match conn.senders.send(StreamClass::Normal, chunk.clone()) {
             Ok(()) => sent += 1,
-            Err(LaneError::Full { waiting }) => {
-                assert!(waiting <= LANE_BYTES_MAX);
+            Err(SendError::Full { waiting }) => {
+                assert!(waiting <= SEND_QUEUE_BYTES_MAX);
                 full += 1;
                 tokio::task::yield_now().await;
             }
-            Err(LaneError::Closed) => panic!("closed: {:?}", talk.heard.end()),
+            Err(SendError::Closed) => panic!("closed: {:?}", conn.received.close_reason()),
         }
     }
     // 4 MiB in the lane, 8 MiB in this end's QUIC, 16 MiB in the other's, and what a reader had in hand.
-    assert!(sent * piece.len() <= 30 * MIB, "{sent} frames were taken");
-    assert!(sent * piece.len() >= 4 * MIB, "{sent} frames were taken");
+    assert!(sent * chunk.len() <= 30 * MIB, "{sent} frames were taken");
+    assert!(sent * chunk.len() >= 4 * MIB, "{sent} frames were taken");
     assert!(received.load(Ordering::Relaxed) < sent);
     server.gate.open();
-    until("all frames that were taken", || received.load(Ordering::Relaxed) == sent).await;
-    until("room in the lane", || talk.lanes.send(Class::Normal, piece.clone()).is_ok()).await;
+    wait_until("all frames that were taken", || received.load(Ordering::Relaxed) == sent).await;
+    wait_until("room in the lane", || conn.senders.send(StreamClass::Normal, chunk.clone()).is_ok()).await;
 }
 
 #[tokio::test]
 async fn reader_at_a_shut_gate_notices_the_end_of_the_connection() {
-    let world = World::new();
-    let server = world.serve(|peer: &Peer, _: &LaneSender, _: Frame| peer.close(CloseCode::Done, "enough"));
-    let (lanes, conversation) = world.connect(client(), &server).await.unwrap().converse().await.unwrap();
-    let gate = Gate::new();
-    gate.shut();
-    lanes.send(Class::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
-    let heard = Heard::default();
-    let error = within("the end", conversation.run(Some(gate), Arc::default(), &heard)).await;
+    let fixture = Fixture::new();
+    let server = fixture.serve(|peer: &Peer, _: &FrameSender, _: Frame| peer.close(CloseCode::Done, "enough"));
+    let (senders, client_session) = fixture.connect(client(), &server).await.unwrap().into_client().await.unwrap();
+    let gate = ReadGate::new();
+    gate.close();
+    senders.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
+    let received = ReplyRecorder::default();
+    let error = within("the end", client_session.run(Some(gate), Arc::default(), &received)).await;
     assert!(error.to_string().contains("enough"), "{error}");
-    assert_eq!(lanes.send(Class::Normal, Bytes::new()), Err(LaneError::Closed));
+    assert_eq!(senders.send(StreamClass::Normal, Bytes::new()), Err(SendError::Closed));
 }
 
 #[test]
 fn lane_takes_one_frame_above_its_bound_when_it_is_empty() {
-    let (sender, queue) = LaneSender::new();
-    sender.try_send(vec![0; LANE_BYTES_MAX + 1].into()).unwrap();
-    let waiting = LANE_BYTES_MAX + 1;
-    assert_eq!(sender.try_send(Bytes::from_static(b"x")), Err(LaneError::Full { waiting }));
+    let (sender, queue) = FrameSender::new();
+    sender.try_send(vec![0; SEND_QUEUE_BYTES_MAX + 1].into()).unwrap();
+    let waiting = SEND_QUEUE_BYTES_MAX + 1;
+    assert_eq!(sender.try_send(Bytes::from_static(b"x")), Err(SendError::Full { waiting }));
     drop(queue);
-    assert_eq!(sender.try_send(Bytes::from_static(b"x")), Err(LaneError::Closed));
+    assert_eq!(sender.try_send(Bytes::from_static(b"x")), Err(SendError::Closed));
 }
 
 #[test]
 fn lane_takes_frames_up_to_its_bound() {
-    let (sender, _queue) = LaneSender::new();
-    let half = Bytes::from(vec![0; LANE_BYTES_MAX / 2]);
+    let (sender, _queue) = FrameSender::new();
+    let half = Bytes::from(vec![0; SEND_QUEUE_BYTES_MAX / 2]);
     sender.try_send(half.clone()).unwrap();
     sender.try_send(half.clone()).unwrap();
-    assert_eq!(sender.waiting(), LANE_BYTES_MAX);
+    assert_eq!(sender.queued_bytes(), SEND_QUEUE_BYTES_MAX);
     assert!(sender.try_send(Bytes::from_static(b"x")).is_err());
     assert!(sender.is_open());
 }
@@ -127,11 +128,11 @@ proptest! {
         let frames: Vec<Bytes> =
             (0..).zip(&sizes).map(|(n, size)| frame(Kind::Get, n, vec![0x5a; *size])).collect();
         let mut batch = frames.clone();
-        gather(&mut batch);
+        coalesce(&mut batch);
         prop_assert_eq!(batch.concat(), frames.concat());
         let mut decoder = FrameDecoder::new(MIB);
-        for piece in &batch {
-            decoder.extend(piece);
+        for chunk in &batch {
+            decoder.extend(chunk);
         }
         for (n, size) in (0..).zip(&sizes) {
             let frame = decoder.next_frame().unwrap().unwrap();
@@ -139,6 +140,6 @@ proptest! {
         }
         // Neighbours that could share a piece do, up to 64 KiB of them.
         prop_assert!(batch.windows(2).all(|pair| pair[0].len() > 2048 || pair[1].len() > 2048));
-        prop_assert!(batch.iter().all(|piece| piece.len() <= 64 * KIB));
+        prop_assert!(batch.iter().all(|chunk| chunk.len() <= 64 * KIB));
     }
 }

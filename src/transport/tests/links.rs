@@ -18,7 +18,7 @@ use crate::*;
 
 /// What an owner was told, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Told {
+enum LinkEvent {
     Up,
     Frame(u64),
     Down(String),
@@ -26,71 +26,75 @@ enum Told {
 }
 
 #[derive(Clone)]
-struct Owner {
-    outfit: Outfit,
+struct RecordingOwner {
+    connect_options: ConnectOptions,
     attempts: Arc<AtomicUsize>,
-    told: Arc<Mutex<Vec<Told>>>,
+    events: Arc<Mutex<Vec<LinkEvent>>>,
 }
 
-impl Owner {
-    fn new(world: &World, purpose: Purpose) -> Self {
-        let outfit = Outfit {
+impl RecordingOwner {
+    fn new(fixture: &Fixture, purpose: ConnectionPurpose) -> Self {
+        let connect_options = ConnectOptions {
             endpoint: bind(loopback(), None, None).unwrap(),
-            config: world.client_config(Role::Node(PEER), purpose),
+            config: fixture.client_config(Role::Node(PEER), purpose),
             hello: hello(Some(PEER)),
         };
-        Self { outfit, attempts: Arc::default(), told: Arc::default() }
+        Self { connect_options, attempts: Arc::default(), events: Arc::default() }
     }
 
     fn attempts(&self) -> usize {
         self.attempts.load(Ordering::Relaxed)
     }
 
-    fn tell(&self, told: Told) {
-        self.told.lock().unwrap().push(told);
+    fn record(&self, event: LinkEvent) {
+        self.events.lock().unwrap().push(event);
     }
 
-    fn told(&self) -> Vec<Told> {
-        self.told.lock().unwrap().clone()
+    fn events(&self) -> Vec<LinkEvent> {
+        self.events.lock().unwrap().clone()
     }
 
     /// The reasons of every `on_down`.
-    fn downs(&self) -> Vec<String> {
-        let reason = |told| if let Told::Down(reason) = told { Some(reason) } else { None };
-        self.told().into_iter().filter_map(reason).collect()
+    fn down_reasons(&self) -> Vec<String> {
+        let reason = |events| if let LinkEvent::Down(reason) = events { Some(reason) } else { None };
+        self.events().into_iter().filter_map(reason).collect()
     }
 }
 
-impl LinkOwner for Owner {
-    fn outfit(&self) -> Outfit {
+impl LinkOwner for RecordingOwner {
+    fn connect_options(&self) -> ConnectOptions {
         self.attempts.fetch_add(1, Ordering::Relaxed);
-        self.outfit.clone()
+        self.connect_options.clone()
     }
     fn on_up(&self, _: &Hello) {
-        self.tell(Told::Up);
+        self.record(LinkEvent::Up);
     }
     fn on_frame(&self, frame: Frame) {
-        self.tell(Told::Frame(frame.header.correlation));
+        self.record(LinkEvent::Frame(frame.header.correlation));
     }
     fn on_down(&self, reason: &str) {
-        self.tell(Told::Down(reason.to_owned()));
+        self.record(LinkEvent::Down(reason.to_owned()));
     }
     fn on_datagram(&self, datagram: Bytes) {
-        self.tell(Told::Datagram(datagram));
+        self.record(LinkEvent::Datagram(datagram));
     }
 }
 
-fn link_terms(address: SocketAddr, purpose: Purpose) -> LinkTerms {
-    let terms = Terms { deadline: Duration::from_millis(500), ..Terms::new(purpose) };
-    LinkTerms { address, node: SERVER, terms, seed: 1, gate: None, tally: Arc::default() }
+fn link_options(address: SocketAddr, purpose: ConnectionPurpose) -> LinkOptions {
+    let options = SessionOptions { handshake_timeout: Duration::from_millis(500), ..SessionOptions::new(purpose) };
+    LinkOptions { address, node: SERVER, session: options, seed: 1, gate: None, stats: Arc::default() }
 }
 
 /// A link that has come up, who is told of it, and the task that keeps it.
-async fn linked(world: &World, address: SocketAddr, purpose: Purpose) -> (Link, Owner, tokio::task::JoinHandle<()>) {
-    let owner = Owner::new(world, purpose);
-    let (link, keeper) = Link::new(link_terms(address, purpose), owner.clone());
-    let task = tokio::spawn(keeper);
-    until("the link", || link.is_up()).await;
+async fn connected_link(
+    fixture: &Fixture,
+    address: SocketAddr,
+    purpose: ConnectionPurpose,
+) -> (Link, RecordingOwner, tokio::task::JoinHandle<()>) {
+    let owner = RecordingOwner::new(fixture, purpose);
+    let (link, driver) = Link::new(link_options(address, purpose), owner.clone());
+    let task = tokio::spawn(driver);
+    wait_until("the link", || link.is_up()).await;
     (link, owner, task)
 }
 
@@ -102,18 +106,19 @@ struct Process {
 }
 
 impl Process {
-    fn start(world: &Arc<World>, address: SocketAddr) -> Self {
-        Self::start_with(world, address, NodeSecret::new([7; 32]), hello(Some(SERVER)))
+    fn start(fixture: &Arc<Fixture>, address: SocketAddr) -> Self {
+        Self::start_with(fixture, address, NodeSecret::new([7; 32]), hello(Some(SERVER)))
     }
 
-    fn start_with(world: &Arc<World>, address: SocketAddr, secret: NodeSecret, hello: Hello) -> Self {
+    fn start_with(fixture: &Arc<Fixture>, address: SocketAddr, secret: NodeSecret, hello: Hello) -> Self {
         let (kill, killed) = oneshot::channel();
         let (bound, address_of) = mpsc::channel();
-        let world = world.clone();
+        let fixture = fixture.clone();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                let endpoint = bind(address, Some(world.server_config(Purpose::Data)), Some(&secret)).unwrap();
+                let endpoint =
+                    bind(address, Some(fixture.server_config(ConnectionPurpose::Data)), Some(&secret)).unwrap();
                 bound.send(endpoint.local_addr().unwrap()).unwrap();
                 tokio::spawn(run_server(endpoint, hello));
                 killed.await.ok();
@@ -132,33 +137,33 @@ impl Process {
 }
 
 async fn run_server(endpoint: quinn::Endpoint, ours: Hello) {
-    let tally = Arc::new(Tally::default());
+    let stats = Arc::new(TransportStats::default());
     while let Some(incoming) = endpoint.accept().await {
-        let (tally, ours) = (tally.clone(), ours.clone());
+        let (stats, ours) = (stats.clone(), ours.clone());
         tokio::spawn(async move {
-            let terms = Terms::new(Purpose::Data);
-            let session = accept(incoming, &ours, &any_identity, terms, &tally).await.unwrap();
-            session.serve(None, tally, echo).await;
+            let options = SessionOptions::new(ConnectionPurpose::Data);
+            let session = accept(incoming, &ours, &allow_all, options, &stats).await.unwrap();
+            session.serve(None, stats, echo).await;
         });
     }
 }
 
 #[tokio::test]
 async fn link_learns_at_once_that_its_peer_has_restarted_and_comes_back() {
-    let world = Arc::new(World::new());
-    let process = Process::start(&world, loopback());
-    let (link, owner, _) = linked(&world, process.address, Purpose::Data).await;
-    link.send(Class::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
-    until("an answer", || owner.told().len() == 2).await;
+    let fixture = Arc::new(Fixture::new());
+    let process = Process::start(&fixture, loopback());
+    let (link, owner, _) = connected_link(&fixture, process.address, ConnectionPurpose::Data).await;
+    link.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
+    wait_until("an answer", || owner.events().len() == 2).await;
 
-    let process = Process::start(&world, process.kill());
+    let process = Process::start(&fixture, process.kill());
     // Something to say, so that the new process hears of the old connection before the next keep-alive.
-    link.send(Class::Normal, frame(Kind::Get, 2, &b""[..])).unwrap();
-    until("the end of the old connection", || !owner.downs().is_empty()).await;
-    assert_eq!(owner.downs(), ["the peer has restarted and does not know the connection any more"]);
-    until("the link", || link.is_up()).await;
-    link.send(Class::Normal, frame(Kind::Get, 3, &b""[..])).unwrap();
-    until("an answer", || owner.told().last() == Some(&Told::Frame(3))).await;
+    link.send(StreamClass::Normal, frame(Kind::Get, 2, &b""[..])).unwrap();
+    wait_until("the end of the old connection", || !owner.down_reasons().is_empty()).await;
+    assert_eq!(owner.down_reasons(), ["the peer has restarted and does not know the connection any more"]);
+    wait_until("the link", || link.is_up()).await;
+    link.send(StreamClass::Normal, frame(Kind::Get, 3, &b""[..])).unwrap();
+    wait_until("an answer", || owner.events().last() == Some(&LinkEvent::Frame(3))).await;
     process.kill();
 }
 
@@ -166,21 +171,25 @@ async fn link_learns_at_once_that_its_peer_has_restarted_and_comes_back() {
 /// Its members sent requests there for 12 s, and reads that needed it failed.
 #[tokio::test]
 async fn link_to_a_node_with_a_new_disk_is_renewed_when_that_greets() {
-    let world = Arc::new(World::new());
-    let process = Process::start(&world, loopback());
-    let (link, owner, _) = linked(&world, process.address, Purpose::Data).await;
+    let fixture = Arc::new(Fixture::new());
+    let process = Process::start(&fixture, loopback());
+    let (link, owner, _) = connected_link(&fixture, process.address, ConnectionPurpose::Data).await;
 
     let new = Hello { disk: DiskId::new(2), ..hello(Some(SERVER)) };
-    let process = Process::start_with(&world, process.kill(), NodeSecret::new([8; 32]), new.clone());
-    link.greeted(hello(Some(SERVER)).process_id());
-    link.send(Class::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
-    link.greeted(new.process_id());
-    until("the link to the new process", || owner.told().len() == 3).await;
-    let restarted = Told::Down("the node has restarted".to_owned());
-    assert_eq!(owner.told(), [Told::Up, restarted, Told::Up], "a greeting of the same process ends nothing");
-    link.greeted(new.process_id());
-    link.send(Class::Normal, frame(Kind::Get, 2, &b""[..])).unwrap();
-    until("an answer", || owner.told().last() == Some(&Told::Frame(2))).await;
+    let process = Process::start_with(&fixture, process.kill(), NodeSecret::new([8; 32]), new.clone());
+    link.on_inbound_session(hello(Some(SERVER)).process_id());
+    link.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
+    link.on_inbound_session(new.process_id());
+    wait_until("the link to the new process", || owner.events().len() == 3).await;
+    let restarted = LinkEvent::Down("the node has restarted".to_owned());
+    assert_eq!(
+        owner.events(),
+        [LinkEvent::Up, restarted, LinkEvent::Up],
+        "a greeting of the same process ends nothing"
+    );
+    link.on_inbound_session(new.process_id());
+    link.send(StreamClass::Normal, frame(Kind::Get, 2, &b""[..])).unwrap();
+    wait_until("an answer", || owner.events().last() == Some(&LinkEvent::Frame(2))).await;
     process.kill();
 }
 
@@ -188,16 +197,17 @@ async fn link_to_a_node_with_a_new_disk_is_renewed_when_that_greets() {
 /// ever more rarely.
 #[tokio::test]
 async fn slow_attempt_begins_anew_when_its_node_greets() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let silent = UdpSocket::bind(loopback()).unwrap();
-    let owner = Owner::new(&world, Purpose::Data);
-    let terms = Terms { deadline: DEADLINE * 2, ..Terms::new(Purpose::Data) };
-    let terms = LinkTerms { terms, ..link_terms(silent.local_addr().unwrap(), Purpose::Data) };
-    let (link, keeper) = Link::new(terms, owner.clone());
-    tokio::spawn(keeper);
-    until("the first attempt", || owner.attempts() == 1).await;
-    until("another attempt", || {
-        link.greeted(hello(Some(SERVER)).process_id());
+    let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
+    let options = SessionOptions { handshake_timeout: DEADLINE * 2, ..SessionOptions::new(ConnectionPurpose::Data) };
+    let options =
+        LinkOptions { session: options, ..link_options(silent.local_addr().unwrap(), ConnectionPurpose::Data) };
+    let (link, driver) = Link::new(options, owner.clone());
+    tokio::spawn(driver);
+    wait_until("the first attempt", || owner.attempts() == 1).await;
+    wait_until("another attempt", || {
+        link.on_inbound_session(hello(Some(SERVER)).process_id());
         owner.attempts() > 1
     })
     .await;
@@ -206,83 +216,89 @@ async fn slow_attempt_begins_anew_when_its_node_greets() {
 
 #[tokio::test]
 async fn link_that_is_down_fails_at_once_and_says_why() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let silent = UdpSocket::bind(loopback()).unwrap();
-    let owner = Owner::new(&world, Purpose::Data);
-    let (link, keeper) = Link::new(link_terms(silent.local_addr().unwrap(), Purpose::Data), owner.clone());
-    tokio::spawn(keeper);
-    assert_eq!(link.send(Class::Normal, frame(Kind::Get, 1, &b""[..])), Err(LaneError::Closed));
-    until("an error", || link.status().last_error.is_some()).await;
+    let owner = RecordingOwner::new(&fixture, ConnectionPurpose::Data);
+    let (link, driver) = Link::new(link_options(silent.local_addr().unwrap(), ConnectionPurpose::Data), owner.clone());
+    tokio::spawn(driver);
+    assert_eq!(link.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])), Err(SendError::Closed));
+    wait_until("an error", || link.status().last_error.is_some()).await;
     let status = link.status();
     assert!(!status.up);
     assert!(status.last_error.unwrap().contains("no connection within 500 ms"));
-    assert_eq!(owner.told(), []);
+    assert_eq!(owner.events(), []);
 }
 
 #[tokio::test]
 async fn link_follows_its_node_to_another_address() {
-    let world = World::new();
-    let (old, new) = (world.serve(echo), world.serve(echo));
-    let (link, owner, _) = linked(&world, old.address, Purpose::Data).await;
+    let fixture = Fixture::new();
+    let (old, new) = (fixture.serve(echo), fixture.serve(echo));
+    let (link, owner, _) = connected_link(&fixture, old.address, ConnectionPurpose::Data).await;
     link.set_address(new.address);
-    until("the new address", || new.tally.counts().sessions == 1 && link.is_up()).await;
-    assert_eq!(owner.told(), [Told::Up, Told::Down("the node's address has changed".to_owned()), Told::Up]);
+    wait_until("the new address", || new.stats.snapshot().sessions == 1 && link.is_up()).await;
+    assert_eq!(
+        owner.events(),
+        [LinkEvent::Up, LinkEvent::Down("the node's address has changed".to_owned()), LinkEvent::Up]
+    );
     assert_eq!(link.status().address, new.address);
-    old.ended_with("no more use").await;
+    old.assert_closed_with("no more use").await;
 }
 
 #[tokio::test]
 async fn stopped_link_goes_down_and_stays_down() {
-    let world = World::new();
-    let server = world.serve(echo);
-    let (link, owner, task) = linked(&world, server.address, Purpose::Data).await;
+    let fixture = Fixture::new();
+    let server = fixture.serve(echo);
+    let (link, owner, task) = connected_link(&fixture, server.address, ConnectionPurpose::Data).await;
     link.stop();
     within("the end of the task", task).await.unwrap();
-    assert_eq!(owner.told(), [Told::Up, Told::Down("the link was stopped".to_owned())]);
-    assert_eq!(link.send(Class::Bulk, Bytes::new()), Err(LaneError::Closed));
+    assert_eq!(owner.events(), [LinkEvent::Up, LinkEvent::Down("the link was stopped".to_owned())]);
+    assert_eq!(link.send(StreamClass::Bulk, Bytes::new()), Err(SendError::Closed));
 }
 
 #[tokio::test]
 async fn dropped_keeper_takes_the_link_down() {
-    let world = World::new();
-    let server = world.serve(echo);
-    let (link, _, task) = linked(&world, server.address, Purpose::Data).await;
+    let fixture = Fixture::new();
+    let server = fixture.serve(echo);
+    let (link, _, task) = connected_link(&fixture, server.address, ConnectionPurpose::Data).await;
     task.abort();
-    until("the end of the link", || !link.is_up()).await;
+    wait_until("the end of the link", || !link.is_up()).await;
 }
 
 #[tokio::test]
 async fn refused_link_keeps_the_reason_and_tries_again() {
-    let world = World::new();
-    let refusals = Arc::new(Mutex::new(0));
-    let counter = refusals.clone();
+    let fixture = Fixture::new();
+    let rejections = Arc::new(Mutex::new(0));
+    let counter = rejections.clone();
     let policy = move |_: &quorate_pki::Identity| {
-        let mut refusals = counter.lock().unwrap();
-        *refusals += 1;
-        if *refusals <= 3 { Err("not on the roster yet".to_owned()) } else { Ok(()) }
+        let mut rejections = counter.lock().unwrap();
+        *rejections += 1;
+        if *rejections <= 3 { Err("not on the roster yet".to_owned()) } else { Ok(()) }
     };
-    let server = world.serve_as(Terms::new(Purpose::Data), hello(Some(SERVER)), policy, echo);
-    let (link, keeper) = Link::new(link_terms(server.address, Purpose::Data), Owner::new(&world, Purpose::Data));
-    tokio::spawn(keeper);
-    until("an error", || link.status().last_error.is_some()).await;
+    let server = fixture.serve_with(SessionOptions::new(ConnectionPurpose::Data), hello(Some(SERVER)), policy, echo);
+    let (link, driver) = Link::new(
+        link_options(server.address, ConnectionPurpose::Data),
+        RecordingOwner::new(&fixture, ConnectionPurpose::Data),
+    );
+    tokio::spawn(driver);
+    wait_until("an error", || link.status().last_error.is_some()).await;
     let error = link.status().last_error.unwrap();
     assert!(error.contains("not on the roster yet"), "{error}");
     // It would come up by itself after its waits; the nudge shortens them.
-    until("the link", || {
+    wait_until("the link", || {
         link.retry_now();
         link.is_up()
     })
     .await;
-    assert_eq!(*refusals.lock().unwrap(), 4);
+    assert_eq!(*rejections.lock().unwrap(), 4);
 }
 
 /// Sends each datagram back.
 #[derive(Clone)]
 struct DatagramEcho;
 
-impl Handler for DatagramEcho {
-    fn on_frame(&self, peer: &Peer, lane: &LaneSender, frame: Frame) {
-        echo(peer, lane, frame);
+impl RequestHandler for DatagramEcho {
+    fn on_frame(&self, peer: &Peer, sender: &FrameSender, frame: Frame) {
+        echo(peer, sender, frame);
     }
     fn on_datagram(&self, peer: &Peer, datagram: Bytes) {
         peer.send_datagram(datagram).unwrap();
@@ -291,69 +307,74 @@ impl Handler for DatagramEcho {
 
 #[tokio::test]
 async fn datagrams_travel_both_ways_on_control_links() {
-    let world = World::new();
-    let server = world.serve_as(Terms::new(Purpose::Control), hello(Some(SERVER)), any_identity, DatagramEcho);
-    let (link, owner, _) = linked(&world, server.address, Purpose::Control).await;
+    let fixture = Fixture::new();
+    let server = fixture.serve_with(
+        SessionOptions::new(ConnectionPurpose::Control),
+        hello(Some(SERVER)),
+        allow_all,
+        DatagramEcho,
+    );
+    let (link, owner, _) = connected_link(&fixture, server.address, ConnectionPurpose::Control).await;
     let ping = Bytes::from(vec![0x11; session::DATAGRAM_BYTES_MAX]);
     // One may be lost, so it is sent until one comes back.
-    until("a datagram", || {
+    wait_until("a datagram", || {
         link.send_datagram(ping.clone()).unwrap();
-        owner.told().contains(&Told::Datagram(ping.clone()))
+        owner.events().contains(&LinkEvent::Datagram(ping.clone()))
     })
     .await;
 }
 
 /// What a shard is: state without locks, on one thread.
 struct LocalOwner {
-    outfit: Outfit,
-    told: Rc<RefCell<Vec<Told>>>,
+    connect_options: ConnectOptions,
+    events: Rc<RefCell<Vec<LinkEvent>>>,
 }
 
 impl LinkOwner for LocalOwner {
-    fn outfit(&self) -> Outfit {
-        self.outfit.clone()
+    fn connect_options(&self) -> ConnectOptions {
+        self.connect_options.clone()
     }
     fn on_up(&self, _: &Hello) {
-        self.told.borrow_mut().push(Told::Up);
+        self.events.borrow_mut().push(LinkEvent::Up);
     }
     fn on_frame(&self, frame: Frame) {
-        self.told.borrow_mut().push(Told::Frame(frame.header.correlation));
+        self.events.borrow_mut().push(LinkEvent::Frame(frame.header.correlation));
     }
     fn on_down(&self, reason: &str) {
-        self.told.borrow_mut().push(Told::Down(reason.to_owned()));
+        self.events.borrow_mut().push(LinkEvent::Down(reason.to_owned()));
     }
 }
 
 #[tokio::test]
 async fn owner_may_live_on_one_thread() {
-    let world = World::new();
-    let server = world.serve(echo);
-    let outfit = Owner::new(&world, Purpose::Data).outfit;
-    let told = Rc::new(RefCell::new(Vec::new()));
-    let owner = LocalOwner { outfit, told: told.clone() };
-    let (link, keeper) = Link::new(link_terms(server.address, Purpose::Data), owner);
+    let fixture = Fixture::new();
+    let server = fixture.serve(echo);
+    let connect_options = RecordingOwner::new(&fixture, ConnectionPurpose::Data).connect_options;
+    let events = Rc::new(RefCell::new(Vec::new()));
+    let owner = LocalOwner { connect_options, events: events.clone() };
+    let (link, driver) = Link::new(link_options(server.address, ConnectionPurpose::Data), owner);
     let local = tokio::task::LocalSet::new();
-    local.spawn_local(keeper);
+    local.spawn_local(driver);
     local
         .run_until(async {
-            until("the link", || link.is_up()).await;
-            link.send(Class::Normal, frame(Kind::Get, 4, &b""[..])).unwrap();
-            until("an answer", || told.borrow().last() == Some(&Told::Frame(4))).await;
+            wait_until("the link", || link.is_up()).await;
+            link.send(StreamClass::Normal, frame(Kind::Get, 4, &b""[..])).unwrap();
+            wait_until("an answer", || events.borrow().last() == Some(&LinkEvent::Frame(4))).await;
         })
         .await;
 }
 
 #[test]
 fn waits_grow_up_to_the_cap_and_differ_between_seeds() {
-    use crate::backoff::{Backoff, WAIT_MAX, WAIT_MIN};
+    use crate::backoff::{BACKOFF_MAX, BACKOFF_MIN, Backoff};
     let mut backoff = Backoff::new(5);
     let waits: Vec<Duration> = (0..12).map(|_| backoff.next()).collect();
     for (n, wait) in (0..).zip(&waits) {
-        let whole = (WAIT_MIN * 2_u32.pow(n)).min(WAIT_MAX);
-        assert!((whole / 2..=whole).contains(wait), "wait {n} was {wait:?}");
+        let full = (BACKOFF_MIN * 2_u32.pow(n)).min(BACKOFF_MAX);
+        assert!((full / 2..=full).contains(wait), "wait {n} was {wait:?}");
     }
     backoff.reset();
-    assert!(backoff.next() <= WAIT_MIN);
+    assert!(backoff.next() <= BACKOFF_MIN);
     assert_ne!(Backoff::new(5).next(), Backoff::new(6).next());
     assert_eq!(Backoff::new(5).next(), waits[0]);
 }

@@ -8,16 +8,16 @@ use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, decode_control};
 
 use super::fixture::*;
-use crate::{Class, Handler, LaneSender, Peer, Purpose, Session, Terms};
+use crate::{ConnectionPurpose, FrameSender, Peer, RequestHandler, Session, SessionOptions, StreamClass};
 
 /// Remembers the kinds that were delivered, and echoes.
 #[derive(Clone, Default)]
-struct Delivered(Arc<Mutex<Vec<u8>>>);
+struct RecordingHandler(Arc<Mutex<Vec<u8>>>);
 
-impl Handler for Delivered {
-    fn on_frame(&self, peer: &Peer, lane: &LaneSender, frame: Frame) {
+impl RequestHandler for RecordingHandler {
+    fn on_frame(&self, peer: &Peer, sender: &FrameSender, frame: Frame) {
         self.0.lock().unwrap().push(frame.header.kind);
-        echo(peer, lane, frame);
+        echo(peer, sender, frame);
     }
 }
 
@@ -28,19 +28,19 @@ fn failure(frame: &Frame) -> Failure {
 
 #[tokio::test]
 async fn kinds_that_the_sender_may_not_ask_are_answered_and_not_delivered() {
-    let world = World::new();
-    let delivered = Delivered::default();
-    let server = world.serve(delivered.clone());
-    let talk = world.converse(client(), &server).await;
-    let asked = [Kind::Merge, Kind::Read, Kind::Create, Kind::State, Kind::GetReply];
-    for (n, kind) in (0..).zip(asked) {
+    let fixture = Fixture::new();
+    let delivered = RecordingHandler::default();
+    let server = fixture.serve(delivered.clone());
+    let conn = fixture.open_client(client(), &server).await;
+    let request = [Kind::Merge, Kind::Read, Kind::Create, Kind::State, Kind::GetReply];
+    for (n, kind) in (0..).zip(request) {
         // A body that no decoder would take: the kind is judged first.
-        talk.send(Class::Normal, frame(kind, n, &b"\xff"[..])).await;
+        conn.send(StreamClass::Normal, frame(kind, n, &b"\xff"[..])).await;
     }
-    talk.send(Class::Normal, frame(Kind::Get, 99, &b"fine"[..])).await;
-    talk.heard(asked.len() + 1).await;
-    let frames = talk.heard.frames.lock().unwrap();
-    for ((n, kind), frame) in (0..).zip(asked).zip(frames.iter()) {
+    conn.send(StreamClass::Normal, frame(Kind::Get, 99, &b"fine"[..])).await;
+    conn.wait_for_replies(request.len() + 1).await;
+    let frames = conn.received.frames.lock().unwrap();
+    for ((n, kind), frame) in (0..).zip(request).zip(frames.iter()) {
         let failure = failure(frame);
         assert_eq!((frame.header.correlation, failure.code), (n, FailureCode::NotAllowed));
         assert_eq!(
@@ -50,39 +50,39 @@ async fn kinds_that_the_sender_may_not_ask_are_answered_and_not_delivered() {
     }
     assert_eq!(frames.last().unwrap().body, "fine");
     assert_eq!(*delivered.0.lock().unwrap(), [Kind::Get.as_u8()]);
-    assert_eq!(server.tally.counts().frames_not_allowed, 5);
+    assert_eq!(server.stats.snapshot().frames_not_allowed, 5);
 }
 
 #[tokio::test]
 async fn each_role_may_ask_its_own_kinds() {
-    let world = World::new();
-    let delivered = Delivered::default();
-    let server = world.serve(delivered.clone());
+    let fixture = Fixture::new();
+    let delivered = RecordingHandler::default();
+    let server = fixture.serve(delivered.clone());
     for (role, kind) in [(Role::Node(PEER), Kind::Merge), (Role::admin("ops").unwrap(), Kind::Create)] {
-        let talk = world.converse(role, &server).await;
-        talk.send(Class::Normal, frame(kind, 1, &b""[..])).await;
-        talk.heard(1).await;
+        let conn = fixture.open_client(role, &server).await;
+        conn.send(StreamClass::Normal, frame(kind, 1, &b""[..])).await;
+        conn.wait_for_replies(1).await;
         assert_eq!(delivered.0.lock().unwrap().last(), Some(&kind.as_u8()));
     }
 }
 
 #[tokio::test]
 async fn unknown_kinds_and_critical_flags_are_answered() {
-    let world = World::new();
-    let delivered = Delivered::default();
-    let server = world.serve(delivered.clone());
-    let talk = world.converse(client(), &server).await;
+    let fixture = Fixture::new();
+    let delivered = RecordingHandler::default();
+    let server = fixture.serve(delivered.clone());
+    let conn = fixture.open_client(client(), &server).await;
     let changed = |correlation: u64, at: usize, to: u8| {
         let mut bytes = frame(Kind::Get, correlation, &b"x"[..]).to_vec();
         bytes[at] = to;
         Bytes::from(bytes)
     };
-    talk.send(Class::Normal, changed(1, 5, 250)).await;
-    talk.send(Class::Bulk, changed(2, 6, 0x80)).await;
+    conn.send(StreamClass::Normal, changed(1, 5, 250)).await;
+    conn.send(StreamClass::Bulk, changed(2, 6, 0x80)).await;
     // A flag that is not critical is ignored.
-    talk.send(Class::Normal, changed(3, 7, 0x80)).await;
-    talk.heard(3).await;
-    let mut frames = talk.heard.frames.lock().unwrap().clone();
+    conn.send(StreamClass::Normal, changed(3, 7, 0x80)).await;
+    conn.wait_for_replies(3).await;
+    let mut frames = conn.received.frames.lock().unwrap().clone();
     frames.sort_by_key(|frame| frame.header.correlation);
     let (kind, flag) = (failure(&frames[0]), failure(&frames[1]));
     assert_eq!((kind.code, flag.code), (FailureCode::Unsupported, FailureCode::Unsupported));
@@ -90,33 +90,33 @@ async fn unknown_kinds_and_critical_flags_are_answered() {
     assert!(flag.message.contains("critical flags 0x8000"), "{flag}");
     assert_eq!(frames[2].kind(), Some(Kind::GetReply));
     assert_eq!(delivered.0.lock().unwrap().len(), 1);
-    assert_eq!(server.tally.counts().frames_unsupported, 2);
+    assert_eq!(server.stats.snapshot().frames_unsupported, 2);
 }
 
 #[tokio::test]
 async fn answer_that_this_end_does_not_understand_becomes_an_error() {
-    let world = World::new();
-    let server = world.serve(|_: &Peer, lane: &LaneSender, asked: Frame| {
-        let mut bytes = frame(Kind::GetReply, asked.header.correlation, &b"x"[..]).to_vec();
+    let fixture = Fixture::new();
+    let server = fixture.serve(|_: &Peer, sender: &FrameSender, request: Frame| {
+        let mut bytes = frame(Kind::GetReply, request.header.correlation, &b"x"[..]).to_vec();
         bytes[5] = 250;
-        lane.try_send(bytes.into()).unwrap();
+        sender.try_send(bytes.into()).unwrap();
     });
-    let talk = world.converse(client(), &server).await;
-    talk.send(Class::Normal, frame(Kind::Get, 8, &b""[..])).await;
-    talk.heard(1).await;
-    let frames = talk.heard.frames.lock().unwrap();
+    let conn = fixture.open_client(client(), &server).await;
+    conn.send(StreamClass::Normal, frame(Kind::Get, 8, &b""[..])).await;
+    conn.wait_for_replies(1).await;
+    let frames = conn.received.frames.lock().unwrap();
     assert_eq!((frames[0].header.correlation, failure(&frames[0]).code), (8, FailureCode::Unsupported));
 }
 
 #[tokio::test]
 async fn question_on_a_lane_for_answers_ends_the_session() {
-    let world = World::new();
-    let server = world.serve(|_: &Peer, lane: &LaneSender, _: Frame| {
-        lane.try_send(frame(Kind::Get, 1, &b""[..])).unwrap();
+    let fixture = Fixture::new();
+    let server = fixture.serve(|_: &Peer, sender: &FrameSender, _: Frame| {
+        sender.try_send(frame(Kind::Get, 1, &b""[..])).unwrap();
     });
-    let talk = world.converse(client(), &server).await;
-    talk.send(Class::Normal, frame(Kind::Get, 8, &b""[..])).await;
-    talk.ended_with("the peer asked (32) on a lane where it may only answer").await;
+    let conn = fixture.open_client(client(), &server).await;
+    conn.send(StreamClass::Normal, frame(Kind::Get, 8, &b""[..])).await;
+    conn.assert_closed_with("the peer asked (32) on a lane where it may only answer").await;
 }
 
 /// Writes bytes as they are, and ends the lane when asked to.
@@ -129,11 +129,11 @@ async fn write_raw(session: &mut Session, bytes: Bytes, finish: bool) {
 
 #[tokio::test]
 async fn malformed_frames_end_their_own_session_only() {
-    let world = World::new();
-    let server = world.serve(echo);
-    let bystander = world.converse(client(), &server).await;
-    let whole = frame(Kind::Get, 1, vec![0; 100]);
-    let mut version = whole.to_vec();
+    let fixture = Fixture::new();
+    let server = fixture.serve(echo);
+    let bystander = fixture.open_client(client(), &server).await;
+    let full = frame(Kind::Get, 1, vec![0; 100]);
+    let mut version = full.to_vec();
     version[4] = 9;
     let oversized = u32::try_from(CLIENT_FRAME_BYTES_MAX + 1).unwrap().to_be_bytes();
     let cases = [
@@ -141,48 +141,49 @@ async fn malformed_frames_end_their_own_session_only() {
         (oversized.to_vec().into(), false, "announced; the limit here is 8519680"),
         (Bytes::from_static(&[0, 0, 0, 1, 0]), false, "the frame's length cannot be 1"),
         (version.into(), false, "the frame speaks protocol version 9; this node speaks 1"),
-        (whole.slice(..90), true, "malformed frame: the frame is cut short in its body"),
+        (full.slice(..90), true, "malformed frame: the frame is cut short in its body"),
         (frame(Kind::Hello, 0, &b""[..]), false, "a second hello came"),
     ];
     let count = cases.len();
-    for (bytes, finish, words) in cases {
-        let mut session = world.connect(client(), &server).await.unwrap();
+    for (bytes, finish, expected) in cases {
+        let mut session = fixture.connect(client(), &server).await.unwrap();
         write_raw(&mut session, bytes, finish).await;
-        let error = crate::explain(&within(words, session.peer().connection().closed()).await);
-        assert!(error.contains(words), "{error}");
+        let error = crate::describe_close(&within(expected, session.peer().connection().closed()).await);
+        assert!(error.contains(expected), "{error}");
     }
-    bystander.send(Class::Normal, frame(Kind::Get, 5, &b"still here"[..])).await;
-    bystander.heard(1).await;
-    assert_eq!(server.tally.counts().frames_malformed, u64::try_from(count).unwrap());
+    bystander.send(StreamClass::Normal, frame(Kind::Get, 5, &b"still here"[..])).await;
+    bystander.wait_for_replies(1).await;
+    assert_eq!(server.stats.snapshot().frames_malformed, u64::try_from(count).unwrap());
 }
 
 #[tokio::test]
 async fn frame_limit_depends_on_the_sender() {
-    let world = World::new();
-    let server = world.serve(echo);
+    let fixture = Fixture::new();
+    let server = fixture.serve(echo);
     let large = frame(Kind::Get, 1, vec![0; CLIENT_FRAME_BYTES_MAX]);
-    let node = world.converse(Role::Node(PEER), &server).await;
-    node.send(Class::Bulk, large.clone()).await;
-    node.heard(1).await;
-    let client = world.converse(client(), &server).await;
-    client.send(Class::Bulk, large).await;
-    client.ended_with("announced; the limit here is 8519680").await;
+    let node = fixture.open_client(Role::Node(PEER), &server).await;
+    node.send(StreamClass::Bulk, large.clone()).await;
+    node.wait_for_replies(1).await;
+    let client = fixture.open_client(client(), &server).await;
+    client.send(StreamClass::Bulk, large).await;
+    client.assert_closed_with("announced; the limit here is 8519680").await;
 
-    let control = world.serve_as(Terms::new(Purpose::Control), hello(Some(SERVER)), any_identity, echo);
-    let node = world.converse(Role::Node(PEER), &control).await;
-    node.send(Class::Normal, frame(Kind::Status, 1, vec![0; 5 * 1024 * 1024])).await;
-    node.ended_with("announced; the limit here is 4194304").await;
+    let control =
+        fixture.serve_with(SessionOptions::new(ConnectionPurpose::Control), hello(Some(SERVER)), allow_all, echo);
+    let node = fixture.open_client(Role::Node(PEER), &control).await;
+    node.send(StreamClass::Normal, frame(Kind::Status, 1, vec![0; 5 * 1024 * 1024])).await;
+    node.assert_closed_with("announced; the limit here is 4194304").await;
 }
 
 #[tokio::test]
 async fn peer_may_not_open_more_lanes_than_the_limit() {
-    let world = World::new();
-    let server = world.serve(echo);
-    let session = world.connect(client(), &server).await.unwrap();
+    let fixture = Fixture::new();
+    let server = fixture.serve(echo);
+    let session = fixture.connect(client(), &server).await.unwrap();
     let connection = session.peer().connection();
-    let mut lanes = Vec::new();
-    for _ in 1..crate::settings::LANES_MAX {
-        lanes.push(within("a lane", connection.open_bi()).await.unwrap());
+    let mut streams = Vec::new();
+    for _ in 1..crate::settings::STREAMS_MAX {
+        streams.push(within("a lane", connection.open_bi()).await.unwrap());
     }
     let more = tokio::time::timeout(std::time::Duration::from_millis(100), connection.open_bi()).await;
     assert!(more.is_err(), "one more lane than allowed was opened");
@@ -190,16 +191,16 @@ async fn peer_may_not_open_more_lanes_than_the_limit() {
 
 #[tokio::test]
 async fn what_a_connection_carried_is_counted_while_it_is_open_and_after() {
-    let world = World::new();
-    let server = world.serve(echo);
-    let talk = world.converse(client(), &server).await;
-    talk.send(Class::Normal, frame(Kind::Get, 1, vec![7_u8; 50_000])).await;
-    talk.heard(1).await;
-    let open = server.tally.counts();
+    let fixture = Fixture::new();
+    let server = fixture.serve(echo);
+    let conn = fixture.open_client(client(), &server).await;
+    conn.send(StreamClass::Normal, frame(Kind::Get, 1, vec![7_u8; 50_000])).await;
+    conn.wait_for_replies(1).await;
+    let open = server.stats.snapshot();
     assert_eq!(open.connections, 1);
     assert!(open.received_bytes > 50_000 && open.sent_bytes > 50_000, "{open:?}");
-    drop(talk);
-    until("the session is over", || server.tally.counts().connections == 0).await;
-    let ended = server.tally.counts();
+    drop(conn);
+    wait_until("the session is over", || server.stats.snapshot().connections == 0).await;
+    let ended = server.stats.snapshot();
     assert!(ended.received_bytes >= open.received_bytes && ended.sent_packets >= open.sent_packets, "{ended:?}");
 }

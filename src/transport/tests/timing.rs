@@ -11,20 +11,20 @@ use quorate_pki::Role;
 use quorate_protocol::wire::{Frame, Kind};
 
 use super::fixture::*;
-use crate::client_session::Listener;
+use crate::client_session::ReplyHandler;
 use crate::*;
 
 /// Sends a frame for each that comes back, until the time is over.
 struct Pump {
-    lanes: Lanes,
+    senders: SessionSenders,
     request: Bytes,
-    answered: AtomicU64,
+    replies: AtomicU64,
 }
 
-impl Listener for Pump {
+impl ReplyHandler for Pump {
     fn on_frame(&self, _: Frame) {
-        self.answered.fetch_add(1, Ordering::Relaxed);
-        self.lanes.send(Class::Normal, self.request.clone()).unwrap();
+        self.replies.fetch_add(1, Ordering::Relaxed);
+        self.senders.send(StreamClass::Normal, self.request.clone()).unwrap();
     }
     fn on_datagram(&self, _: Bytes) {}
 }
@@ -38,14 +38,14 @@ fn cpu_time() -> Duration {
 #[test]
 #[ignore = "a measurement"]
 fn cost_of_a_round_trip() {
-    let world = Arc::new(World::new());
-    let (tell, address) = mpsc::channel();
-    let serving = world.clone();
+    let fixture = Arc::new(Fixture::new());
+    let (address_tx, address) = mpsc::channel();
+    let serving = fixture.clone();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let server = serving.serve(echo);
-            tell.send(server.clone()).unwrap();
+            address_tx.send(server.clone()).unwrap();
             std::future::pending::<()>().await;
         });
     });
@@ -53,34 +53,34 @@ fn cost_of_a_round_trip() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     println!("in flight | round trips/s | us CPU | us wall | frames/packet | packets/datagram-io | mtu");
     for in_flight in [1, 16, 64, 256, 1024] {
-        runtime.block_on(measure(&world, &server, in_flight));
+        runtime.block_on(measure(&fixture, &server, in_flight));
     }
 }
 
-async fn measure(world: &World, server: &Server, in_flight: u64) {
-    let session = world.connect(Role::Node(PEER), server).await.unwrap();
-    let (lanes, conversation) = session.converse().await.unwrap();
-    let connection = conversation.peer().connection().clone();
+async fn measure(fixture: &Fixture, server: &TestServer, in_flight: u64) {
+    let session = fixture.connect(Role::Node(PEER), server).await.unwrap();
+    let (senders, client_session) = session.into_client().await.unwrap();
+    let connection = client_session.peer().connection().clone();
     let request = frame(Kind::Get, 1, vec![0; 100 - 32]);
-    let pump = Arc::new(Pump { lanes, request, answered: AtomicU64::new(0) });
-    let listener = pump.clone();
-    let task = tokio::spawn(async move { conversation.run(None, Arc::default(), &*listener).await });
+    let pump = Arc::new(Pump { senders, request, replies: AtomicU64::new(0) });
+    let handler = pump.clone();
+    let task = tokio::spawn(async move { client_session.run(None, Arc::default(), &*handler).await });
     for _ in 0..in_flight {
-        pump.lanes.send(Class::Normal, pump.request.clone()).unwrap();
+        pump.senders.send(StreamClass::Normal, pump.request.clone()).unwrap();
     }
     // Time for the MTU to be found.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let (begun, cpu, before, stats) =
-        (Instant::now(), cpu_time(), pump.answered.load(Ordering::Relaxed), connection.stats());
+    let (started, cpu, before, stats) =
+        (Instant::now(), cpu_time(), pump.replies.load(Ordering::Relaxed), connection.stats());
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let (wall, cpu) = (begun.elapsed(), cpu_time().saturating_sub(cpu));
+    let (elapsed, cpu) = (started.elapsed(), cpu_time().saturating_sub(cpu));
     let now = connection.stats();
-    let count = (pump.answered.load(Ordering::Relaxed) - before) as f64;
+    let count = (pump.replies.load(Ordering::Relaxed) - before) as f64;
     println!(
         "{in_flight:9} | {:13.0} | {:6.2} | {:7.2} | {:13.2} | {:19.2} | {}",
-        count / wall.as_secs_f64(),
+        count / elapsed.as_secs_f64(),
         cpu.as_secs_f64() * 1e6 / count,
-        wall.as_secs_f64() * 1e6 / count,
+        elapsed.as_secs_f64() * 1e6 / count,
         count / (now.udp_tx.datagrams - stats.udp_tx.datagrams) as f64,
         (now.udp_tx.datagrams - stats.udp_tx.datagrams) as f64 / (now.udp_tx.ios - stats.udp_tx.ios) as f64,
         now.path.current_mtu,

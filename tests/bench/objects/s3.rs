@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 
 /// A door, and who asks there.
 #[derive(Debug, Clone)]
-pub(crate) struct Door {
+pub(crate) struct S3Endpoint {
     pub address: SocketAddr,
     pub region: String,
     pub access_key: String,
@@ -20,69 +20,69 @@ pub(crate) struct Door {
 }
 
 /// A connection to a door.
-pub(crate) struct Line {
-    door: Door,
+pub(crate) struct S3Connection {
+    endpoint: S3Endpoint,
     stream: TcpStream,
-    came: BytesMut,
+    buffer: BytesMut,
 }
 
 /// Bytes that are read at once.
 const READ_BYTES: usize = 256 * 1024;
 
-impl Line {
-    pub(crate) async fn open(door: &Door) -> anyhow::Result<Self> {
-        let stream = TcpStream::connect(door.address).await.with_context(|| format!("{}", door.address))?;
+impl S3Connection {
+    pub(crate) async fn open(endpoint: &S3Endpoint) -> anyhow::Result<Self> {
+        let stream = TcpStream::connect(endpoint.address).await.with_context(|| format!("{}", endpoint.address))?;
         stream.set_nodelay(true)?;
-        Ok(Self { door: door.clone(), stream, came: BytesMut::with_capacity(READ_BYTES) })
+        Ok(Self { endpoint: endpoint.clone(), stream, buffer: BytesMut::with_capacity(READ_BYTES) })
     }
 
     /// Sends a request, and its body piece by piece. Returns how many bytes the answer's body has.
-    pub(crate) async fn ask(&mut self, method: &str, path: &str, pieces: &[&[u8]]) -> anyhow::Result<usize> {
-        let length: usize = pieces.iter().map(|piece| piece.len()).sum();
-        let mut head = self.door.head(method, path, length).into_bytes();
-        let mut pieces = pieces.iter();
+    pub(crate) async fn request(&mut self, method: &str, path: &str, chunks: &[&[u8]]) -> anyhow::Result<usize> {
+        let length: usize = chunks.iter().map(|chunk| chunk.len()).sum();
+        let mut headers = self.endpoint.signed_headers(method, path, length).into_bytes();
+        let mut chunks = chunks.iter();
         // One packet for what is small.
         if length <= 4096 {
-            pieces.by_ref().for_each(|piece| head.extend_from_slice(piece));
+            chunks.by_ref().for_each(|chunk| headers.extend_from_slice(chunk));
         }
-        self.stream.write_all(&head).await?;
-        for piece in pieces {
-            self.stream.write_all(piece).await?;
+        self.stream.write_all(&headers).await?;
+        for chunk in chunks {
+            self.stream.write_all(chunk).await?;
         }
-        self.answer(method, path).await
+        self.read_response(method, path).await
     }
 
-    async fn answer(&mut self, method: &str, path: &str) -> anyhow::Result<usize> {
+    async fn read_response(&mut self, method: &str, path: &str) -> anyhow::Result<usize> {
         let end = loop {
-            if let Some(end) = self.came.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+            if let Some(end) = self.buffer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
                 break end + 4;
             }
-            ensure!(self.stream.read_buf(&mut self.came).await? > 0, "{method} {path}: the connection has ended");
+            ensure!(self.stream.read_buf(&mut self.buffer).await? > 0, "{method} {path}: the connection has ended");
         };
-        let head = String::from_utf8_lossy(&self.came.split_to(end)).to_ascii_lowercase();
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
+        let headers = String::from_utf8_lossy(&self.buffer.split_to(end)).to_ascii_lowercase();
+        let length = headers.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
         let length: usize = length.unwrap_or(0);
-        if !head.starts_with("http/1.1 2") {
-            while self.came.len() < length && self.stream.read_buf(&mut self.came).await? > 0 {}
-            bail!("{method} {path}: {head}{}", String::from_utf8_lossy(&self.came));
+        if !headers.starts_with("http/1.1 2") {
+            while self.buffer.len() < length && self.stream.read_buf(&mut self.buffer).await? > 0 {}
+            bail!("{method} {path}: {headers}{}", String::from_utf8_lossy(&self.buffer));
         }
         let mut left = length;
         loop {
-            let taken = self.came.len().min(left);
+            let taken = self.buffer.len().min(left);
             left -= taken;
-            drop(self.came.split_to(taken));
+            drop(self.buffer.split_to(taken));
             if left == 0 {
                 return Ok(length);
             }
-            self.came.reserve(READ_BYTES);
-            ensure!(self.stream.read_buf(&mut self.came).await? > 0, "{method} {path}: the answer is cut short");
+            self.buffer.reserve(READ_BYTES);
+            ensure!(self.stream.read_buf(&mut self.buffer).await? > 0, "{method} {path}: the answer is cut short");
         }
     }
 }
 
-impl Door {
+impl S3Endpoint {
     /// A request's head with signature version 4. The body is not signed, as over TLS.
-    fn head(&self, method: &str, path: &str, length: usize) -> String {
+    fn signed_headers(&self, method: &str, path: &str, length: usize) -> String {
         const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
         let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
         let (host, day) = (self.address, &now[..8]);

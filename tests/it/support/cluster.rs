@@ -15,17 +15,17 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use quorate_bench::cluster::Ports;
+use quorate_bench::cluster::PortBlock;
 use quorate_client::{Client, ClientOptions};
-use quorate_pki::{CredentialFiles, Credentials, Moment};
+use quorate_pki::{CertTime, CredentialFiles, Credentials};
 use serde_json::Value as Json;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::command::Invocation;
-use super::http::{Door, item};
+use super::command::CliCommand;
+use super::http::{HttpClient, item_path};
 use super::process::Process;
-use crate::until;
+use crate::wait_for;
 
 /// What opens the HTTP doors.
 pub(crate) const TOKEN: &str = "0123456789abcdef0123456789abcdef";
@@ -36,64 +36,68 @@ const ALL_NAMES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 
 /// What clusters differ in.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Shape {
+pub(crate) struct ClusterOptions {
     pub(crate) nodes: usize,
     pub(crate) shards: u16,
     pub(crate) durability: &'static str,
     /// What others are told of a node's ports lies so far above its own: a proxy listens there. 0 without one.
-    pub(crate) front: u16,
+    pub(crate) proxy_port_offset: u16,
 }
 
-impl Shape {
+impl ClusterOptions {
     /// One shard, and nothing waits for the disk.
-    pub(crate) const SMALL: Self = Self { nodes: 3, shards: 1, durability: "os", front: 0 };
+    pub(crate) const SMALL: Self = Self { nodes: 3, shards: 1, durability: "os", proxy_port_offset: 0 };
     /// One shard, and an acknowledged write is on the disk.
-    pub(crate) const SAFE: Self = Self { nodes: 3, shards: 1, durability: "sync", front: 0 };
+    pub(crate) const DURABLE: Self = Self { nodes: 3, shards: 1, durability: "sync", proxy_port_offset: 0 };
     /// Three shards, so that requests cross from one to another.
-    pub(crate) const WIDE: Self = Self { nodes: 3, shards: 3, durability: "os", front: 0 };
+    pub(crate) const MULTI_SHARD: Self = Self { nodes: 3, shards: 3, durability: "os", proxy_port_offset: 0 };
     /// Five nodes, so that two can stand in for two others.
-    pub(crate) const FIVE: Self = Self { nodes: 5, shards: 1, durability: "sync", front: 0 };
+    pub(crate) const FIVE_NODES: Self = Self { nodes: 5, shards: 1, durability: "sync", proxy_port_offset: 0 };
 }
 
 /// The nodes. Fields are dropped in this order.
 #[derive(Debug)]
-pub(crate) struct Cluster {
+pub(crate) struct TestCluster {
     pub(crate) nodes: Vec<Process>,
     dir: TempDir,
-    pub(crate) ports: Ports,
-    shape: Shape,
+    pub(crate) ports: PortBlock,
+    options: ClusterOptions,
 }
 
-impl Cluster {
+impl TestCluster {
     /// Running nodes that are a cluster, all connected.
-    pub(crate) fn start(shape: Shape) -> Self {
-        let mut cluster = Self::prepare(shape);
+    pub(crate) fn start(options: ClusterOptions) -> Self {
+        let mut cluster = Self::prepare(options);
         cluster.launch();
         cluster
     }
 
     /// Starts all nodes and makes them a cluster.
     pub(crate) fn launch(&mut self) {
-        (0..self.shape.nodes).for_each(|node| self.start_node(node));
+        (0..self.options.nodes).for_each(|node| self.start_node(node));
         self.create().expect_code(0);
-        self.all_connected();
+        self.wait_all_ready();
     }
 
     /// Certificates, configurations and profiles; no process yet.
-    pub(crate) fn prepare(shape: Shape) -> Self {
+    pub(crate) fn prepare(options: ClusterOptions) -> Self {
         let dir = tempfile::Builder::new().prefix("quorate-it-").tempdir().expect("a temporary directory");
-        make_certificates_for(dir.path(), &ALL_NAMES[..shape.nodes]);
-        let ports = Ports::take().expect("a free block of ports");
+        make_certificates_for(dir.path(), &ALL_NAMES[..options.nodes]);
+        let ports = PortBlock::reserve().expect("a free block of ports");
         let mut token = OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.path().join("token"));
         let token = token.as_mut().expect("a file in our own directory");
         token.write_all(TOKEN.as_bytes()).expect("a few bytes");
-        let names = &ALL_NAMES[..shape.nodes];
+        let names = &ALL_NAMES[..options.nodes];
         let node = |name: &&str| {
             let config = dir.path().join(format!("{name}.toml"));
-            Process::new(["server", "--config", &text_of(&config)], dir.path(), &dir.path().join(format!("{name}.log")))
+            Process::new(
+                ["server", "--config", &path_string(&config)],
+                dir.path(),
+                &dir.path().join(format!("{name}.log")),
+            )
         };
         let nodes = names.iter().map(node).collect();
-        let cluster = Self { nodes, dir, ports, shape };
+        let cluster = Self { nodes, dir, ports, options };
         for (node, name) in names.iter().enumerate() {
             fs::write(cluster.path(&format!("{name}.toml")), cluster.config(node)).expect("a configuration");
         }
@@ -108,11 +112,11 @@ impl Cluster {
 
     /// A node's configuration.
     pub(crate) fn config(&self, node: usize) -> String {
-        let (name, Shape { shards, durability, .. }) = (ALL_NAMES[node], self.shape);
+        let (name, ClusterOptions { shards, durability, .. }) = (ALL_NAMES[node], self.options);
         let (control, http) = (self.ports.control(node), self.ports.http(node));
         let advertise = match self.address(node) {
             address if address == control => String::new(),
-            front => format!("advertise = \"{front}\"\n"),
+            advertised => format!("advertise = \"{advertised}\"\n"),
         };
         format!(
             "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{control}\"\n{advertise}shards = {shards}\n\
@@ -125,14 +129,14 @@ impl Cluster {
     }
 
     /// A node's S3 door, for tests that open one: the TCP port beside its control port, which is UDP.
-    pub(crate) fn s3(&self, node: usize) -> SocketAddr {
+    pub(crate) fn s3_address(&self, node: usize) -> SocketAddr {
         self.ports.control(node)
     }
 
-    pub(crate) fn write_profile(&self, file: &str, who: &str) {
-        let nodes = (0..self.shape.nodes).map(|node| format!("\"{}\"", self.address(node))).collect::<Vec<_>>();
+    pub(crate) fn write_profile(&self, file: &str, identity: &str) {
+        let nodes = (0..self.options.nodes).map(|node| format!("\"{}\"", self.address(node))).collect::<Vec<_>>();
         let text = format!(
-            "nodes = [{}]\ncertificate = \"certs/{who}.crt\"\nkey = \"certs/{who}.key\"\nca = \"certs/ca.crt\"\n",
+            "nodes = [{}]\ncertificate = \"certs/{identity}.crt\"\nkey = \"certs/{identity}.key\"\nca = \"certs/ca.crt\"\n",
             nodes.join(", ")
         );
         fs::write(self.path(file), text).expect("a profile in our own directory");
@@ -141,72 +145,72 @@ impl Cluster {
     /// Starts a node and waits until it listens.
     pub(crate) fn start_node(&mut self, node: usize) {
         self.nodes[node].start();
-        self.nodes[node].says(" listens on ");
+        self.nodes[node].wait_for_log(" listens on ");
     }
 
     /// `quorate cluster create`, with the administrator's certificate.
-    pub(crate) fn create(&self) -> super::command::Ran {
+    pub(crate) fn create(&self) -> super::command::CommandOutput {
         self.create_with(&[])
     }
 
     /// The same with arguments of the caller's.
-    pub(crate) fn create_with(&self, more: &[&str]) -> super::command::Ran {
-        self.create_of(self.shape.nodes, more)
+    pub(crate) fn create_with(&self, extra_args: &[&str]) -> super::command::CommandOutput {
+        self.create_with_nodes(self.options.nodes, extra_args)
     }
 
     /// The same with the first nodes only.
-    pub(crate) fn create_of(&self, nodes: usize, more: &[&str]) -> super::command::Ran {
+    pub(crate) fn create_with_nodes(&self, nodes: usize, extra_args: &[&str]) -> super::command::CommandOutput {
         let nodes = (0..nodes).map(|node| format!("{}={}", ALL_NAMES[node], self.address(node)));
         // A node makes a column family for each partition, which takes a busy disk longer than the usual 5 s.
         let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--timeout", "30s"];
-        Invocation::new().inside(self.dir.path()).args(admin).args(more).args(nodes).run()
+        CliCommand::new().current_dir(self.dir.path()).args(admin).args(extra_args).args(nodes).run()
     }
 
     /// A command of the client.
-    pub(crate) fn quorate(&self) -> Invocation {
+    pub(crate) fn quorate(&self) -> CliCommand {
         self.command("client.toml")
     }
 
     /// A command with a profile.
-    pub(crate) fn command(&self, profile: &str) -> Invocation {
-        Invocation::new().inside(self.dir.path()).args(["--profile", &text_of(&self.path(profile))])
+    pub(crate) fn command(&self, profile: &str) -> CliCommand {
+        CliCommand::new().current_dir(self.dir.path()).args(["--profile", &path_string(&self.path(profile))])
     }
 
     /// A node's HTTP door.
-    pub(crate) fn door(&self, node: usize) -> Door {
-        Door::new(self.ports.http(node))
+    pub(crate) fn http(&self, node: usize) -> HttpClient {
+        HttpClient::new(self.ports.http(node))
     }
 
     /// The doors of all nodes.
-    pub(crate) fn doors(&self) -> Vec<Door> {
-        (0..self.shape.nodes).map(|node| self.door(node)).collect()
+    pub(crate) fn http_clients(&self) -> Vec<HttpClient> {
+        (0..self.options.nodes).map(|node| self.http(node)).collect()
     }
 
     /// How a node sees itself and the others.
     pub(crate) fn status(&self, node: usize) -> Json {
-        self.door(node).get("/v1/cluster/status").expect(200).json()
+        self.http(node).get("/v1/cluster/status").expect(200).json()
     }
 
     /// Waits until these nodes are connected with each other, ready and trusted.
-    pub(crate) fn connected(&self, nodes: &[usize]) {
-        self.linked(nodes);
+    pub(crate) fn wait_ready(&self, nodes: &[usize]) {
+        self.wait_connected(nodes);
         for node in nodes {
-            let door = self.door(*node);
-            until(&format!("{} is ready and trusted", ALL_NAMES[*node]), || {
-                let status = door.try_ask("GET", "/v1/cluster/status", &[], &[])?;
-                let ready = door.try_ask("GET", "/readyz", &[], &[])?;
-                let trusted = status.json()["node"]["unverified"] == false;
-                if trusted && ready.status == 200 { Ok(()) } else { Err(format!("{status}\n{ready}")) }
+            let http = self.http(*node);
+            wait_for(&format!("{} is ready and trusted", ALL_NAMES[*node]), || {
+                let status = http.try_request("GET", "/v1/cluster/status", &[], &[])?;
+                let ready = http.try_request("GET", "/readyz", &[], &[])?;
+                let verified = status.json()["node"]["unverified"] == false;
+                if verified && ready.status == 200 { Ok(()) } else { Err(format!("{status}\n{ready}")) }
             });
         }
     }
 
     /// Waits until these nodes are connected with each other.
-    pub(crate) fn linked(&self, nodes: &[usize]) {
+    pub(crate) fn wait_connected(&self, nodes: &[usize]) {
         for node in nodes {
-            let door = self.door(*node);
-            until(&format!("{} reaches {nodes:?} of {ALL_NAMES:?}", ALL_NAMES[*node]), || {
-                let status = door.try_ask("GET", "/v1/cluster/status", &[], &[])?;
+            let http = self.http(*node);
+            wait_for(&format!("{} reaches {nodes:?} of {ALL_NAMES:?}", ALL_NAMES[*node]), || {
+                let status = http.try_request("GET", "/v1/cluster/status", &[], &[])?;
                 let members = status.json()["nodes"].as_array().cloned().unwrap_or_default();
                 let is_reached = |other: &usize| {
                     members.iter().any(|member| member["name"] == ALL_NAMES[*other] && member["connected"] == true)
@@ -217,42 +221,43 @@ impl Cluster {
     }
 
     /// Waits until all nodes are connected with each other and ready.
-    pub(crate) fn all_connected(&self) {
-        let all: Vec<usize> = (0..self.shape.nodes).collect();
-        self.connected(&all);
+    pub(crate) fn wait_all_ready(&self) {
+        let all: Vec<usize> = (0..self.options.nodes).collect();
+        self.wait_ready(&all);
     }
 
     /// Waits until each node makes all three copies of an item. A node that was killed and started again may be
     /// taken for connected until somebody uses the old connection.
-    pub(crate) fn all_reach_all(&self) {
-        for door in self.doors() {
-            let target = format!("{}?quorum=strict&w=3", item("probe", &door.address.to_string()));
-            until("all three copies are made", || {
-                let answer = door.try_ask("PUT", &target, &[], b"probe")?;
-                if answer.status == 200 { Ok(()) } else { Err(answer.to_string()) }
+    pub(crate) fn wait_all_writable(&self) {
+        for http in self.http_clients() {
+            let target = format!("{}?quorum=strict&w=3", item_path("probe", &http.address.to_string()));
+            wait_for("all three copies are made", || {
+                let response = http.try_request("PUT", &target, &[], b"probe")?;
+                if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
             });
         }
     }
 
     /// Somebody's credentials, by the name of the files in `certs/`.
-    pub(crate) fn credentials(&self, who: &str) -> Credentials {
-        Credentials::load_at(&self.credential_files(who), Moment::now()).expect("certificates that were just made")
+    pub(crate) fn credentials(&self, identity: &str) -> Credentials {
+        Credentials::load_at(&self.credential_files(identity), CertTime::now())
+            .expect("certificates that were just made")
     }
 
     /// The files of somebody's credentials.
-    pub(crate) fn credential_files(&self, who: &str) -> CredentialFiles {
-        CredentialFiles::named(&self.path("certs"), who)
+    pub(crate) fn credential_files(&self, identity: &str) -> CredentialFiles {
+        CredentialFiles::named(&self.path("certs"), identity)
     }
 
     /// Where a node's control port is, as others are told.
     pub(crate) fn address(&self, node: usize) -> SocketAddr {
         let own = self.ports.control(node);
-        (own.ip(), own.port() + self.shape.front).into()
+        (own.ip(), own.port() + self.options.proxy_port_offset).into()
     }
 
     /// The control addresses of all nodes.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        (0..self.shape.nodes).map(|node| self.address(node)).collect()
+        (0..self.options.nodes).map(|node| self.address(node)).collect()
     }
 
     /// A Rust client, driven by this runtime.
@@ -262,7 +267,7 @@ impl Cluster {
     }
 
     /// Fails unless these nodes run.
-    pub(crate) fn run_still(&mut self, nodes: &[usize]) {
+    pub(crate) fn assert_running(&mut self, nodes: &[usize]) {
         for node in nodes {
             let running = self.nodes[*node].is_running();
             assert!(running, "{} has ended", ALL_NAMES[*node]);
@@ -283,8 +288,8 @@ pub(crate) fn make_certificates(dir: &Path) {
 
 /// All that `quorate cert` makes for a cluster of these nodes.
 pub(crate) fn make_certificates_for(dir: &Path, names: &[&str]) {
-    let certs = text_of(&dir.join("certs"));
-    let cert = |arguments: &[&str]| Invocation::new().args(["cert", "--dir", &certs]).args(arguments).run();
+    let certs = path_string(&dir.join("certs"));
+    let cert = |arguments: &[&str]| CliCommand::new().args(["cert", "--dir", &certs]).args(arguments).run();
     cert(&["ca"]).expect_code(0);
     for name in names {
         cert(&["node", name]).expect_code(0);
@@ -299,6 +304,6 @@ pub(crate) fn change_mode(path: &Path, mode: u32) {
 }
 
 /// A path as text; temporary directories have plain names.
-pub(crate) fn text_of(path: &Path) -> String {
+pub(crate) fn path_string(path: &Path) -> String {
     path.to_str().expect("a plain name").to_owned()
 }

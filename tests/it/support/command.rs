@@ -8,11 +8,11 @@ use std::thread;
 use std::time::Duration;
 
 use super::process::PROGRAM;
-use crate::{DEADLINE, until_within};
+use crate::{DEADLINE, wait_for_within};
 
 /// A command that is not run yet.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Invocation {
+pub(crate) struct CliCommand {
     arguments: Vec<OsString>,
     directory: Option<PathBuf>,
     input: Vec<u8>,
@@ -20,7 +20,7 @@ pub(crate) struct Invocation {
 
 /// What a command did.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub(crate) struct CommandOutput {
     /// What was typed.
     command: String,
     /// None when a signal ended it.
@@ -29,7 +29,7 @@ pub(crate) struct Ran {
     pub(crate) stderr: String,
 }
 
-impl Invocation {
+impl CliCommand {
     /// `quorate`.
     pub(crate) fn new() -> Self {
         Self::default()
@@ -46,49 +46,49 @@ impl Invocation {
     }
 
     /// Where it runs.
-    pub(crate) fn inside(mut self, directory: &Path) -> Self {
+    pub(crate) fn current_dir(mut self, directory: &Path) -> Self {
         self.directory = Some(directory.to_owned());
         self
     }
 
     /// What it reads on standard input.
-    pub(crate) fn input(mut self, input: &[u8]) -> Self {
+    pub(crate) fn stdin(mut self, input: &[u8]) -> Self {
         input.clone_into(&mut self.input);
         self
     }
 
     /// Runs it to its end.
-    pub(crate) fn run(self) -> Ran {
-        self.run_within(DEADLINE)
+    pub(crate) fn run(self) -> CommandOutput {
+        self.run_with_timeout(DEADLINE)
     }
 
     /// The same for a command that may take longer than others.
-    pub(crate) fn run_within(self, deadline: Duration) -> Ran {
-        let typed: Vec<_> = self.arguments.iter().map(|argument| argument.to_string_lossy()).collect();
-        let typed = format!("quorate {}", typed.join(" "));
+    pub(crate) fn run_with_timeout(self, deadline: Duration) -> CommandOutput {
+        let command_line: Vec<_> = self.arguments.iter().map(|argument| argument.to_string_lossy()).collect();
+        let command_line = format!("quorate {}", command_line.join(" "));
         let mut command = Command::new(PROGRAM);
         command.args(&self.arguments).env_remove("RUST_LOG").env_remove("QUORATE_PROFILE").env_remove("QUORATE_LOG");
         if let Some(directory) = &self.directory {
             command.current_dir(directory);
         }
-        finish(typed, command, &self.input, deadline)
+        run_to_completion(command_line, command, &self.input, deadline)
     }
 }
 
 /// A line for the shell, such as one that the program printed for people to copy.
-pub(crate) fn shell(line: &str, directory: &Path) -> Ran {
-    shell_within(line, directory, DEADLINE)
+pub(crate) fn shell(line: &str, directory: &Path) -> CommandOutput {
+    shell_with_timeout(line, directory, DEADLINE)
 }
 
 /// The same for a line that may take longer than others.
-pub(crate) fn shell_within(line: &str, directory: &Path, deadline: Duration) -> Ran {
+pub(crate) fn shell_with_timeout(line: &str, directory: &Path, deadline: Duration) -> CommandOutput {
     let mut command = Command::new("sh");
     command.args(["-c", line]).current_dir(directory).env_remove("QUORATE_PROFILE");
-    finish(line.to_owned(), command, &[], deadline)
+    run_to_completion(line.to_owned(), command, &[], deadline)
 }
 
 /// Runs a command with a deadline. Its pipes are read meanwhile, so that it never waits for us.
-fn finish(typed: String, mut command: Command, input: &[u8], deadline: Duration) -> Ran {
+fn run_to_completion(command_line: String, mut command: Command, input: &[u8], deadline: Duration) -> CommandOutput {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the command starts");
     let mut stdin = child.stdin.take().expect("standard input is a pipe");
@@ -99,31 +99,31 @@ fn finish(typed: String, mut command: Command, input: &[u8], deadline: Duration)
             // A command that does not read its input ends without it.
             stdin.write_all(input).unwrap_or_default();
         });
-        let stdout = scope.spawn(move || all_of(&mut stdout));
-        let stderr = scope.spawn(move || all_of(&mut stderr));
-        let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            until_within(deadline, &typed, || {
+        let stdout = scope.spawn(move || read_all(&mut stdout));
+        let stderr = scope.spawn(move || read_all(&mut stderr));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            wait_for_within(deadline, &command_line, || {
                 child.try_wait().expect("our own child").ok_or_else(|| "it runs still".to_owned())
             })
         }));
-        let Ok(status) = ended else {
+        let Ok(status) = result else {
             child.kill().expect("a running child can be killed");
-            let said = String::from_utf8_lossy(&stderr.join().expect("a reader does not panic")).into_owned();
-            panic!("{typed} did not end; on standard error:\n{said}");
+            let stderr_text = String::from_utf8_lossy(&stderr.join().expect("a reader does not panic")).into_owned();
+            panic!("{command_line} did not end; on standard error:\n{stderr_text}");
         };
         let stdout = stdout.join().expect("a reader does not panic");
         let stderr = String::from_utf8_lossy(&stderr.join().expect("a reader does not panic")).into_owned();
-        Ran { command: typed, code: status.code(), stdout, stderr }
+        CommandOutput { command: command_line, code: status.code(), stdout, stderr }
     })
 }
 
-fn all_of(pipe: &mut impl Read) -> Vec<u8> {
+fn read_all(pipe: &mut impl Read) -> Vec<u8> {
     let mut bytes = Vec::new();
     pipe.read_to_end(&mut bytes).expect("a pipe of our own child");
     bytes
 }
 
-impl Ran {
+impl CommandOutput {
     /// Fails unless the exit code is this one.
     pub(crate) fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self}");
@@ -131,9 +131,9 @@ impl Ran {
     }
 
     /// Fails unless all these words are on standard error.
-    pub(crate) fn complains(self, words: &[&str]) -> Self {
-        for word in words {
-            assert!(self.stderr.contains(word), "no {word:?} on standard error of\n{self}");
+    pub(crate) fn expect_stderr(self, needles: &[&str]) -> Self {
+        for needle in needles {
+            assert!(self.stderr.contains(needle), "no {needle:?} on standard error of\n{self}");
         }
         self
     }
@@ -149,7 +149,7 @@ impl Ran {
     }
 }
 
-impl std::fmt::Display for Ran {
+impl std::fmt::Display for CommandOutput {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { command, code, stderr, .. } = self;
         write!(f, "{command}\nexit code {code:?}\nstandard output:\n{}\nstandard error:\n{stderr}", self.text())

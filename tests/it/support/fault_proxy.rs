@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Who speaks is told by the sender's real port; a port that no node has is a client's, and gets the side that was
-//! named last with [`Proxy::strangers_are`]. There is a back for each (sender's port, front), so that to n2 each
+//! named last with [`FaultProxy::set_client_side`]. There is a back for each (sender's port, front), so that to n2 each
 //! speaker has an address of its own, which it keeps over restarts of either.
 //!
 //! A thread for each socket, which blocks in `recv_from` and is woken at the end by an empty packet (QUIC has none);
@@ -28,7 +28,7 @@ use socket2::SockRef;
 
 /// Who sends or receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Party {
+pub(crate) enum ProxyPeer {
     /// A node, from 0.
     Node(usize),
     /// Clients, by the side that they are on.
@@ -37,33 +37,33 @@ pub(crate) enum Party {
 
 /// What happens to the packets of one direction between two parties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Weather {
+pub(crate) struct LinkFault {
     /// Packets lost of a thousand; 1,000 is a cut.
-    pub(crate) lost_of_1000: u16,
+    pub(crate) loss_per_mille: u16,
     /// How much later they arrive.
     pub(crate) delay: Duration,
 }
 
-impl Weather {
+impl LinkFault {
     /// Nothing arrives.
-    pub(crate) const CUT: Self = Self { lost_of_1000: 1000, delay: Duration::ZERO };
+    pub(crate) const CUT: Self = Self { loss_per_mille: 1000, delay: Duration::ZERO };
 }
 
 /// A node's ports, in a row each: control, then the shards.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct NodePorts {
     /// Where it listens.
     pub(crate) real: SocketAddr,
     /// What it advertises.
-    pub(crate) front: SocketAddr,
+    pub(crate) advertised: SocketAddr,
     /// How many ports it has, control included.
     pub(crate) ports: u16,
 }
 
 /// The proxy of a cluster; its threads end when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Proxy {
-    state: Arc<State>,
+pub(crate) struct FaultProxy {
+    state: Arc<ProxyState>,
     fronts: Vec<SocketAddr>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -74,71 +74,71 @@ const PACKET_BYTES_MAX: usize = 64 * 1024;
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Debug, Default)]
-struct State {
-    rules: Mutex<BTreeMap<(Party, Party), Weather>>,
-    tally: Mutex<BTreeMap<(Party, Party), Tally>>,
+struct ProxyState {
+    rules: Mutex<BTreeMap<(ProxyPeer, ProxyPeer), LinkFault>>,
+    stats: Mutex<BTreeMap<(ProxyPeer, ProxyPeer), PacketStats>>,
     /// Who has which real port.
     nodes: BTreeMap<SocketAddr, usize>,
-    strangers: Mutex<BTreeMap<SocketAddr, Party>>,
-    next_stranger: Mutex<Option<Party>>,
-    backs: Mutex<BTreeMap<(SocketAddr, SocketAddr), Back>>,
-    delayed: Mutex<BinaryHeap<Delayed>>,
+    clients: Mutex<BTreeMap<SocketAddr, ProxyPeer>>,
+    next_client: Mutex<Option<ProxyPeer>>,
+    upstreams: Mutex<BTreeMap<(SocketAddr, SocketAddr), Upstream>>,
+    delayed: Mutex<BinaryHeap<DelayedPacket>>,
     changed: Condvar,
-    drawn: AtomicU64,
+    rng_state: AtomicU64,
     stopping: AtomicBool,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
-struct Tally {
+struct PacketStats {
     passed: u64,
     lost: u64,
 }
 
 /// One speaker's way to one front.
 #[derive(Debug)]
-struct Back {
+struct Upstream {
     socket: Arc<UdpSocket>,
     thread: JoinHandle<()>,
 }
 
 /// A packet that is due later. The heap gives the earliest first.
 #[derive(Debug)]
-struct Delayed {
+struct DelayedPacket {
     due: Instant,
     socket: Arc<UdpSocket>,
     to: SocketAddr,
     packet: Vec<u8>,
 }
 
-impl PartialEq for Delayed {
+impl PartialEq for DelayedPacket {
     fn eq(&self, other: &Self) -> bool {
         self.due == other.due
     }
 }
 
-impl Eq for Delayed {}
+impl Eq for DelayedPacket {}
 
-impl PartialOrd for Delayed {
+impl PartialOrd for DelayedPacket {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Delayed {
+impl Ord for DelayedPacket {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         other.due.cmp(&self.due)
     }
 }
 
-impl Proxy {
+impl FaultProxy {
     /// Opens the fronts of all nodes. Fair weather everywhere; strangers are `Clients(0)`.
-    pub(crate) fn start(places: &[Place]) -> Self {
-        let mut state = State::default();
+    pub(crate) fn start(nodes: &[NodePorts]) -> Self {
+        let mut state = ProxyState::default();
         let (mut fronts, mut addresses) = (Vec::new(), Vec::new());
-        for (node, place) in places.iter().enumerate() {
-            for slot in 0..place.ports {
-                let real = SocketAddr::new(place.real.ip(), place.real.port() + slot);
-                let front = SocketAddr::new(place.front.ip(), place.front.port() + slot);
+        for (node, ports) in nodes.iter().enumerate() {
+            for slot in 0..ports.ports {
+                let real = SocketAddr::new(ports.real.ip(), ports.real.port() + slot);
+                let front = SocketAddr::new(ports.advertised.ip(), ports.advertised.port() + slot);
                 state.nodes.insert(real, node);
                 addresses.push(front);
                 fronts.push((node, real, Arc::new(open(front).expect("a port of our own block"))));
@@ -150,31 +150,31 @@ impl Proxy {
             let state = state.clone();
             threads.push(spawn("front", move || serve_front(&state, node, real, &front)));
         }
-        let late = state.clone();
-        threads.push(spawn("delay", move || serve_delayed(&late)));
+        let delay_state = state.clone();
+        threads.push(spawn("delay", move || serve_delayed(&delay_state)));
         Self { state, fronts: addresses, threads }
     }
 
     /// Clients whose first packet comes from now on are on this side. Clients connect one after the other.
-    pub(crate) fn strangers_are(&self, side: u8) {
-        *lock(&self.state.next_stranger) = Some(Party::Clients(side));
+    pub(crate) fn set_client_side(&self, side: u8) {
+        *lock(&self.state.next_client) = Some(ProxyPeer::Clients(side));
     }
 
     /// The weather on the way from one to the other; the way back has its own.
-    pub(crate) fn set(&self, from: Party, to: Party, weather: Weather) {
-        lock(&self.state.rules).insert((from, to), weather);
+    pub(crate) fn set_fault(&self, from: ProxyPeer, to: ProxyPeer, fault: LinkFault) {
+        lock(&self.state.rules).insert((from, to), fault);
     }
 
     /// Nothing passes between the two groups, in either direction.
-    pub(crate) fn cut(&self, one: &[Party], other: &[Party]) {
+    pub(crate) fn cut(&self, one: &[ProxyPeer], other: &[ProxyPeer]) {
         self.cut_one_way(one, other);
         self.cut_one_way(other, one);
     }
 
     /// Nothing passes from one group to the other.
-    pub(crate) fn cut_one_way(&self, from: &[Party], to: &[Party]) {
+    pub(crate) fn cut_one_way(&self, from: &[ProxyPeer], to: &[ProxyPeer]) {
         for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to))) {
-            self.set(from, to, Weather::CUT);
+            self.set_fault(from, to, LinkFault::CUT);
         }
     }
 
@@ -186,19 +186,19 @@ impl Proxy {
     /// Packets that passed and packets that were lost, by who sent them to whom: for the report of a failure.
     pub(crate) fn report(&self) -> String {
         let mut text = String::new();
-        for ((from, to), Tally { passed, lost }) in lock(&self.state.tally).iter() {
+        for ((from, to), PacketStats { passed, lost }) in lock(&self.state.stats).iter() {
             writeln!(text, "{from:?} -> {to:?}: {passed} passed, {lost} lost").expect("text is written to memory");
         }
         text
     }
 
     /// Packets lost from one to the other so far.
-    pub(crate) fn lost(&self, from: Party, to: Party) -> u64 {
-        lock(&self.state.tally).get(&(from, to)).map_or(0, |tally| tally.lost)
+    pub(crate) fn lost(&self, from: ProxyPeer, to: ProxyPeer) -> u64 {
+        lock(&self.state.stats).get(&(from, to)).map_or(0, |stats| stats.lost)
     }
 }
 
-impl Drop for Proxy {
+impl Drop for FaultProxy {
     fn drop(&mut self) {
         self.state.stopping.store(true, Ordering::SeqCst);
         // Under the lock, so that the thread is either before its look at the flag or in its wait.
@@ -209,7 +209,7 @@ impl Drop for Proxy {
         for thread in std::mem::take(&mut self.threads) {
             thread.join().expect("a thread of the proxy does not panic");
         }
-        for Back { socket, thread } in std::mem::take(&mut *lock(&self.state.backs)).into_values() {
+        for Upstream { socket, thread } in std::mem::take(&mut *lock(&self.state.upstreams)).into_values() {
             wake(socket.local_addr().expect("an open socket has an address"));
             thread.join().expect("a thread of the proxy does not panic");
         }
@@ -239,7 +239,7 @@ fn open(address: SocketAddr) -> io::Result<UdpSocket> {
 
 /// The next packet; none at the end. A port at the other end that is closed is an error of the socket's, which only
 /// says that a node is down.
-fn receive<'a>(state: &State, socket: &UdpSocket, buffer: &'a mut [u8]) -> Option<(&'a [u8], SocketAddr)> {
+fn receive<'a>(state: &ProxyState, socket: &UdpSocket, buffer: &'a mut [u8]) -> Option<(&'a [u8], SocketAddr)> {
     loop {
         let received = socket.recv_from(buffer);
         if state.stopping.load(Ordering::SeqCst) {
@@ -254,34 +254,34 @@ fn receive<'a>(state: &State, socket: &UdpSocket, buffer: &'a mut [u8]) -> Optio
 }
 
 /// Packets to a node: each goes on through the back of its speaker.
-fn serve_front(state: &Arc<State>, node: usize, real: SocketAddr, front: &Arc<UdpSocket>) {
+fn serve_front(state: &Arc<ProxyState>, node: usize, real: SocketAddr, front: &Arc<UdpSocket>) {
     let mut buffer = vec![0; PACKET_BYTES_MAX];
     // Looked up once for each speaker.
-    let mut known: BTreeMap<SocketAddr, (Party, Arc<UdpSocket>)> = BTreeMap::new();
+    let mut known: BTreeMap<SocketAddr, (ProxyPeer, Arc<UdpSocket>)> = BTreeMap::new();
     while let Some((packet, from)) = receive(state, front, &mut buffer) {
-        let (party, back) = known.entry(from).or_insert_with(|| {
-            let party = state.party(from);
-            (party, state.back(from, party, node, real, front))
+        let (peer, upstream) = known.entry(from).or_insert_with(|| {
+            let peer = state.peer(from);
+            (peer, state.open_upstream(from, peer, node, real, front))
         });
-        state.pass((*party, Party::Node(node)), back, real, packet);
+        state.forward((*peer, ProxyPeer::Node(node)), upstream, real, packet);
     }
 }
 
 /// Packets from a node to one speaker: each goes on through the front that the speaker knows.
-fn serve_back(
-    state: &State,
-    (node, to): (Party, Party),
-    speaker: SocketAddr,
-    back: &UdpSocket,
+fn serve_upstream(
+    state: &ProxyState,
+    (node, to): (ProxyPeer, ProxyPeer),
+    sender: SocketAddr,
+    upstream: &UdpSocket,
     front: &Arc<UdpSocket>,
 ) {
     let mut buffer = vec![0; PACKET_BYTES_MAX];
-    while let Some((packet, _)) = receive(state, back, &mut buffer) {
-        state.pass((node, to), front, speaker, packet);
+    while let Some((packet, _)) = receive(state, upstream, &mut buffer) {
+        state.forward((node, to), front, sender, packet);
     }
 }
 
-fn serve_delayed(state: &State) {
+fn serve_delayed(state: &ProxyState) {
     let mut delayed = lock(&state.delayed);
     while !state.stopping.load(Ordering::SeqCst) {
         let now = Instant::now();
@@ -304,100 +304,101 @@ fn send(socket: &UdpSocket, to: SocketAddr, packet: &[u8]) {
     socket.send_to(packet, to).map(drop).unwrap_or_default();
 }
 
-impl State {
-    fn party(&self, from: SocketAddr) -> Party {
+impl ProxyState {
+    fn peer(&self, from: SocketAddr) -> ProxyPeer {
         if let Some(node) = self.nodes.get(&from) {
-            return Party::Node(*node);
+            return ProxyPeer::Node(*node);
         }
-        let next = lock(&self.next_stranger).unwrap_or(Party::Clients(0));
-        *lock(&self.strangers).entry(from).or_insert(next)
+        let next = lock(&self.next_client).unwrap_or(ProxyPeer::Clients(0));
+        *lock(&self.clients).entry(from).or_insert(next)
     }
 
-    fn back(
+    fn open_upstream(
         self: &Arc<Self>,
         from: SocketAddr,
-        party: Party,
+        peer: ProxyPeer,
         node: usize,
         real: SocketAddr,
         front: &Arc<UdpSocket>,
     ) -> Arc<UdpSocket> {
         let socket = Arc::new(open((Ipv4Addr::LOCALHOST, 0).into()).expect("a free port"));
-        let (state, back, front) = (self.clone(), socket.clone(), front.clone());
-        let way = (Party::Node(node), party);
-        let thread = spawn("back", move || serve_back(&state, way, from, &back, &front));
-        let old = lock(&self.backs).insert((from, real), Back { socket: socket.clone(), thread });
+        let (state, upstream, front) = (self.clone(), socket.clone(), front.clone());
+        let link = (ProxyPeer::Node(node), peer);
+        let thread = spawn("back", move || serve_upstream(&state, link, from, &upstream, &front));
+        let old = lock(&self.upstreams).insert((from, real), Upstream { socket: socket.clone(), thread });
         assert!(old.is_none(), "a front makes one back for each speaker");
         socket
     }
 
     /// Sends a packet on as the weather has it.
-    fn pass(&self, way: (Party, Party), socket: &Arc<UdpSocket>, to: SocketAddr, packet: &[u8]) {
-        let weather = lock(&self.rules).get(&way).copied().unwrap_or_default();
-        let is_lost = weather.lost_of_1000 > 0 && self.draw() < u64::from(weather.lost_of_1000);
-        let mut tally = lock(&self.tally);
-        let tally = tally.entry(way).or_default();
+    fn forward(&self, link: (ProxyPeer, ProxyPeer), socket: &Arc<UdpSocket>, to: SocketAddr, packet: &[u8]) {
+        let fault = lock(&self.rules).get(&link).copied().unwrap_or_default();
+        let is_lost = fault.loss_per_mille > 0 && self.random_per_mille() < u64::from(fault.loss_per_mille);
+        let mut stats = lock(&self.stats);
+        let stats = stats.entry(link).or_default();
         if is_lost {
-            tally.lost += 1;
+            stats.lost += 1;
             return;
         }
-        tally.passed += 1;
-        if weather.delay.is_zero() {
+        stats.passed += 1;
+        if fault.delay.is_zero() {
             send(socket, to, packet);
             return;
         }
-        let due = Instant::now() + weather.delay;
-        lock(&self.delayed).push(Delayed { due, socket: socket.clone(), to, packet: packet.to_vec() });
+        let due = Instant::now() + fault.delay;
+        lock(&self.delayed).push(DelayedPacket { due, socket: socket.clone(), to, packet: packet.to_vec() });
         self.changed.notify_one();
     }
 
     /// 0 to 999, evenly (`SplitMix64`).
-    fn draw(&self) -> u64 {
-        let mut word = self.drawn.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
-        word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (word ^ (word >> 31)) % 1000
+    fn random_per_mille(&self) -> u64 {
+        let mut bits = self.rng_state.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (bits ^ (bits >> 31)) % 1000
     }
 }
 
 #[test]
 fn proxy_knows_who_speaks_and_loses_what_it_is_told_to() {
-    let ports = quorate_bench::cluster::Ports::take().expect("a free block of ports");
+    let ports = quorate_bench::cluster::PortBlock::reserve().expect("a free block of ports");
     let real = [0, 1].map(|node| UdpSocket::bind(ports.control(node)).expect("a port of our own block"));
-    let places = [0, 1].map(|node| Place { real: ports.control(node), front: ports.control(node + 2), ports: 1 });
-    let proxy = Proxy::start(&places);
+    let nodes =
+        [0, 1].map(|node| NodePorts { real: ports.control(node), advertised: ports.control(node + 2), ports: 1 });
+    let proxy = FaultProxy::start(&nodes);
     let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     for socket in real.iter().chain([&client]) {
         socket.set_read_timeout(Some(Duration::from_secs(10))).expect("a time above zero");
     }
-    let hear = |socket: &UdpSocket| {
+    let recv = |socket: &UdpSocket| {
         let mut buffer = [0; 64];
         let (length, from) = socket.recv_from(&mut buffer).expect("a packet within ten seconds");
         (String::from_utf8_lossy(&buffer[..length]).into_owned(), from)
     };
     // There and back: the answer comes from where the question went.
-    real[0].send_to(b"question", places[1].front).expect("a packet");
-    let (question, back) = hear(&real[1]);
+    real[0].send_to(b"question", nodes[1].advertised).expect("a packet");
+    let (question, upstream) = recv(&real[1]);
     assert_eq!(question, "question");
-    real[1].send_to(b"answer", back).expect("a packet");
-    assert_eq!(hear(&real[0]), ("answer".to_owned(), places[1].front));
+    real[1].send_to(b"answer", upstream).expect("a packet");
+    assert_eq!(recv(&real[0]), ("answer".to_owned(), nodes[1].advertised));
 
     // Cut one way, packets of the other way pass; a client has weather of its own, by the side that it is on.
-    let (first, second) = (Party::Node(0), Party::Node(1));
+    let (first, second) = (ProxyPeer::Node(0), ProxyPeer::Node(1));
     proxy.cut_one_way(&[first], &[second]);
-    proxy.strangers_are(7);
-    proxy.set(Party::Clients(7), second, Weather { lost_of_1000: 0, delay: Duration::from_millis(50) });
-    real[0].send_to(b"lost", places[1].front).expect("a packet");
-    let began = Instant::now();
-    client.send_to(b"from a client", places[1].front).expect("a packet");
-    assert_eq!(hear(&real[1]).0, "from a client", "the one that was cut is not before it");
-    assert!(began.elapsed() >= Duration::from_millis(50), "{:?}", began.elapsed());
-    real[1].send_to(b"the other way", places[0].front).expect("a packet");
-    assert_eq!(hear(&real[0]).0, "the other way");
-    crate::until("the packet is counted as lost", || match proxy.lost(first, second) {
+    proxy.set_client_side(7);
+    proxy.set_fault(ProxyPeer::Clients(7), second, LinkFault { loss_per_mille: 0, delay: Duration::from_millis(50) });
+    real[0].send_to(b"lost", nodes[1].advertised).expect("a packet");
+    let started = Instant::now();
+    client.send_to(b"from a client", nodes[1].advertised).expect("a packet");
+    assert_eq!(recv(&real[1]).0, "from a client", "the one that was cut is not before it");
+    assert!(started.elapsed() >= Duration::from_millis(50), "{:?}", started.elapsed());
+    real[1].send_to(b"the other way", nodes[0].advertised).expect("a packet");
+    assert_eq!(recv(&real[0]).0, "the other way");
+    crate::wait_for("the packet is counted as lost", || match proxy.lost(first, second) {
         1 => Ok(()),
         lost => Err(format!("{lost} lost\n{}", proxy.report())),
     });
     proxy.heal();
-    real[0].send_to(b"again", places[1].front).expect("a packet");
-    assert_eq!(hear(&real[1]), ("again".to_owned(), back), "a speaker keeps its address");
+    real[0].send_to(b"again", nodes[1].advertised).expect("a packet");
+    assert_eq!(recv(&real[1]), ("again".to_owned(), upstream), "a speaker keeps its address");
 }

@@ -8,7 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 pub(crate) use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 
-use crate::until;
+use crate::wait_for;
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
@@ -20,11 +20,11 @@ pub(crate) struct Process {
     arguments: Vec<OsString>,
     directory: PathBuf,
     log: PathBuf,
-    variables: Vec<(OsString, OsString)>,
+    env: Vec<(OsString, OsString)>,
     /// Files that it may open at once, when that is fewer than this process may.
     files_max: Option<u32>,
     /// Bytes of the log that earlier processes wrote.
-    earlier: usize,
+    log_offset: usize,
     child: Option<Child>,
 }
 
@@ -37,15 +37,15 @@ impl Process {
             arguments,
             directory: directory.to_owned(),
             log: log.to_owned(),
-            variables: Vec::new(),
+            env: Vec::new(),
             files_max: None,
-            earlier: 0,
+            log_offset: 0,
             child: None,
         }
     }
 
     /// Another program, from the next start on: one of an earlier version.
-    pub(crate) fn run_program(&mut self, program: impl Into<OsString>) {
+    pub(crate) fn set_program(&mut self, program: impl Into<OsString>) {
         self.program = program.into();
     }
 
@@ -55,10 +55,10 @@ impl Process {
     }
 
     /// A variable of its environment, from the next start on.
-    pub(crate) fn set_variable(&mut self, name: impl Into<OsString>, value: impl Into<OsString>) {
+    pub(crate) fn set_env(&mut self, name: impl Into<OsString>, value: impl Into<OsString>) {
         let name = name.into();
-        self.variables.retain(|(known, _)| *known != name);
-        self.variables.push((name, value.into()));
+        self.env.retain(|(existing, _)| *existing != name);
+        self.env.push((name, value.into()));
     }
 
     /// Gives it `ulimit -n`, soft and hard, from the next start on.
@@ -68,7 +68,7 @@ impl Process {
 
     pub(crate) fn start(&mut self) {
         assert!(self.child.is_none(), "{} runs already", self.log.display());
-        self.earlier = self.whole_log().len();
+        self.log_offset = self.full_log().len();
         let output = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log in our own directory");
         let errors: File = output.try_clone().expect("another handle of an open file");
         let mut command = match self.files_max {
@@ -82,31 +82,31 @@ impl Process {
         };
         command.args(&self.arguments).current_dir(&self.directory);
         command.env_remove("RUST_LOG").env_remove("QUORATE_PROFILE").env_remove("QUORATE_LOG");
-        command.envs(self.variables.iter().map(|(name, value)| (name, value)));
+        command.envs(self.env.iter().map(|(name, value)| (name, value)));
         command.stdin(Stdio::null()).stdout(output).stderr(errors);
         self.child = Some(command.spawn().expect("the program under test starts"));
     }
 
     /// Waits until its output since the last start has these words; all of it. Fails when the process ends before.
-    pub(crate) fn says(&mut self, words: &str) -> String {
-        until(&format!("{words:?} in {}", self.log.display()), || {
-            let ended = self.child.as_mut().and_then(|child| child.try_wait().expect("our own child"));
+    pub(crate) fn wait_for_log(&mut self, needle: &str) -> String {
+        wait_for(&format!("{needle:?} in {}", self.log.display()), || {
+            let exit_status = self.child.as_mut().and_then(|child| child.try_wait().expect("our own child"));
             let log = self.log();
-            if log.contains(words) {
+            if log.contains(needle) {
                 return Ok(log);
             }
-            assert!(ended.is_none(), "the process has ended ({ended:?}) without saying {words:?}:\n{log}");
+            assert!(exit_status.is_none(), "the process has ended ({exit_status:?}) without saying {needle:?}:\n{log}");
             Err(log)
         })
     }
 
     /// What it has said since its last start.
     pub(crate) fn log(&self) -> String {
-        let whole = self.whole_log();
-        String::from_utf8_lossy(whole.get(self.earlier..).unwrap_or_default()).into_owned()
+        let full = self.full_log();
+        String::from_utf8_lossy(full.get(self.log_offset..).unwrap_or_default()).into_owned()
     }
 
-    fn whole_log(&self) -> Vec<u8> {
+    fn full_log(&self) -> Vec<u8> {
         fs::read(&self.log).unwrap_or_default()
     }
 
@@ -122,8 +122,8 @@ impl Process {
         assert!(running, "a signal goes to a running process:\n{}", self.log());
         kill_process(Pid::from_child(child), signal).expect("a process of our own");
         if signal == Signal::STOP {
-            let process = system_process(child);
-            until("the process stands still", || {
+            let process = proc_entry(child);
+            wait_for("the process stands still", || {
                 let state = process.stat().map_err(|error| error.to_string())?.state;
                 if state == 'T' { Ok(()) } else { Err(format!("its state is {state}")) }
             });
@@ -133,21 +133,21 @@ impl Process {
     /// Memory that the running process has, bytes.
     pub(crate) fn resident_bytes(&self) -> u64 {
         let child = self.child.as_ref().expect("memory is a running process's");
-        let status = system_process(child).status().expect("a process has a status until it is waited for");
+        let status = proc_entry(child).status().expect("a process has a status until it is waited for");
         status.vmrss.expect("a running process has memory") * 1024
     }
 
     /// Waits for the end of the process.
-    pub(crate) fn ended(&mut self) -> ExitStatus {
+    pub(crate) fn wait(&mut self) -> ExitStatus {
         let what = format!("the end of the process of {}", self.log.display());
         let mut child = self.child.take().expect("only what was started ends");
-        until(&what, || child.try_wait().expect("our own child").ok_or_else(|| self.log()))
+        wait_for(&what, || child.try_wait().expect("our own child").ok_or_else(|| self.log()))
     }
 
     /// `kill -9`, and the end.
     pub(crate) fn kill(&mut self) {
         self.signal(Signal::KILL);
-        self.ended();
+        self.wait();
     }
 }
 
@@ -158,13 +158,13 @@ impl Drop for Process {
             child.kill().and_then(|()| child.wait()).map(drop).unwrap_or_default();
         }
         if std::thread::panicking() {
-            let log = String::from_utf8_lossy(&self.whole_log()).into_owned();
+            let log = String::from_utf8_lossy(&self.full_log()).into_owned();
             eprintln!("--- {}\n{log}--- end of {}", self.log.display(), self.log.display());
         }
     }
 }
 
 /// The process as the kernel tells of it.
-fn system_process(child: &Child) -> procfs::process::Process {
+fn proc_entry(child: &Child) -> procfs::process::Process {
     procfs::process::Process::new(child.id().cast_signed()).expect("a process is there until it is waited for")
 }

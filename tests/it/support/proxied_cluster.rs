@@ -1,5 +1,5 @@
-//! Five nodes behind the fault proxy: a [`Cluster`] with every packet between two of its nodes, and of every client,
-//! crossing [`Proxy`]. HTTP does not.
+//! Five nodes behind the fault proxy: a [`TestCluster`] with every packet between two of its nodes, and of every client,
+//! crossing [`FaultProxy`]. HTTP does not.
 //!
 //! A node's decade of ports: control, shard, .. +5 front of control, +6 front of the shard.
 
@@ -10,70 +10,75 @@ use quorate_client::{Client, ClientOptions, Quorums};
 use quorate_protocol::types::Strictness;
 use tokio::runtime::Runtime;
 
-use super::cluster::{Cluster, Shape};
-use super::fault_proxy::{Party, Place, Proxy};
+use super::cluster::{ClusterOptions, TestCluster};
+use super::fault_proxy::{FaultProxy, NodePorts, ProxyPeer};
 
 /// The names of the nodes.
 pub(crate) const NAMES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 /// From a node's real ports to its fronts.
-const FRONT: u16 = 5;
+const PROXY_PORT_OFFSET: u16 = 5;
 /// Control and one shard.
-const PORTS: u16 = 2;
+const PORTS_PER_NODE: u16 = 2;
 
 /// Five nodes and what is between them.
 #[derive(Debug)]
-pub(crate) struct Fleet {
-    cluster: Cluster,
-    pub(crate) proxy: Proxy,
+pub(crate) struct ProxiedCluster {
+    cluster: TestCluster,
+    pub(crate) proxy: FaultProxy,
 }
 
-impl Fleet {
+impl ProxiedCluster {
     /// Five running nodes that are a cluster, all connected.
     pub(crate) fn start() -> Self {
-        let shape = Shape { nodes: NAMES.len(), shards: 1, durability: "os", front: FRONT };
-        let mut cluster = Cluster::prepare(shape);
-        let place = |node| Place { real: cluster.ports.control(node), front: cluster.address(node), ports: PORTS };
-        let proxy = Proxy::start(&[0, 1, 2, 3, 4].map(place));
+        let options =
+            ClusterOptions { nodes: NAMES.len(), shards: 1, durability: "os", proxy_port_offset: PROXY_PORT_OFFSET };
+        let mut cluster = TestCluster::prepare(options);
+        let node_ports = |node| NodePorts {
+            real: cluster.ports.control(node),
+            advertised: cluster.address(node),
+            ports: PORTS_PER_NODE,
+        };
+        let proxy = FaultProxy::start(&[0, 1, 2, 3, 4].map(node_ports));
         cluster.launch();
         Self { cluster, proxy }
     }
 
     /// Where a node's control port really is.
-    pub(crate) fn real(&self, node: usize) -> SocketAddr {
+    pub(crate) fn real_address(&self, node: usize) -> SocketAddr {
         self.ports.control(node)
     }
 
     /// Where a node's only shard really is.
-    pub(crate) fn real_shard(&self, node: usize) -> SocketAddr {
-        let control = self.real(node);
+    pub(crate) fn real_shard_address(&self, node: usize) -> SocketAddr {
+        let control = self.real_address(node);
         (control.ip(), control.port() + 1).into()
     }
 
     /// A Rust client on a side, which first contacts these nodes: sloppy, R = W = 2.
-    pub(crate) fn client(&self, runtime: &Runtime, side: u8, contacts: &[usize]) -> Client {
-        self.proxy.strangers_are(side);
-        let contacts = contacts.iter().map(|node| self.address(*node)).collect();
-        let mut options = ClientOptions::new(contacts, self.credentials("app"));
+    pub(crate) fn client(&self, runtime: &Runtime, side: u8, seeds: &[usize]) -> Client {
+        self.proxy.set_client_side(side);
+        let seeds = seeds.iter().map(|node| self.address(*node)).collect();
+        let mut options = ClientOptions::new(seeds, self.credentials("app"));
         options.quorums = Quorums { read: Some(2), write: Some(2), strictness: Strictness::Sloppy };
         runtime.block_on(Client::connect(options)).expect("a client of a running cluster")
     }
 
     /// The proxy's names of some nodes.
-    pub(crate) fn parties(nodes: &[usize]) -> Vec<Party> {
-        nodes.iter().map(|node| Party::Node(*node)).collect()
+    pub(crate) fn peers(nodes: &[usize]) -> Vec<ProxyPeer> {
+        nodes.iter().map(|node| ProxyPeer::Node(*node)).collect()
     }
 }
 
-impl Deref for Fleet {
-    type Target = Cluster;
+impl Deref for ProxiedCluster {
+    type Target = TestCluster;
 
-    fn deref(&self) -> &Cluster {
+    fn deref(&self) -> &TestCluster {
         &self.cluster
     }
 }
 
-impl DerefMut for Fleet {
-    fn deref_mut(&mut self) -> &mut Cluster {
+impl DerefMut for ProxiedCluster {
+    fn deref_mut(&mut self) -> &mut TestCluster {
         &mut self.cluster
     }
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::process::PROGRAM;
 
 /// Seconds that a program may take on it.
-const SECONDS: u64 = 40;
+const TIMEOUT_SECS: u64 = 40;
 
 /// Runs a program on a terminal of its own, does something to it once it has said all words, and tells what was seen.
 const SCRIPT: &str = r#"
@@ -54,14 +54,14 @@ print(json.dumps({"code": code, "output": text, "raw": raw, "restored": restored
 
 /// A terminal's size.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Size {
+pub(crate) struct TerminalSize {
     pub(crate) columns: u16,
     pub(crate) rows: u16,
 }
 
 /// What is done to the program once it has said what is waited for.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Act {
+pub(crate) enum TerminalAction {
     /// It ends by itself.
     Wait,
     /// These are typed.
@@ -72,7 +72,7 @@ pub(crate) enum Act {
 
 /// What was seen.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct TerminalOutput {
     /// None when it did not end.
     pub(crate) code: Option<i64>,
     /// Everything that it wrote, escapes too.
@@ -83,7 +83,7 @@ pub(crate) struct Seen {
     pub(crate) restored: bool,
 }
 
-impl Seen {
+impl TerminalOutput {
     /// Its lines without colours and other escapes.
     pub(crate) fn lines(&self) -> Vec<String> {
         let mut plain = String::new();
@@ -101,11 +101,17 @@ impl Seen {
 }
 
 /// Runs the program on a terminal.
-pub(crate) fn on_terminal(size: Size, directory: &Path, arguments: &[&str], words: &[&str], act: Act) -> Seen {
-    let (keys, signal) = match act {
-        Act::Wait => ("", None),
-        Act::Type(keys) => (keys, None),
-        Act::Terminate => ("", Some(15)),
+pub(crate) fn run_on_terminal(
+    size: TerminalSize,
+    directory: &Path,
+    arguments: &[&str],
+    wait_for_text: &[&str],
+    action: TerminalAction,
+) -> TerminalOutput {
+    let (keys, signal) = match action {
+        TerminalAction::Wait => ("", None),
+        TerminalAction::Type(keys) => (keys, None),
+        TerminalAction::Terminate => ("", Some(15)),
     };
     let command: Vec<&str> = [PROGRAM].into_iter().chain(arguments.iter().copied()).collect();
     let spec = json!({
@@ -113,20 +119,20 @@ pub(crate) fn on_terminal(size: Size, directory: &Path, arguments: &[&str], word
         "columns": size.columns,
         "command": command,
         "directory": directory,
-        "seconds": SECONDS,
-        "words": words,
+        "seconds": TIMEOUT_SECS,
+        "words": wait_for_text,
         "keys": keys,
         "signal": signal,
     });
-    let ran = std::process::Command::new("python3").args(["-c", SCRIPT, &spec.to_string()]).output();
-    let ran = ran.unwrap_or_else(|error| panic!("python3: {error}; `.ci/deps test` installs it"));
-    let said = String::from_utf8_lossy(&ran.stderr);
-    let seen: serde_json::Value =
-        serde_json::from_slice(&ran.stdout).unwrap_or_else(|error| panic!("python3 said {error}:\n{said}"));
-    Seen {
-        code: seen["code"].as_i64(),
-        output: seen["output"].as_str().unwrap_or_default().to_owned(),
-        raw: seen["raw"] == true,
-        restored: seen["restored"] == true,
+    let output = std::process::Command::new("python3").args(["-c", SCRIPT, &spec.to_string()]).output();
+    let output = output.unwrap_or_else(|error| panic!("python3: {error}; `.ci/deps test` installs it"));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let report: serde_json::Value =
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("python3 said {error}:\n{stderr}"));
+    TerminalOutput {
+        code: report["code"].as_i64(),
+        output: report["output"].as_str().unwrap_or_default().to_owned(),
+        raw: report["raw"] == true,
+        restored: report["restored"] == true,
     }
 }

@@ -15,8 +15,8 @@ use quorate_protocol::types::Address;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use super::proxied_cluster::Fleet;
-use crate::until;
+use super::proxied_cluster::ProxiedCluster;
+use crate::wait_for;
 
 /// Where the items of single writers are.
 pub(crate) const TABLE: &str = "chaos";
@@ -35,16 +35,16 @@ const CART_EVERY: usize = 8;
 /// Writers of each side.
 const WRITERS: usize = 4;
 /// A writer's pace, one write each: in all 400 a second, so that ten seconds of fault can tell 99.9 %.
-const PACE: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a cart's reader waits before it adds its element beside what it cannot see.
-const CART_READ: Duration = Duration::from_millis(500);
+const CART_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// Acknowledged writes of each side before a fault begins, and again after it has ended.
-const WARM: usize = 150;
+const WARMUP_WRITES: usize = 150;
 
 /// A write that was tried.
 #[derive(Debug, Clone)]
-pub(crate) struct Attempt {
-    pub(crate) began: Instant,
+pub(crate) struct WriteAttempt {
+    pub(crate) started: Instant,
     pub(crate) side: u8,
     /// None when it was acknowledged.
     pub(crate) error: Option<String>,
@@ -52,58 +52,62 @@ pub(crate) struct Attempt {
 
 /// What the writers did and were told.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct WriteHistory {
     /// Acknowledged: key to value.
-    pub(crate) items: BTreeMap<String, String>,
+    pub(crate) acked_items: BTreeMap<String, String>,
     /// Acknowledged: cart to elements.
-    pub(crate) carts: BTreeMap<String, BTreeSet<String>>,
+    pub(crate) acked_carts: BTreeMap<String, BTreeSet<String>>,
     /// Tried: key to value.
-    pub(crate) tried_items: BTreeMap<String, String>,
+    pub(crate) attempted_items: BTreeMap<String, String>,
     /// Tried: cart to elements.
-    pub(crate) tried_carts: BTreeMap<String, BTreeSet<String>>,
-    pub(crate) attempts: Vec<Attempt>,
+    pub(crate) attempted_carts: BTreeMap<String, BTreeSet<String>>,
+    pub(crate) attempts: Vec<WriteAttempt>,
     /// Carts that could not be read.
-    pub(crate) blind: usize,
+    pub(crate) failed_cart_reads: usize,
 }
 
 /// The load, while it runs.
-pub(crate) struct Load {
-    told: Arc<Mutex<Told>>,
+pub(crate) struct Workload {
+    history: Arc<Mutex<WriteHistory>>,
     stop: Arc<AtomicBool>,
     acknowledged: Arc<[AtomicUsize; 2]>,
     writers: JoinSet<()>,
 }
 
-impl Load {
+impl Workload {
     /// Writers on both sides, whose items have this name in their keys. Returns when writes flow.
-    pub(crate) fn start(fleet: &Fleet, runtime: &Runtime, name: &str) -> Self {
-        let mut load =
-            Self { told: Arc::default(), stop: Arc::default(), acknowledged: Arc::default(), writers: JoinSet::new() };
-        for (side, contacts) in SIDES.into_iter().zip([&WEST[..], &EAST[..]]) {
-            let client = fleet.client(runtime, side, contacts);
+    pub(crate) fn start(cluster: &ProxiedCluster, runtime: &Runtime, name: &str) -> Self {
+        let mut workload = Self {
+            history: Arc::default(),
+            stop: Arc::default(),
+            acknowledged: Arc::default(),
+            writers: JoinSet::new(),
+        };
+        for (side, seeds) in SIDES.into_iter().zip([&WEST[..], &EAST[..]]) {
+            let client = cluster.client(runtime, side, seeds);
             for writer in 0..WRITERS {
                 let writer = Writer {
                     client: client.clone(),
                     side,
-                    load: name.to_owned(),
+                    workload_name: name.to_owned(),
                     name: format!("{name} s{side}w{writer}"),
-                    told: load.told.clone(),
-                    acknowledged: load.acknowledged.clone(),
+                    history: workload.history.clone(),
+                    acknowledged: workload.acknowledged.clone(),
                 };
-                load.writers.spawn_on(writer.run(load.stop.clone()), runtime.handle());
+                workload.writers.spawn_on(writer.run(workload.stop.clone()), runtime.handle());
             }
         }
-        load.flows();
-        load
+        workload.wait_for_progress();
+        workload
     }
 
     /// Waits until each side has had writes acknowledged from here on.
-    pub(crate) fn flows(&self) {
+    pub(crate) fn wait_for_progress(&self) {
         let before = self.counts();
-        until("writes of both sides are acknowledged", || {
+        wait_for("writes of both sides are acknowledged", || {
             let now = self.counts();
-            let flows = before.iter().zip(now).all(|(before, now)| now >= before + WARM);
-            if flows { Ok(()) } else { Err(format!("{before:?}, {now:?}; {:?}", self.last_errors())) }
+            let progressed = before.iter().zip(now).all(|(before, now)| now >= before + WARMUP_WRITES);
+            if progressed { Ok(()) } else { Err(format!("{before:?}, {now:?}; {:?}", self.last_errors())) }
         });
     }
 
@@ -112,15 +116,15 @@ impl Load {
     }
 
     fn last_errors(&self) -> Vec<String> {
-        let told = lock(&self.told);
-        told.attempts.iter().rev().filter_map(|attempt| attempt.error.clone()).take(3).collect()
+        let history = lock(&self.history);
+        history.attempts.iter().rev().filter_map(|attempt| attempt.error.clone()).take(3).collect()
     }
 
     /// Ends the load and takes what it was told.
-    pub(crate) fn end(self, runtime: &Runtime) -> Told {
+    pub(crate) fn stop(self, runtime: &Runtime) -> WriteHistory {
         self.stop.store(true, Ordering::Relaxed);
         runtime.block_on(self.writers.join_all());
-        std::mem::take(&mut *lock(&self.told))
+        std::mem::take(&mut *lock(&self.history))
     }
 }
 
@@ -128,72 +132,73 @@ impl Load {
 struct Writer {
     client: Client,
     side: u8,
-    load: String,
+    workload_name: String,
     name: String,
-    told: Arc<Mutex<Told>>,
+    history: Arc<Mutex<WriteHistory>>,
     acknowledged: Arc<[AtomicUsize; 2]>,
 }
 
 impl Writer {
     async fn run(self, stop: Arc<AtomicBool>) {
-        let mut pace = tokio::time::interval(PACE);
-        pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        for turn in 0.. {
-            pace.tick().await;
+        let mut ticker = tokio::time::interval(WRITE_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        for sequence in 0.. {
+            ticker.tick().await;
             if stop.load(Ordering::Relaxed) {
                 return;
             }
-            let (began, result) = match turn % CART_EVERY {
-                0 => self.add(turn).await,
-                _ => self.write(turn).await,
+            let (started, result) = match sequence % CART_EVERY {
+                0 => self.add(sequence).await,
+                _ => self.write(sequence).await,
             };
             if result.is_ok() {
                 self.acknowledged[usize::from(self.side)].fetch_add(1, Ordering::Relaxed);
             }
             let error = result.err().map(|error| error.to_string());
-            lock(&self.told).attempts.push(Attempt { began, side: self.side, error });
+            lock(&self.history).attempts.push(WriteAttempt { started, side: self.side, error });
         }
     }
 
-    async fn write(&self, turn: usize) -> (Instant, Result<(), ClientError>) {
-        let (key, value) = (format!("{} {turn}", self.name), format!("{} {turn} {}", self.name, "x".repeat(200)));
-        lock(&self.told).tried_items.insert(key.clone(), value.clone());
-        let began = Instant::now();
+    async fn write(&self, sequence: usize) -> (Instant, Result<(), ClientError>) {
+        let (key, value) =
+            (format!("{} {sequence}", self.name), format!("{} {sequence} {}", self.name, "x".repeat(200)));
+        lock(&self.history).attempted_items.insert(key.clone(), value.clone());
+        let started = Instant::now();
         let result = self.client.put(address(TABLE, &key), value.clone()).send().await.map(drop);
         if result.is_ok() {
-            lock(&self.told).items.insert(key, value);
+            lock(&self.history).acked_items.insert(key, value);
         }
-        (began, result)
+        (started, result)
     }
 
-    async fn add(&self, turn: usize) -> (Instant, Result<(), ClientError>) {
-        let cart = format!("{} cart {}", self.load, turn / CART_EVERY % CART_COUNT);
-        let element = format!("{}t{turn}", self.name);
-        lock(&self.told).tried_carts.entry(cart.clone()).or_default().insert(element.clone());
-        let seen = self.client.get(address(CARTS, &cart)).r(1).timeout(CART_READ).send().await;
-        let (mut elements, context) = match &seen {
-            Ok(seen) => (union(seen.values.iter().map(|value| &value.bytes)), Some(&seen.context)),
+    async fn add(&self, sequence: usize) -> (Instant, Result<(), ClientError>) {
+        let cart = format!("{} cart {}", self.workload_name, sequence / CART_EVERY % CART_COUNT);
+        let element = format!("{}t{sequence}", self.name);
+        lock(&self.history).attempted_carts.entry(cart.clone()).or_default().insert(element.clone());
+        let read = self.client.get(address(CARTS, &cart)).r(1).timeout(CART_READ_TIMEOUT).send().await;
+        let (mut elements, context) = match &read {
+            Ok(read) => (union(read.values.iter().map(|value| &value.bytes)), Some(&read.context)),
             Err(_) => (BTreeSet::new(), None),
         };
         elements.insert(element.clone());
         let value = elements.into_iter().collect::<Vec<_>>().join("\n");
         let put = self.client.put(address(CARTS, &cart), value);
-        let began = Instant::now();
+        let started = Instant::now();
         let result = match context {
             Some(context) => put.context(context).send().await.map(drop),
-            None => put.beside().send().await.map(drop),
+            None => put.sibling().send().await.map(drop),
         };
-        let mut told = lock(&self.told);
-        told.blind += usize::from(seen.is_err());
+        let mut history = lock(&self.history);
+        history.failed_cart_reads += usize::from(read.is_err());
         if result.is_ok() {
-            told.carts.entry(cart).or_default().insert(element);
+            history.acked_carts.entry(cart).or_default().insert(element);
         }
-        (began, result)
+        (started, result)
     }
 }
 
-fn lock(told: &Mutex<Told>) -> MutexGuard<'_, Told> {
-    told.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(history: &Mutex<WriteHistory>) -> MutexGuard<'_, WriteHistory> {
+    history.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// An address of these tests.

@@ -3,30 +3,30 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_bench::report::{Event, FloorStep, Process, Schedule, Verification, Versions};
-use quorate_bench::settings::{Keys, Mix, Settings, ValueSize};
+use quorate_bench::report::{BaselineStep, FaultEvent, ProcessStats, ScheduleStats, VerificationStats, VersionStats};
+use quorate_bench::settings::{KeyDistribution, OpMix, RunSettings, ValueSize};
 
 use super::*;
 
-fn operations(us: u64, errors: u64) -> Operations {
+fn operations(us: u64, errors: u64) -> OpStats {
     let named = (errors > 0).then(|| ("unanswered".to_owned(), errors));
-    let latency = Distribution(vec![(us, 990), (us * 10, 10)]);
-    Operations { count: 1000, errors: named.into_iter().collect(), service: latency.clone(), latency }
+    let latency = LatencyDistribution(vec![(us, 990), (us * 10, 10)]);
+    OpStats { count: 1000, errors: named.into_iter().collect(), service: latency.clone(), latency }
 }
 
-fn report(pace: Pace) -> Report {
-    let process = |name: &str, is_server| Process {
+fn report(pace: Pacing) -> Report {
+    let process = |name: &str, is_server| ProcessStats {
         name: name.to_owned(),
         is_server,
         cpu_us: 20_000,
         memory_bytes: 90 << 20,
         memory_peak_bytes: 100 << 20,
     };
-    let run = Run {
+    let run = RunReport {
         name: "put 1024 B, 64 in flight".to_owned(),
-        settings: Settings {
-            mix: Mix { put: 1, ..Mix::default() },
-            keys: Keys::Uniform,
+        settings: RunSettings {
+            mix: OpMix { put: 1, ..OpMix::default() },
+            keys: KeyDistribution::Uniform,
             key_count: 1000,
             items_per_key: 1,
             value: ValueSize::Fixed(1024),
@@ -43,15 +43,23 @@ fn report(pace: Pace) -> Report {
             table: "bench".to_owned(),
         },
         seconds: 1.0,
-        operations: BTreeMap::from([("put".to_owned(), operations(712, 2)), (ALL.to_owned(), operations(712, 2))]),
+        operations: BTreeMap::from([
+            ("put".to_owned(), operations(712, 2)),
+            (ALL_OPERATIONS.to_owned(), operations(712, 2)),
+        ]),
         processes: vec![process("n1", true), process("client", false)],
         timeline: Vec::new(),
-        events: vec![Event { at: 0.5, what: "kill n2".to_owned() }],
-        versions: Versions { answers: 10, sum: 11, max: 2 },
-        verification: Some(Verification { checked: 500, stale: 1, ..Verification::default() }),
-        schedule: (pace != Pace::Closed).then_some(Schedule { offered: 1000.0, late: 3, late_max_us: 4200, unsent: 0 }),
+        events: vec![FaultEvent { at: 0.5, what: "kill n2".to_owned() }],
+        versions: VersionStats { answers: 10, sum: 11, max: 2 },
+        verification: Some(VerificationStats { checked: 500, stale: 1, ..VerificationStats::default() }),
+        schedule: (pace != Pacing::Closed).then_some(ScheduleStats {
+            offered: 1000.0,
+            late: 3,
+            late_max_us: 4200,
+            unsent: 0,
+        }),
         invalid: vec!["values are not what was acknowledged".to_owned()],
-        others: None,
+        background_load: None,
         warnings: vec!["n2 is not on this machine".to_owned()],
     };
     Report {
@@ -59,8 +67,8 @@ fn report(pace: Pace) -> Report {
         made_at: "2026-11-28T00:00:00Z".to_owned(),
         command: Vec::new(),
         program: "quorate 0.1.0 (abc)".to_owned(),
-        machine: Machine { cpu: "A CPU".to_owned(), cores: 2, memory_bytes: 8 << 30, kernel: "linux 6".to_owned() },
-        cluster: Cluster {
+        machine: MachineInfo { cpu: "A CPU".to_owned(), cores: 2, memory_bytes: 8 << 30, kernel: "linux 6".to_owned() },
+        cluster: ClusterInfo {
             nodes: 3,
             partitions: 64,
             replicas: 3,
@@ -70,13 +78,13 @@ fn report(pace: Pace) -> Report {
             versions: vec!["0.1.0".to_owned()],
         },
         runs: vec![run],
-        floor: None,
+        baseline: None,
     }
 }
 
 #[test]
 fn what_matters_first_is_on_top() {
-    let text = render(&report(Pace::Closed));
+    let text = render(&report(Pacing::Closed));
     let expected = "\
 put 1024 B, 64 in flight: 1 s after 2 s of warmup
   invalid: values are not what was acknowledged
@@ -105,7 +113,7 @@ quorate 0.1.0 (abc), 2026-11-28T00:00:00Z
 
 #[test]
 fn open_loop_shows_what_users_wait_beside_what_the_cluster_took() {
-    let text = render(&report(Pace::Constant(1000.0)));
+    let text = render(&report(Pacing::Constant(1000.0)));
     assert!(text.contains("  put  latency  1000.0       2  712 us"), "{text}");
     assert!(text.contains("       service                  712 us"), "{text}");
     assert!(text.contains("1000/s offered; 3 requests sent more than 1 ms late, the latest by 4.20 ms"), "{text}");
@@ -113,19 +121,20 @@ fn open_loop_shows_what_users_wait_beside_what_the_cluster_took() {
 
 #[test]
 fn floor_of_the_same_operation_is_compared_with() {
-    let mut report = report(Pace::Closed);
-    let step = |operation: &str, in_flight, operation_us| FloorStep {
+    let mut report = report(Pacing::Closed);
+    let step = |operation: &str, in_flight, operation_us| BaselineStep {
         operation: operation.to_owned(),
         value_bytes: 1024,
         in_flight,
-        lane_frames: 1,
+        stream_frames: 1,
         echo_us: 1.0,
         echo_rate: 1.0,
         storage_us: 1.0,
         batch: 8,
         operation_us,
     };
-    report.floor = Some(Floor { steps: vec![step("get", 64, 1.0), step("put", 256, 10.0), step("put", 64, 20.0)] });
+    report.baseline =
+        Some(Baseline { steps: vec![step("get", 64, 1.0), step("put", 256, 10.0), step("put", 64, 20.0)] });
     let text = render(&report);
     assert!(
         text.contains("floor 20.0 us of CPU per operation (what QUIC and RocksDB need alone): 2.0 times that was used"),
@@ -144,6 +153,6 @@ fn times_have_three_digits_and_a_unit() {
         (1_234_567, "1.23 s"),
         (60_000_000, "60.0 s"),
     ] {
-        assert_eq!(time(us), text);
+        assert_eq!(format_micros(us), text);
     }
 }

@@ -3,132 +3,135 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_protocol::ring::Charter;
+use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::NodeId;
 use quorate_shard::ABSENT_AFTER;
 
 use super::super::super::units;
 use super::super::data_loss;
 use super::super::label::{label_of, labels_of};
-use super::state::{ChangeProgress, Outside, Pending};
+use super::state::{ChangeProgress, NonMemberReason, PendingTransfer};
 
 /// Partitions that are shown one by one.
-const SHOWN_MAX: usize = 8;
+const LISTED_PARTITIONS_MAX: usize = 8;
 
 /// What only who looks again and again can tell.
 #[derive(Debug, Default)]
-pub(super) struct Trend {
+pub(super) struct ProgressTrend {
     /// Bytes that came, and in what time.
-    pub(super) pace: Option<(u64, Duration)>,
+    pub(super) throughput: Option<(u64, Duration)>,
     /// For how long members have not answered.
-    pub(super) silent: BTreeMap<NodeId, Duration>,
+    pub(super) unresponsive: BTreeMap<NodeId, Duration>,
 }
 
 impl ChangeProgress {
-    pub(super) fn to_text(&self, charter: &Charter, trend: &Trend) -> String {
-        let mut lines = vec![self.summary(charter, trend.pace)];
+    pub(super) fn to_text(&self, metadata: &ClusterMetadata, trend: &ProgressTrend) -> String {
+        let mut lines = vec![self.summary(metadata, trend.throughput)];
         if !self.is_done() {
-            lines.extend(self.moves(charter));
+            lines.extend(self.transfer_lines(metadata));
         }
-        lines.extend(self.goers(charter));
-        lines.extend(self.silent.iter().map(|node| self.silence(charter, *node, trend.silent.get(node))));
-        lines.extend(self.outside.iter().map(|(node, why)| stranger(charter, *node, *why)));
+        lines.extend(self.departure_lines(metadata));
+        lines.extend(
+            self.unresponsive.iter().map(|node| self.unresponsive_line(metadata, *node, trend.unresponsive.get(node))),
+        );
+        lines.extend(self.non_members.iter().map(|(node, reason)| non_member_line(metadata, *node, *reason)));
         lines.join("\n") + "\n"
     }
 
-    fn summary(&self, charter: &Charter, pace: Option<(u64, Duration)>) -> String {
-        let layout = charter.layout();
+    fn summary(&self, metadata: &ClusterMetadata, throughput: Option<(u64, Duration)>) -> String {
+        let layout = metadata.layout();
         let by = if layout.author().is_empty() { String::new() } else { format!(" by {}", layout.author()) };
-        let mut words = vec![format!("layout {}{by}: ", layout.id())];
+        let mut parts = vec![format!("layout {}{by}: ", layout.id())];
         if self.is_done() {
-            words.push("every copy is where it should be".to_owned());
-            return words.concat();
+            parts.push("every copy is where it should be".to_owned());
+            return parts.concat();
         }
-        let begun = self.pending.iter().filter(|pending| pending.begun).count();
-        words.push(match self.copies {
+        let started = self.pending.iter().filter(|pending| pending.started).count();
+        parts.push(match self.copies {
             0 => "not done yet".to_owned(),
             copies => format!(
-                "{} of {copies} copies moved, {begun} under way, {} wait; {} of {}",
+                "{} of {copies} copies moved, {started} under way, {} wait; {} of {}",
                 self.moved(),
-                self.pending.len() - begun,
-                units::bytes(self.bytes_there),
+                self.pending.len() - started,
+                units::bytes(self.bytes_transferred),
                 units::bytes(self.bytes)
             ),
         });
-        if let Some((bytes, time)) = pace.filter(|(bytes, _)| *bytes > 0) {
+        if let Some((bytes, time)) = throughput.filter(|(bytes, _)| *bytes > 0) {
             let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
             let rate = (bytes.saturating_mul(1_000) / millis).max(1);
-            let left = Duration::from_secs((self.bytes - self.bytes_there) / rate);
-            words.push(format!(", {}/s, about {} left", units::bytes(rate), units::age(left)));
+            let left = Duration::from_secs((self.bytes - self.bytes_transferred) / rate);
+            parts.push(format!(", {}/s, about {} left", units::bytes(rate), units::age(left)));
         }
         if layout.is_paused() {
-            words.push("; paused: `quorate cluster resume` goes on".to_owned());
+            parts.push("; paused: `quorate cluster resume` goes on".to_owned());
         }
-        words.concat()
+        parts.concat()
     }
 
     /// Partitions on the move, and what holds them up.
-    fn moves(&self, charter: &Charter) -> Vec<String> {
-        let (register, layout) = (charter.register(), charter.layout());
-        let gone = layout.nodes().iter().filter(|node| register.gone(**node).is_some());
+    fn transfer_lines(&self, metadata: &ClusterMetadata) -> Vec<String> {
+        let (registry, layout) = (metadata.registry(), metadata.layout());
+        let gone = layout.nodes().iter().filter(|node| registry.removal(**node).is_some());
         let mut lines: Vec<String> = gone
             .map(|node| {
                 format!(
                     "{} is gone, and the layout still gives it partitions; `quorate cluster change` plans it anew",
-                    label_of(register, *node)
+                    label_of(registry, *node)
                 )
             })
             .collect();
-        if self.mourning > 0 {
-            let mut dead: Vec<String> = data_loss::unaccepted(register).map(|node| label_of(register, node)).collect();
+        if self.awaiting_loss_approval > 0 {
+            let mut dead: Vec<String> =
+                data_loss::awaiting_loss_approval(registry).map(|node| label_of(registry, node)).collect();
             dead.sort_unstable();
             lines.push(format!(
                 "{} partitions wait: half of their copies or more were given up ({}), and what only those had is lost; \
                  to accept that: `quorate cluster change --remove {} --dead --accept-loss`",
-                self.mourning,
+                self.awaiting_loss_approval,
                 dead.join(" and "),
                 dead.join(" --remove ")
             ));
         }
-        for Pending { partition, to, begun, waits_for } in self.pending.iter().take(SHOWN_MAX) {
-            let what = if *begun { "copying" } else { "waits" };
-            let whom = match waits_for.is_empty() {
+        for PendingTransfer { partition, to, started, waits_for } in self.pending.iter().take(LISTED_PARTITIONS_MAX) {
+            let state = if *started { "copying" } else { "waits" };
+            let waiting_for = match waits_for.is_empty() {
                 true => String::new(),
-                false => format!("; {} to come", labels_of(register, waits_for.iter().copied())),
+                false => format!("; {} to come", labels_of(registry, waits_for.iter().copied())),
             };
-            lines.push(format!("{partition} -> {}   {what}{whom}", label_of(register, *to)));
+            lines.push(format!("{partition} -> {}   {state}{waiting_for}", label_of(registry, *to)));
         }
-        if self.pending.len() > SHOWN_MAX {
-            lines.push(format!("and {} more", self.pending.len() - SHOWN_MAX));
+        if self.pending.len() > LISTED_PARTITIONS_MAX {
+            lines.push(format!("and {} more", self.pending.len() - LISTED_PARTITIONS_MAX));
         }
         if self.unsettled > 0 {
             lines.push(format!("{} partitions: their owners have yet to agree, or to answer", self.unsettled));
         }
-        if self.given_back > 0 {
-            lines.push(format!("{} copies are given back by nodes that do not own them any more", self.given_back));
+        if self.draining > 0 {
+            lines.push(format!("{} copies are given back by nodes that do not own them any more", self.draining));
         }
         lines
     }
 
     /// Members that are to go, or have gone.
-    fn goers(&self, charter: &Charter) -> Vec<String> {
-        let register = charter.register();
+    fn departure_lines(&self, metadata: &ClusterMetadata) -> Vec<String> {
+        let registry = metadata.registry();
         let leaving = self.leaving.iter().map(|leaving| {
-            let has = match self.silent.contains(&leaving.node) {
+            let remaining = match self.unresponsive.contains(&leaving.node) {
                 true => "and does not say what it still has".to_owned(),
                 false => format!("and has {} copies and {} hints to give away", leaving.copies, leaving.hints),
             };
-            format!("{} is leaving, {has}", label_of(register, leaving.node))
+            format!("{} is leaving, {remaining}", label_of(registry, leaving.node))
         });
         let left = self
             .left
             .iter()
-            .map(|node| format!("{} holds nothing any more and has left; stop it", label_of(register, *node)));
+            .map(|node| format!("{} holds nothing any more and has left; stop it", label_of(registry, *node)));
         leaving.chain(left).collect()
     }
 
-    fn silence(&self, charter: &Charter, node: NodeId, since: Option<&Duration>) -> String {
-        let name = label_of(charter.register(), node);
+    fn unresponsive_line(&self, metadata: &ClusterMetadata, node: NodeId, since: Option<&Duration>) -> String {
+        let name = label_of(metadata.registry(), node);
         let since = since.filter(|since| since.as_secs() > 0);
         let when = match since.map(|since| ABSENT_AFTER.saturating_sub(*since)) {
             None => " after a minute".to_owned(),
@@ -147,14 +150,14 @@ impl ChangeProgress {
 }
 
 /// A member that answers, and has no part in the cluster.
-fn stranger(charter: &Charter, node: NodeId, why: Outside) -> String {
-    let (name, layout) = (label_of(charter.register(), node), charter.layout().id());
-    let address = charter.register().member(node).map(|member| member.address.to_string()).unwrap_or_default();
-    let why = match why {
-        Outside::Waits => "has an empty disk, and waits; it joins",
-        Outside::Elsewhere => {
+fn non_member_line(metadata: &ClusterMetadata, node: NodeId, reason: NonMemberReason) -> String {
+    let (name, layout) = (label_of(metadata.registry(), node), metadata.layout().id());
+    let address = metadata.registry().member(node).map(|member| member.address.to_string()).unwrap_or_default();
+    let reason = match reason {
+        NonMemberReason::NotJoined => "has an empty disk, and waits; it joins",
+        NonMemberReason::OtherCluster => {
             "belongs to another cluster; stop it, empty its data directory, start it again, and it joins"
         }
     };
-    format!("{name} {why} with `quorate cluster change --add {name}={address} --commit {layout}`")
+    format!("{name} {reason} with `quorate cluster change --add {name}={address} --commit {layout}`")
 }

@@ -2,19 +2,19 @@
 
 use quorate_protocol::types::ClusterId;
 
-use super::super::watch::tests::{rates, watched};
+use super::super::watch::tests::{node_samples, rates};
 use super::*;
 
 /// n1 is busy, n2 less so, n3 does not answer.
-fn nodes() -> Vec<Watched> {
+fn nodes() -> Vec<NodeSamples> {
     let busy = (1..=80).map(|second| Some(rates(second * 50, u64::from(second % 7 + 1)))).collect();
     let less = (1..=80).map(|second| (second != 79).then(|| rates(100, 2))).collect();
-    vec![watched(1, busy), watched(2, less), watched(3, vec![None; 4])]
+    vec![node_samples(1, busy), node_samples(2, less), node_samples(3, vec![None; 4])]
 }
 
 fn frame(width: Option<usize>, glyphs: Glyphs) -> Vec<String> {
-    let roll = Roll { cluster: ClusterId::new(0xabcd << 112), nodes: nodes() };
-    Frame { width, colours: Colours::NONE, glyphs, interval: Duration::from_secs(1) }.lines(&roll)
+    let cluster = ClusterSamples { id: ClusterId::new(0xabcd << 112), nodes: nodes() };
+    TopFrame { width, colors: Colors::NONE, glyphs, interval: Duration::from_secs(1) }.render(&cluster)
 }
 
 #[test]
@@ -25,7 +25,7 @@ fn every_node_has_a_row_with_its_rates() {
         "{lines:?}"
     );
     let cells = |at: usize| lines[at].split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect::<Vec<_>>();
-    assert_eq!(cells(2), COLUMNS.map(|column| column.head));
+    assert_eq!(cells(2), COLUMNS.map(|column| column.header));
     assert_eq!(cells(3), ["n1", "alive", "4.0k", "310 us", "4.0 ms", "0", "-", "-", "0", "2", "4", "0", "6s ago"]);
     assert_eq!(cells(5)[..3], ["n3", "no answer", "-"]);
     assert_eq!(lines.len(), 6, "a plain frame has no sparklines: {lines:?}");
@@ -50,14 +50,14 @@ fn no_line_is_wider_than_the_terminal() {
 #[test]
 fn sparkline_rises_to_the_greatest_of_all_and_has_gaps() {
     let lines = frame(Some(160), Glyphs::Ascii);
-    let head = lines.iter().position(|line| line.starts_with("REQUESTS/S")).unwrap();
-    let drawn = |at: usize| lines[head + at].chars().skip(4).take(51).collect::<String>();
-    let (busy, less, silent) = (drawn(1), drawn(2), drawn(3));
+    let header = lines.iter().position(|line| line.starts_with("REQUESTS/S")).unwrap();
+    let drawn = |at: usize| lines[header + at].chars().skip(4).take(51).collect::<String>();
+    let (busy, less, unresponsive) = (drawn(1), drawn(2), drawn(3));
     assert!(busy.contains("***") && busy.trim_end().ends_with('#'), "{busy:?}");
     assert!(
         less.trim().starts_with("...") && less.trim_end().ends_with(". ."),
         "a gap where there was no answer: {less:?}"
     );
-    assert_eq!(silent.trim(), "");
-    assert!(lines[head + 1].contains("4.0k max     4.0k"), "{lines:?}");
+    assert_eq!(unresponsive.trim(), "");
+    assert!(lines[header + 1].contains("4.0k max     4.0k"), "{lines:?}");
 }

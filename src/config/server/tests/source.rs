@@ -5,16 +5,16 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use super::super::raw::SECTIONS;
 use super::*;
-use crate::field::{Field, Shown};
+use crate::field::{FieldSpec, ReferenceStyle};
 
 const EXAMPLE: &str = include_str!("../../../../deploy/quorate.toml");
 
-fn fields() -> impl Iterator<Item = Field> {
+fn fields() -> impl Iterator<Item = FieldSpec> {
     SECTIONS.iter().flat_map(|section| section.fields).copied()
 }
 
 /// A file with this text under these variables. Relative paths in it are those of [`parse`], wherever the file is.
-fn load(text: &str, variables: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
+fn load(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, ConfigError> {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("quorate.toml");
     let absolute = ["n2.crt", "n2.key", "ca.crt", "ca.crl"]
@@ -36,7 +36,7 @@ fn example_in_deploy_is_the_reference() {
 #[test]
 fn what_the_reference_comments_out_is_the_default() {
     let expected = parse(EXAMPLE).unwrap();
-    for field in fields().filter(|field| field.shown == Shown::Default) {
+    for field in fields().filter(|field| field.style == ReferenceStyle::Default) {
         let line = format!("{} = {}", field.name, field.value);
         let on = EXAMPLE.replacen(&format!("\n# {line}\n"), &format!("\n{line}\n"), 1);
         assert_ne!(on, EXAMPLE, "{line}");
@@ -58,7 +58,7 @@ fn what_is_in_effect_is_every_field_and_makes_the_same_configuration() {
     let unix = with_section("[http.data]\nmode = \"unix\"\nsocket = \"/run/q.sock\"");
     let token = with_section("[http.data]\nmode = \"loopback\"\ntoken_file = \"token\"");
     let mut seen = Vec::new();
-    for text in [SMALL, WHOLE, &unix, &token] {
+    for text in [MINIMAL, FULL, &unix, &token] {
         let config = parse(text).unwrap();
         let effective = config.effective();
         let lines: Vec<_> = effective.iter().map(|(field, value)| format!("{field} = {value}")).collect();
@@ -72,23 +72,23 @@ fn what_is_in_effect_is_every_field_and_makes_the_same_configuration() {
 
 #[test]
 fn differences_are_named() {
-    let (small, whole) = (parse(SMALL).unwrap(), parse(WHOLE).unwrap());
-    assert_eq!(small.differs_in(&small), [""; 0]);
-    let interval = parse(&with("durability = \"interval\"")).unwrap();
-    assert_eq!(small.differs_in(&interval), ["durability", "interval"]);
-    assert_eq!(interval.differs_in(&small), ["durability", "interval"]);
-    assert!(whole.differs_in(&small).len() > 20);
+    let (minimal, full) = (parse(MINIMAL).unwrap(), parse(FULL).unwrap());
+    assert_eq!(minimal.changed_fields(&minimal), [""; 0]);
+    let interval = parse(&with_line("durability = \"interval\"")).unwrap();
+    assert_eq!(minimal.changed_fields(&interval), ["durability", "interval"]);
+    assert_eq!(interval.changed_fields(&minimal), ["durability", "interval"]);
+    assert!(full.changed_fields(&minimal).len() > 20);
 }
 
 /// Each field of the whole file, taken from the environment instead, makes the same configuration.
 #[test]
 fn every_field_can_come_from_the_environment() {
-    let whole = parse(WHOLE).unwrap();
+    let full = parse(FULL).unwrap();
     let mut variables = Vec::new();
     let loopback = [("http.data.token_file", "/t"), ("http.data.socket", "/s")];
     for field in fields() {
         let path = field.path();
-        let value = whole.effective().into_iter().find(|(name, _)| *name == path).map(|(_, value)| value);
+        let value = full.effective().into_iter().find(|(name, _)| *name == path).map(|(_, value)| value);
         let plain = value.map(|value| value.replace(['"', '[', ']'], ""));
         match (plain, loopback.iter().find(|(name, _)| *name == path)) {
             // An address of IPv6 has brackets of its own.
@@ -100,27 +100,27 @@ fn every_field_can_come_from_the_environment() {
             (None, Some((_, other_modes))) => {
                 let given = [(field.variable(), (*other_modes).to_owned())];
                 let given: Vec<_> = given.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-                let error = load(WHOLE, &given).unwrap_err().to_string();
+                let error = load(FULL, &given).unwrap_err().to_string();
                 assert!(error.starts_with(&format!("environment: {} = ", field.variable())), "{error}");
             }
             (None, None) => panic!("{path} has no value in the whole file"),
         }
     }
     let given: Vec<_> = variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    for base in ["", SMALL, WHOLE] {
+    for base in ["", MINIMAL, FULL] {
         let loaded = load(base, &given).unwrap();
-        assert_eq!(loaded.config, whole, "over {base:?}");
+        assert_eq!(loaded.config, full, "over {base:?}");
         assert_eq!(loaded.overridden.len(), fields().count() - loopback.len());
     }
 }
 
 #[test]
 fn one_variable_changes_one_field_and_is_reported() {
-    let loaded = load(WHOLE, &[("QUORATE_STORAGE_READ_THREADS", "3"), ("PATH", "/bin")]).unwrap();
-    let expected = parse(&WHOLE.replace("read_threads = 8", "read_threads = 3")).unwrap();
+    let loaded = load(FULL, &[("QUORATE_STORAGE_READ_THREADS", "3"), ("PATH", "/bin")]).unwrap();
+    let expected = parse(&FULL.replace("read_threads = 8", "read_threads = 3")).unwrap();
     assert_eq!(
         loaded,
-        Loaded { config: expected, overridden: vec!["QUORATE_STORAGE_READ_THREADS".to_owned()], ignored: vec![] }
+        LoadedConfig { config: expected, overridden: vec!["QUORATE_STORAGE_READ_THREADS".to_owned()], ignored: vec![] }
     );
 }
 
@@ -151,20 +151,20 @@ fn errors_of_the_environment_name_the_variable() {
             "environment: unknown variable QUORATE_HTTP_DATA_MOD; did you mean QUORATE_HTTP_DATA_MODE?",
         ),
     ] {
-        assert_eq!(load(SMALL, &[(name, value)]).unwrap_err().to_string(), expected);
+        assert_eq!(load(MINIMAL, &[(name, value)]).unwrap_err().to_string(), expected);
     }
     // A value is a value, whatever it looks like.
-    let error = load(SMALL, &[("QUORATE_NAME", "a\nlisten = 1")]).unwrap_err().to_string();
+    let error = load(MINIMAL, &[("QUORATE_NAME", "a\nlisten = 1")]).unwrap_err().to_string();
     assert!(error.starts_with("environment: QUORATE_NAME = "), "{error}");
     assert!(error.ends_with(": use 1 to 32 of a-z 0-9 -"), "{error}");
     // What the file says is still the file's mistake, with its line.
-    let error = load(&with("shards = 0"), &[("QUORATE_LOG_LEVEL", "debug")]).unwrap_err().to_string();
+    let error = load(&with_line("shards = 0"), &[("QUORATE_LOG_LEVEL", "debug")]).unwrap_err().to_string();
     assert!(error.ends_with("quorate.toml:1: shards = 0: use 1 to 64"), "{error}");
-    let broken = [(OsString::from("QUORATE_NAME"), OsString::from_vec(vec![0xff]))];
+    let non_utf8 = [(OsString::from("QUORATE_NAME"), OsString::from_vec(vec![0xff]))];
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("quorate.toml");
-    fs::write(&path, SMALL).unwrap();
-    let error = ServerConfig::load(&path, broken).unwrap_err().to_string();
+    fs::write(&path, MINIMAL).unwrap();
+    let error = ServerConfig::load(&path, non_utf8).unwrap_err().to_string();
     assert_eq!(error, "environment: QUORATE_NAME = ..: its value is not UTF-8 text");
 }
 
@@ -177,7 +177,7 @@ fn variables_of_others_do_not_stop_a_node() {
         ("QUORATE_PROFILE", "client.toml"),
         ("QUORATE_CACHE", "/tmp"),
     ];
-    let loaded = load(SMALL, &others).unwrap();
+    let loaded = load(MINIMAL, &others).unwrap();
     assert_eq!(loaded.ignored, ["QUORATE_PORT_7400_UDP_ADDR", "QUORATE_SERVICE_HOST"]);
     assert!(loaded.overridden.is_empty());
 }

@@ -7,173 +7,177 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use quorate_protocol::types::limits::VERSIONS_MAX;
 use quorate_protocol::types::{ActorId, Address, WallTime};
-use quorate_protocol::version::{ConflictPolicy, Context, Dot, Siblings, TokenKey, TokenKeys, Version};
-use quorate_protocol::wire::{GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, Stored, Want};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, TokenKey, TokenKeys, Version};
+use quorate_protocol::wire::{
+    GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, StoredCopies, WriteMode,
+};
 
-use crate::item_store::Items;
+use crate::item_store::ItemStore;
 
 const KEYS: TokenKeys = TokenKeys { current: TokenKey::new(1, [5; 16]), previous: None };
 
 /// Why a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refused {
+pub(super) enum MemoryError {
     /// A test said so.
     #[error("nobody answers")]
-    Unanswered,
+    Unavailable,
     /// As on a node.
     #[error("the item has too many versions")]
-    Crowded,
+    TooManySiblings,
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Memory(Arc<Mutex<World>>);
+pub(super) struct MemoryStore(Arc<Mutex<MemoryState>>);
 
 #[derive(Default)]
-struct World {
+struct MemoryState {
     items: BTreeMap<Address, Siblings>,
     /// What a stand-in keeps, and delivers some day.
     hints: Vec<(Address, Siblings)>,
     /// The next manifest goes to a stand-in, and nobody is told.
     loses_manifest: bool,
     /// Requests wait for up to so many turns before they are carried out.
-    turns_max: u32,
+    yields_max: u32,
     /// How long is drawn from this.
-    waited: u32,
+    rng: u32,
     now: u64,
-    drawn: u64,
+    next_id: u64,
 }
 
-impl Memory {
-    fn world(&self) -> MutexGuard<'_, World> {
+impl MemoryStore {
+    fn state(&self) -> MutexGuard<'_, MemoryState> {
         self.0.lock().unwrap()
     }
 
-    pub(super) fn pass(&self, millis: u64) {
-        self.world().now += millis;
+    pub(super) fn advance(&self, millis: u64) {
+        self.state().now += millis;
     }
 
     /// From now on requests take one to so many turns each, and others come between them.
-    pub(super) fn take_turns(&self, turns_max: u32) {
-        self.world().turns_max = turns_max;
+    pub(super) fn interleave(&self, yields_max: u32) {
+        self.state().yields_max = yields_max;
     }
 
     async fn wait(&self) {
-        let turns = {
-            let mut world = self.world();
-            world.waited = world.waited.wrapping_mul(1_103_515_245).wrapping_add(12_345);
-            if world.turns_max == 0 { 0 } else { 1 + (world.waited >> 16) % world.turns_max }
+        let yields = {
+            let mut state = self.state();
+            state.rng = state.rng.wrapping_mul(1_103_515_245).wrapping_add(12_345);
+            if state.yields_max == 0 { 0 } else { 1 + (state.rng >> 16) % state.yields_max }
         };
-        for _ in 0..turns {
+        for _ in 0..yields {
             tokio::task::yield_now().await;
         }
     }
 
     pub(super) fn lose_next_manifest(&self) {
-        self.world().loses_manifest = true;
+        self.state().loses_manifest = true;
     }
 
     /// Hints come home.
-    pub(super) fn deliver(&self) {
-        let mut world = self.world();
-        for (address, item) in std::mem::take(&mut world.hints) {
-            world.items.entry(address).or_default().join(&item, ConflictPolicy::Siblings);
+    pub(super) fn deliver_hints(&self) {
+        let mut state = self.state();
+        for (address, item) in std::mem::take(&mut state.hints) {
+            state.items.entry(address).or_default().join(&item, ConflictPolicy::Siblings);
         }
     }
 
     /// Tombstones go, unless somebody keeps a hint (rule 8).
     pub(super) fn reap(&self) {
-        let mut world = self.world();
-        if world.hints.is_empty() {
-            world.items.retain(|_, item| !item.is_dead());
+        let mut state = self.state();
+        if state.hints.is_empty() {
+            state.items.retain(|_, item| !item.is_deleted());
         }
     }
 
     /// Live items of a table.
     pub(super) fn count(&self, table: &str) -> usize {
-        let world = self.world();
-        world.items.iter().filter(|(address, item)| address.table().as_str() == table && !item.is_dead()).count()
+        let state = self.state();
+        state.items.iter().filter(|(address, item)| address.table().as_str() == table && !item.is_deleted()).count()
     }
 }
 
-fn shown(address: &Address, item: &Siblings) -> GetReply {
-    let shown = item.show(quorate_protocol::types::WallTime::default());
-    GetReply { token: shown.context.to_token(address, &KEYS), versions: shown.live }
+fn get_reply(address: &Address, item: &Siblings) -> GetReply {
+    let visible = item.visible(quorate_protocol::types::WallTime::default());
+    GetReply { token: visible.context.to_token(address, &KEYS), versions: visible.live }
 }
 
-impl Items for Memory {
-    type Error = Refused;
+impl ItemStore for MemoryStore {
+    type Error = MemoryError;
 
-    async fn get(&self, request: GetRequest) -> Result<GetReply, Refused> {
+    async fn get(&self, request: GetRequest) -> Result<GetReply, MemoryError> {
         self.wait().await;
-        let world = self.world();
+        let state = self.state();
         let nothing = Siblings::default();
-        Ok(shown(&request.address, world.items.get(&request.address).unwrap_or(&nothing)))
+        Ok(get_reply(&request.address, state.items.get(&request.address).unwrap_or(&nothing)))
     }
 
-    async fn put(&self, request: PutRequest) -> Result<PutReply, Refused> {
+    async fn put(&self, request: PutRequest) -> Result<PutReply, MemoryError> {
         self.wait().await;
-        let mut world = self.world();
-        world.drawn += 1;
-        let dot = Dot::new(ActorId::new(1), world.drawn);
-        let mut item = world.items.get(&request.address).cloned().unwrap_or_default();
-        let context = match request.want {
-            Want::DeleteSeen | Want::Replace => Context::of(&item),
-            Want::Value | Want::Delete if request.token.is_empty() => Context::default(),
-            Want::Value | Want::Delete => Context::from_token(&request.token, &request.address, &KEYS).unwrap(),
+        let mut state = self.state();
+        state.next_id += 1;
+        let dot = Dot::new(ActorId::new(1), state.next_id);
+        let mut item = state.items.get(&request.address).cloned().unwrap_or_default();
+        let context = match request.mode {
+            WriteMode::DeleteCurrent | WriteMode::Replace => CausalContext::of(&item),
+            WriteMode::Put | WriteMode::Delete if request.token.is_empty() => CausalContext::default(),
+            WriteMode::Put | WriteMode::Delete => {
+                CausalContext::from_token(&request.token, &request.address, &KEYS).unwrap()
+            }
         };
         if item.versions().iter().filter(|version| !context.covers(version.dot)).count() >= VERSIONS_MAX {
-            return Err(Refused::Crowded);
+            return Err(MemoryError::TooManySiblings);
         }
         let version = Version {
             dot,
-            hlc: item.hlc().max(context.hlc).tick(WallTime::from_millis(world.now)),
+            hlc: item.hlc().max(context.hlc).tick(WallTime::from_millis(state.now)),
             write_id: request.write_id,
-            tombstone: request.want.is_delete(),
+            tombstone: request.mode.is_delete(),
             expires_at: quorate_protocol::types::Expiry::NEVER,
-            seen: context.fingerprint(),
-            turned: false,
+            context_hash: context.fingerprint(),
+            policy_flipped: false,
             checksum: request.checksum,
             value: request.value,
         };
-        assert!(request.want.is_delete() || version.is_intact(&request.address));
+        assert!(request.mode.is_delete() || version.has_valid_checksum(&request.address));
         item.put(&context, version, ConflictPolicy::Siblings);
         let is_manifest = request.address.table().as_str() == "quorate.objects" && request.address.sort()[0] != 0;
-        if is_manifest && std::mem::take(&mut world.loses_manifest) {
-            world.hints.push((request.address, item));
-            return Err(Refused::Unanswered);
+        if is_manifest && std::mem::take(&mut state.loses_manifest) {
+            state.hints.push((request.address, item));
+            return Err(MemoryError::Unavailable);
         }
         let token = context.after_write(dot, &item).to_token(&request.address, &KEYS);
-        let versions = u16::try_from(item.show(quorate_protocol::types::WallTime::default()).live.len()).unwrap();
-        world.items.insert(request.address, item);
-        Ok(PutReply { dot, write_id: request.write_id, versions, token, stored: Stored::default() })
+        let versions = u16::try_from(item.visible(quorate_protocol::types::WallTime::default()).live.len()).unwrap();
+        state.items.insert(request.address, item);
+        Ok(PutReply { dot, write_id: request.write_id, versions, token, stored: StoredCopies::default() })
     }
 
-    async fn range(&self, request: RangeRequest) -> Result<RangeReply, Refused> {
+    async fn range(&self, request: RangeRequest) -> Result<RangeReply, MemoryError> {
         self.wait().await;
-        let world = self.world();
-        let (first, mut items, mut reach) = (&request.first, Vec::new(), Bytes::new());
-        let all = world.items.range((Bound::Included(first.clone()), Bound::Unbounded));
+        let state = self.state();
+        let (first, mut items, mut last_key) = (&request.first, Vec::new(), Bytes::new());
+        let all = state.items.range((Bound::Included(first.clone()), Bound::Unbounded));
         let within = |address: &Address| {
             let same = address.table() == first.table() && address.key() == first.key();
             same && (request.until.is_empty() || *address.sort() < request.until)
         };
         for (address, item) in all.take_while(|(address, _)| within(address)) {
             if items.len() == usize::from(request.limit) {
-                return Ok(RangeReply { end: false, reach, items });
+                return Ok(RangeReply { end: false, last_sort_key: last_key, items });
             }
-            reach = address.sort().clone();
-            let got = shown(address, item);
+            last_key = address.sort().clone();
+            let reply = get_reply(address, item);
             // Every third is one in which replicas differ.
-            let settled = !world.drawn.is_multiple_of(3);
-            if !got.versions.is_empty() {
-                items.push((reach.clone(), settled.then_some(got)));
+            let replicas_agree = !state.next_id.is_multiple_of(3);
+            if !reply.versions.is_empty() {
+                items.push((last_key.clone(), replicas_agree.then_some(reply)));
             }
         }
-        Ok(RangeReply { end: true, reach, items })
+        Ok(RangeReply { end: true, last_sort_key: last_key, items })
     }
 
-    fn is_crowded(refused: &Refused) -> bool {
-        *refused == Refused::Crowded
+    fn is_too_many_siblings(error: &MemoryError) -> bool {
+        *error == MemoryError::TooManySiblings
     }
 
     fn replicas(&self) -> u8 {
@@ -181,12 +185,12 @@ impl Items for Memory {
     }
 
     fn now(&self) -> WallTime {
-        WallTime::from_millis(self.world().now)
+        WallTime::from_millis(self.state().now)
     }
 
-    fn draw(&self) -> u128 {
-        let mut world = self.world();
-        world.drawn += 1;
-        u128::from(world.drawn)
+    fn random_id(&self) -> u128 {
+        let mut state = self.state();
+        state.next_id += 1;
+        u128::from(state.next_id)
     }
 }

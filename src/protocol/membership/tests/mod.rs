@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Config, GossipOutput, Matter, MemberIds, Membership, Standing};
+use super::{GossipOutput, MemberIds, MemberState, Membership, MembershipConfig, SyncTopic};
 use crate::types::{BootGeneration, Instant, NodeId};
 
 /// One way, every datagram.
@@ -30,18 +30,19 @@ pub(super) fn at(millis: u64) -> Instant {
 }
 
 /// A machine of a roster `0..members`, links up, what it said at its beginning drained.
-pub(super) fn machine(me: u64, members: u64, now: Instant) -> Membership {
+pub(super) fn new_membership(me: u64, members: u64, now: Instant) -> Membership {
     let roster = MemberIds::new((0..members).map(id));
-    let mut machine = Membership::new(Config::default(), id(me), BootGeneration::new(1), roster, seed(me), now);
+    let mut membership =
+        Membership::new(MembershipConfig::default(), id(me), BootGeneration::new(1), roster, seed(me), now);
     for other in (0..members).filter(|other| *other != me) {
-        machine.handle_link(now, id(other), true);
+        membership.handle_link(now, id(other), true);
     }
-    machine
+    membership
 }
 
 /// What a machine wants to send.
-pub(super) fn sends(machine: &mut Membership) -> Vec<(NodeId, Bytes)> {
-    let outputs: Vec<_> = machine.drain().collect();
+pub(super) fn take_datagrams(membership: &mut Membership) -> Vec<(NodeId, Bytes)> {
+    let outputs: Vec<_> = membership.drain().collect();
     let send = |output| match output {
         GossipOutput::Send { to, bytes } => Some((to, bytes)),
         GossipOutput::Changed { .. } | GossipOutput::Fetch { .. } => None,
@@ -50,35 +51,35 @@ pub(super) fn sends(machine: &mut Membership) -> Vec<(NodeId, Bytes)> {
 }
 
 /// Machines and the roads between them.
-pub(super) struct Village {
+pub(super) struct TestCluster {
     pub(super) now: Instant,
-    pub(super) machines: BTreeMap<u64, Membership>,
+    pub(super) nodes: BTreeMap<u64, Membership>,
     members: u64,
-    road: BTreeMap<(Instant, u64), (u64, u64, Bytes)>,
+    in_flight: BTreeMap<(Instant, u64), (u64, u64, Bytes)>,
     serial: u64,
     /// Directed ways that lose everything.
-    pub(super) closed: BTreeSet<(u64, u64)>,
+    pub(super) blocked_links: BTreeSet<(u64, u64)>,
     /// What each member came to believe of another, in order.
-    pub(super) changes: Vec<(u64, u64, Standing)>,
+    pub(super) changes: Vec<(u64, u64, MemberState)>,
     pub(super) datagrams: u64,
 }
 
-impl Village {
+impl TestCluster {
     pub(super) fn new(members: u64) -> Self {
-        let mut village = Self {
+        let mut cluster = Self {
             now: at(0),
-            machines: BTreeMap::new(),
+            nodes: BTreeMap::new(),
             members,
-            road: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             serial: 0,
-            closed: BTreeSet::new(),
+            blocked_links: BTreeSet::new(),
             changes: Vec::new(),
             datagrams: 0,
         };
         for me in 0..members {
-            village.start(me, 1);
+            cluster.start(me, 1);
         }
-        village
+        cluster
     }
 
     /// Starts a member anew, all links up.
@@ -86,29 +87,30 @@ impl Village {
         let roster = MemberIds::new((0..self.members).map(id));
         let generation_of = BootGeneration::new(generation);
         let seed = seed(me + generation * 1_000_003);
-        let mut machine = Membership::new(Config::default(), id(me), generation_of, roster, seed, self.now);
+        let mut membership =
+            Membership::new(MembershipConfig::default(), id(me), generation_of, roster, seed, self.now);
         for other in (0..self.members).filter(|other| *other != me) {
-            machine.handle_link(self.now, id(other), true);
-            if let Some(other) = self.machines.get_mut(&other) {
+            membership.handle_link(self.now, id(other), true);
+            if let Some(other) = self.nodes.get_mut(&other) {
                 other.handle_link(self.now, id(me), false);
                 other.handle_link(self.now, id(me), true);
             }
         }
-        self.machines.insert(me, machine);
+        self.nodes.insert(me, membership);
     }
 
     pub(super) fn stop(&mut self, me: u64) {
-        self.machines.remove(&me);
+        self.nodes.remove(&me);
     }
 
     /// Closes (or opens) all roads in and out of a member.
-    pub(super) fn cut(&mut self, me: u64, cut: bool) {
+    pub(super) fn set_isolated(&mut self, me: u64, cut: bool) {
         for other in (0..self.members).filter(|other| *other != me) {
             for way in [(me, other), (other, me)] {
                 if cut {
-                    self.closed.insert(way)
+                    self.blocked_links.insert(way)
                 } else {
-                    self.closed.remove(&way)
+                    self.blocked_links.remove(&way)
                 };
             }
         }
@@ -118,72 +120,73 @@ impl Village {
         u64::try_from(node.as_u128() >> 64).expect("made by id()")
     }
 
-    pub(super) fn run(&mut self, for_time: Duration) {
-        let end = self.now.after(for_time);
+    pub(super) fn run(&mut self, duration: Duration) {
+        let end = self.now.after(duration);
         loop {
-            let tick = self.machines.iter().map(|(me, machine)| (machine.next_deadline(), *me)).min();
-            let arrival = self.road.keys().next().copied();
+            let tick = self.nodes.iter().map(|(me, membership)| (membership.next_deadline(), *me)).min();
+            let arrival = self.in_flight.keys().next().copied();
             let next = [tick.map(|(at, _)| at), arrival.map(|(at, _)| at)].into_iter().flatten().min();
             let Some(next) = next.filter(|next| *next <= end) else { break };
             self.now = self.now.max(next);
             let me = if let Some(key) = arrival.filter(|(at, _)| *at <= next) {
-                let (from, to, bytes) = self.road.remove(&key).expect("just seen");
-                let Some(machine) = self.machines.get_mut(&to) else { continue };
-                machine.handle_datagram(self.now, id(from), &bytes);
+                let (from, to, bytes) = self.in_flight.remove(&key).expect("just seen");
+                let Some(membership) = self.nodes.get_mut(&to) else { continue };
+                membership.handle_datagram(self.now, id(from), &bytes);
                 to
             } else {
                 let (_, me) = tick.expect("the earliest is a tick");
-                self.machines.get_mut(&me).expect("just seen").handle_tick(self.now);
+                self.nodes.get_mut(&me).expect("just seen").handle_tick(self.now);
                 me
             };
-            self.carry_out(me);
+            self.apply_outputs(me);
         }
         self.now = end;
     }
 
-    pub(super) fn carry_out(&mut self, me: u64) {
-        let outputs: Vec<_> = self.machines.get_mut(&me).map(|machine| machine.drain().collect()).unwrap_or_default();
+    pub(super) fn apply_outputs(&mut self, me: u64) {
+        let outputs: Vec<_> =
+            self.nodes.get_mut(&me).map(|membership| membership.drain().collect()).unwrap_or_default();
         for output in outputs {
             match output {
                 GossipOutput::Send { to, bytes } => {
                     assert!(bytes.len() <= super::DATAGRAM_BYTES_MAX);
                     self.datagrams += 1;
                     let to = Self::number(to);
-                    if !self.closed.contains(&(me, to)) {
+                    if !self.blocked_links.contains(&(me, to)) {
                         self.serial += 1;
-                        self.road.insert((self.now.after(LATENCY), self.serial), (me, to, bytes));
+                        self.in_flight.insert((self.now.after(LATENCY), self.serial), (me, to, bytes));
                     }
                 }
-                GossipOutput::Changed { node, standing } => self.changes.push((me, Self::number(node), standing)),
-                GossipOutput::Fetch { from, matter } => self.fetch(me, from, matter),
+                GossipOutput::Changed { node, state } => self.changes.push((me, Self::number(node), state)),
+                GossipOutput::Fetch { from, topic } => self.fetch(me, from, topic),
             }
         }
     }
 
-    fn fetch(&mut self, me: u64, from: NodeId, matter: Matter) {
+    fn fetch(&mut self, me: u64, from: NodeId, topic: SyncTopic) {
         let other = Self::number(from);
-        let open = !self.closed.contains(&(me, other)) && !self.closed.contains(&(other, me));
+        let open = !self.blocked_links.contains(&(me, other)) && !self.blocked_links.contains(&(other, me));
         if open
-            && matter == Matter::Table
-            && let Some(record) = self.machines.get(&other).map(Membership::table_record)
-            && let Some(machine) = self.machines.get_mut(&me)
+            && topic == SyncTopic::Table
+            && let Some(record) = self.nodes.get(&other).map(Membership::table_record)
+            && let Some(membership) = self.nodes.get_mut(&me)
         {
-            machine.handle_table(self.now, from, &record);
-            self.carry_out(me);
+            membership.handle_table(self.now, from, &record);
+            self.apply_outputs(me);
         }
     }
 
     /// What each living member believes of one.
-    pub(super) fn opinions(&self, of: u64) -> Vec<Standing> {
-        let others = self.machines.iter().filter(|(me, _)| **me != of);
-        others.map(|(_, machine)| machine.standing(id(of)).expect("on the roster")).collect()
+    pub(super) fn states_of(&self, of: u64) -> Vec<MemberState> {
+        let others = self.nodes.iter().filter(|(me, _)| **me != of);
+        others.map(|(_, membership)| membership.state(id(of)).expect("on the roster")).collect()
     }
 
-    pub(super) fn all_hold(&self, of: u64, standing: Standing) -> bool {
-        self.opinions(of).iter().all(|held| *held == standing)
+    pub(super) fn all_report(&self, of: u64, state: MemberState) -> bool {
+        self.states_of(of).iter().all(|known_version| *known_version == state)
     }
 
-    pub(super) fn all_well(&self) -> bool {
-        (0..self.members).all(|of| self.all_hold(of, Standing::Alive))
+    pub(super) fn all_alive(&self) -> bool {
+        (0..self.members).all(|of| self.all_report(of, MemberState::Alive))
     }
 }

@@ -4,29 +4,29 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::{at, id, machine};
-use crate::membership::message::{Digests, Draft, Message, MessageKind, News};
-use crate::membership::{DATAGRAM_BYTES_MAX, Edition, Standing};
+use super::{at, id, new_membership};
+use crate::membership::message::{DatagramBuilder, GossipDigests, GossipMessage, MemberUpdate, MessageKind};
+use crate::membership::{DATAGRAM_BYTES_MAX, MemberState, MemberVersion};
 use crate::types::BootGeneration;
 
-fn edition() -> impl Strategy<Value = Edition> {
-    (any::<u64>(), any::<u32>()).prop_map(|(g, i)| Edition::new(BootGeneration::new(g), i))
+fn any_version() -> impl Strategy<Value = MemberVersion> {
+    (any::<u64>(), any::<u32>()).prop_map(|(g, i)| MemberVersion::new(BootGeneration::new(g), i))
 }
 
-fn news() -> impl Strategy<Value = News> {
-    let standing = prop_oneof![Just(Standing::Alive), Just(Standing::Suspect), Just(Standing::Unreachable)];
-    (0_u64..8, edition(), standing, 0_u64..8).prop_map(|(node, edition, standing, accuser)| {
-        let accuser = if standing == Standing::Suspect { accuser } else { node };
-        News { node: id(node), edition, standing, accuser: id(accuser) }
+fn any_update() -> impl Strategy<Value = MemberUpdate> {
+    let state = prop_oneof![Just(MemberState::Alive), Just(MemberState::Suspect), Just(MemberState::Unreachable)];
+    (0_u64..8, any_version(), state, 0_u64..8).prop_map(|(node, version, state, accuser)| {
+        let accuser = if state == MemberState::Suspect { accuser } else { node };
+        MemberUpdate { node: id(node), version, state, accuser: id(accuser) }
     })
 }
 
-fn kind() -> impl Strategy<Value = MessageKind> {
+fn any_kind() -> impl Strategy<Value = MessageKind> {
     prop_oneof![
         Just(MessageKind::Ping),
         Just(MessageKind::Ack),
-        (0_u64..8).prop_map(|node| MessageKind::Ask(id(node))),
-        Just(MessageKind::RelayedProbe),
+        (0_u64..8).prop_map(|node| MessageKind::PingReq(id(node))),
+        Just(MessageKind::IndirectAck),
         Just(MessageKind::Nack),
         Just(MessageKind::Gossip),
         Just(MessageKind::Compare),
@@ -36,37 +36,37 @@ fn kind() -> impl Strategy<Value = MessageKind> {
 proptest! {
     #[test]
     fn datagram_is_read_as_it_was_written(
-        kind in kind(), sequence: u32, edition in edition(), digests: (u64, u64, u64), news in vec(news(), 0..40)
+        kind in any_kind(), sequence: u32, version in any_version(), digests: (u64, u64, u64), updates in vec(any_update(), 0..40)
     ) {
-        let digests = Digests { roster: digests.0, layout: digests.1, table: digests.2 };
-        let mut draft = Draft::new(kind, sequence, edition, digests);
-        let news: Vec<_> = news.into_iter().take_while(|news| draft.add(news)).collect();
-        let bytes = draft.finish();
+        let digests = GossipDigests { roster: digests.0, layout: digests.1, table: digests.2 };
+        let mut builder = DatagramBuilder::new(kind, sequence, version, digests);
+        let updates: Vec<_> = updates.into_iter().take_while(|updates| builder.add(updates)).collect();
+        let bytes = builder.finish();
         prop_assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
-        prop_assert_eq!(Message::decode(&bytes), Some(Message { kind, sequence, edition, digests, news }));
+        prop_assert_eq!(GossipMessage::decode(&bytes), Some(GossipMessage { kind, sequence, version, digests, updates }));
     }
 
     #[test]
-    fn cut_or_prolonged_datagram_is_refused_or_shorter(edition in edition(), news in vec(news(), 1..4), cut: u16) {
-        let mut draft = Draft::new(MessageKind::Ping, 1, edition, Digests::default());
-        for news in &news {
-            prop_assert!(draft.add(news));
+    fn cut_or_prolonged_datagram_is_refused_or_shorter(version in any_version(), updates in vec(any_update(), 1..4), cut: u16) {
+        let mut builder = DatagramBuilder::new(MessageKind::Ping, 1, version, GossipDigests::default());
+        for updates in &updates {
+            prop_assert!(builder.add(updates));
         }
-        let bytes = draft.finish();
+        let bytes = builder.finish();
         let cut = usize::from(cut) % bytes.len();
-        if let Some(read) = Message::decode(&bytes[..cut]) {
-            prop_assert!(read.news.len() < news.len());
+        if let Some(read) = GossipMessage::decode(&bytes[..cut]) {
+            prop_assert!(read.updates.len() < updates.len());
         }
         let mut long = bytes.clone();
         long.resize(DATAGRAM_BYTES_MAX + 1, 0);
-        prop_assert_eq!(Message::decode(&long), None);
+        prop_assert_eq!(GossipMessage::decode(&long), None);
     }
 
     #[test]
     fn garbage_neither_stops_the_machine_nor_grows_it(
         inputs in vec((0_u64..8, vec(any::<u8>(), 0..200), 0_u8..4), 1..60),
     ) {
-        let mut machine = machine(0, 8, at(0));
+        let mut membership = new_membership(0, 8, at(0));
         for (from, mut bytes, shape) in inputs {
             // Half of them begin as a datagram does.
             if shape > 1 && bytes.len() > 2 {
@@ -74,36 +74,36 @@ proptest! {
                 bytes[1] = 1 + bytes[1] % 8;
             }
             let bytes = Bytes::from(bytes);
-            let now = machine.next_deadline();
-            machine.handle_datagram(now, id(from), &bytes);
-            machine.handle_table(now, id(from), &bytes);
-            machine.handle_tick(now);
-            prop_assert!(machine.drain().count() < 64);
-            prop_assert_eq!(machine.members().count(), 8);
+            let now = membership.next_deadline();
+            membership.handle_datagram(now, id(from), &bytes);
+            membership.handle_table(now, id(from), &bytes);
+            membership.handle_tick(now);
+            prop_assert!(membership.drain().count() < 64);
+            prop_assert_eq!(membership.members().count(), 8);
         }
     }
 
     #[test]
     fn news_that_makes_sense_keeps_the_counts_right(
-        inputs in vec((1_u64..8, kind(), 0_u32..6, edition(), vec(news(), 0..6)), 1..60)
+        inputs in vec((1_u64..8, any_kind(), 0_u32..6, any_version(), vec(any_update(), 0..6)), 1..60)
     ) {
-        let mut machine = machine(0, 8, at(0));
-        for (from, kind, sequence, edition, news) in inputs {
-            let mut draft = Draft::new(kind, sequence, edition, Digests::default());
-            for news in &news {
-                draft.add(news);
+        let mut membership = new_membership(0, 8, at(0));
+        for (from, kind, sequence, version, updates) in inputs {
+            let mut builder = DatagramBuilder::new(kind, sequence, version, GossipDigests::default());
+            for updates in &updates {
+                builder.add(updates);
             }
-            let before = machine.edition(id(from));
-            machine.handle_datagram(machine.next_deadline(), id(from), &draft.finish().into());
-            machine.handle_tick(machine.next_deadline());
+            let before = membership.version(id(from));
+            membership.handle_datagram(membership.next_deadline(), id(from), &builder.finish().into());
+            membership.handle_tick(membership.next_deadline());
             // A member's edition never falls, and ours is the newest there is of us.
-            prop_assert!(machine.edition(id(from)) >= before);
-            prop_assert_eq!(machine.standing(id(0)), Some(Standing::Alive));
-            let counted = machine.counters();
-            let held = |standing| machine.members().filter(|(_, held)| *held == standing).count() as u64;
-            prop_assert_eq!(counted.suspected_now, held(Standing::Suspect));
-            prop_assert_eq!(counted.unreachable_now, held(Standing::Unreachable));
-            prop_assert!(counted.rumours_now <= 8);
+            prop_assert!(membership.version(id(from)) >= before);
+            prop_assert_eq!(membership.state(id(0)), Some(MemberState::Alive));
+            let counted = membership.counters();
+            let known_version = |state| membership.members().filter(|(_, known_version)| *known_version == state).count() as u64;
+            prop_assert_eq!(counted.suspected_now, known_version(MemberState::Suspect));
+            prop_assert_eq!(counted.unreachable_now, known_version(MemberState::Unreachable));
+            prop_assert!(counted.broadcasts_now <= 8);
         }
     }
 }

@@ -13,7 +13,7 @@ fn item_key(hash: u64, table: &str, key: &[u8], sort: &[u8]) -> ItemKey {
 }
 
 /// Bytes that are mostly those with a meaning to `escape`.
-fn awkward(lengths: std::ops::Range<usize>) -> impl Strategy<Value = Vec<u8>> {
+fn escape_heavy_bytes(lengths: std::ops::Range<usize>) -> impl Strategy<Value = Vec<u8>> {
     vec(prop_oneof![4 => prop::sample::select(vec![0_u8, 1, 0xfe, 0xff]), 1 => any::<u8>()], lengths)
 }
 
@@ -64,8 +64,8 @@ fn bytes_that_are_no_key_are_refused() {
 proptest! {
     #[test]
     fn byte_order_is_key_then_sort_key_within_a_hash_and_table(
-        a in (awkward(1..6), awkward(0..6)),
-        b in (awkward(1..6), awkward(0..6)),
+        a in (escape_heavy_bytes(1..6), escape_heavy_bytes(0..6)),
+        b in (escape_heavy_bytes(1..6), escape_heavy_bytes(0..6)),
         hash in any::<u64>(),
     ) {
         let (left, right) = (item_key(hash, "t", &a.0, &a.1), item_key(hash, "t", &b.0, &b.1));
@@ -76,7 +76,7 @@ proptest! {
     fn byte_order_is_hash_order_first_and_tables_do_not_mix(
         hashes in (any::<u64>(), any::<u64>()),
         tables in ("[a-z0-9._-]{1,3}", "[a-z0-9._-]{1,3}"),
-        keys in (awkward(1..4), awkward(1..4)),
+        keys in (escape_heavy_bytes(1..4), escape_heavy_bytes(1..4)),
     ) {
         let left = item_key(hashes.0, &tables.0, &keys.0, b"");
         let right = item_key(hashes.1, &tables.1, &keys.1, b"");
@@ -87,8 +87,8 @@ proptest! {
     #[test]
     fn address_and_hash_come_back(
         table in "[a-z0-9._-]{1,64}",
-        key in awkward(1..40),
-        sort in awkward(0..40),
+        key in escape_heavy_bytes(1..40),
+        sort in escape_heavy_bytes(0..40),
         hash in any::<u64>(),
     ) {
         let made = item_key(hash, &table, &key, &sort);
@@ -97,15 +97,15 @@ proptest! {
         prop_assert_eq!(address.table().as_str(), table);
         prop_assert_eq!(address.key().to_vec(), key);
         prop_assert_eq!(address.sort().to_vec(), sort);
-        let common = ItemKey::common_bytes(&address);
-        prop_assert_eq!(sort_key_behind(common, made.as_bytes()), Some(address.sort().as_ref().into()));
+        let common = ItemKey::prefix_len(&address);
+        prop_assert_eq!(sort_key_suffix(common, made.as_bytes()), Some(address.sort().as_ref().into()));
         prop_assert_eq!(ItemKey::from_bytes(made.as_bytes().clone()), Some(made));
     }
 
     #[test]
     fn arbitrary_bytes_are_refused_or_read_as_they_are(
         head in prop::option::of(Just(b"\x01\0\0\0\0\0\0\0\x09t\0k".to_vec())),
-        tail in awkward(0..24),
+        tail in escape_heavy_bytes(0..24),
     ) {
         let bytes: Bytes = [head.unwrap_or_default(), tail].concat().into();
         if let Some(key) = ItemKey::from_bytes(bytes.clone()) {

@@ -5,96 +5,96 @@ use proptest::prelude::*;
 use super::super::tests::{parameters, roster};
 use super::*;
 
-fn content() -> Content {
-    Layout::first(&roster(&[(1, 1), (2, 0), (1, 2)]), parameters(2, 2)).unwrap().content
+fn first_record() -> LayoutRecord {
+    Layout::initial(&roster(&[(1, 1), (2, 0), (1, 2)]), parameters(2, 2)).unwrap().record
 }
 
 /// The second layout of a cluster: everything that the first does not have is in it.
-fn second() -> Content {
-    let first = Layout::from(content());
-    Content {
+fn second_record() -> LayoutRecord {
+    let first = Layout::from(first_record());
+    LayoutRecord {
         number: 2,
         parent: first.id(),
         leaving: vec![NodeId::new(5)],
         paused: true,
         author: "alice".to_owned(),
-        ..first.content
+        ..first.record
     }
 }
 
-fn refusal(change: impl FnOnce(&mut Content)) -> String {
-    let mut content = second();
-    change(&mut content);
-    Layout::from_record(&content.to_record(content.id())).unwrap_err().to_string()
+fn error_after(change: impl FnOnce(&mut LayoutRecord)) -> String {
+    let mut layout_record = second_record();
+    change(&mut layout_record);
+    Layout::from_record(&layout_record.to_record(layout_record.id())).unwrap_err().to_string()
 }
 
 #[test]
 fn a_record_carries_the_whole_layout() {
-    for content in [content(), second()] {
-        let layout = Layout::from(content);
+    for layout_record in [first_record(), second_record()] {
+        let layout = Layout::from(layout_record);
         assert_eq!(Layout::from_record(&layout.to_record()).unwrap(), layout);
     }
 }
 
 #[test]
 fn golden_bytes_pin_the_record() {
-    let hex = |content: Content| {
-        let digits = content.to_record(content.id()).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    let hex = |layout_record: LayoutRecord| {
+        let digits = layout_record.to_record(layout_record.id()).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
         digits.map(|digit| char::from_digit(u32::from(digit), 16).unwrap()).collect::<String>()
     };
-    assert_eq!(hex(content()), GOLDEN_FIRST);
-    assert_eq!(hex(second()), GOLDEN_SECOND);
+    assert_eq!(hex(first_record()), GOLDEN_FIRST);
+    assert_eq!(hex(second_record()), GOLDEN_SECOND);
 }
 
 #[test]
 fn a_layout_is_named_by_all_of_it_but_its_author() {
-    let others: [fn(&mut Content); 8] = [
-        |content| content.number = 3,
-        |content| content.parent = LayoutId::new(1, 9),
-        |content| content.paused = false,
-        |content| content.leaving.clear(),
-        |content| content.leaving.push(NodeId::new(6)),
-        |content| content.seats[1].weight = 9,
-        |content| content.seats[1].zone = "z3".to_owned(),
-        |content| content.owners.swap(0, 1),
+    let others: [fn(&mut LayoutRecord); 8] = [
+        |layout_record| layout_record.number = 3,
+        |layout_record| layout_record.parent = LayoutId::new(1, 9),
+        |layout_record| layout_record.paused = false,
+        |layout_record| layout_record.leaving.clear(),
+        |layout_record| layout_record.leaving.push(NodeId::new(6)),
+        |layout_record| layout_record.nodes[1].weight = 9,
+        |layout_record| layout_record.nodes[1].zone = "z3".to_owned(),
+        |layout_record| layout_record.owners.swap(0, 1),
     ];
     let ids = others.map(|change| {
-        let mut content = second();
-        change(&mut content);
-        content.id()
+        let mut layout_record = second_record();
+        change(&mut layout_record);
+        layout_record.id()
     });
     for (at, id) in ids.iter().enumerate() {
-        assert!(*id != second().id() && !ids[..at].contains(id), "change {at}");
+        assert!(*id != second_record().id() && !ids[..at].contains(id), "change {at}");
     }
-    assert_eq!(Content { author: "bob".to_owned(), ..second() }.id(), second().id());
+    assert_eq!(LayoutRecord { author: "bob".to_owned(), ..second_record() }.id(), second_record().id());
 }
 
 /// Words of the refusal, and the change that is refused.
-type Refused = (&'static str, fn(&mut Content));
+type RejectionCase = (&'static str, fn(&mut LayoutRecord));
 
 #[test]
 fn a_layout_that_cannot_be_followed_is_refused() {
-    let cases: [Refused; 13] = [
-        ("3 partitions", |content| content.parameters.partitions = 3),
-        ("0 replicas", |content| content.parameters.replicas = 0),
-        ("cannot come after", |content| content.number = 7),
-        ("cannot come after", |content| (content.number, content.parent) = (1, LayoutId::default())),
-        ("0 nodes", |content| content.seats.clear()),
-        ("out of order", |content| content.seats.swap(0, 1)),
-        ("beyond the limits", |content| content.seats[0].weight = 0),
-        ("beyond the limits", |content| content.seats[0].zone = "z".repeat(65)),
-        ("are to stay", |content| content.leaving = vec![content.seats[0].node]),
-        ("65 bytes", |content| content.author = "a".repeat(65)),
-        ("names 7 owners", |content| content.owners.truncate(7)),
-        ("partition 3 of the layout", |content| content.owners[6] = content.owners[7]),
-        ("partition 3 of the layout", |content| content.owners[6] = 3),
+    let cases: [RejectionCase; 13] = [
+        ("3 partitions", |layout_record| layout_record.parameters.partitions = 3),
+        ("0 replicas", |layout_record| layout_record.parameters.replicas = 0),
+        ("cannot come after", |layout_record| layout_record.number = 7),
+        ("cannot come after", |layout_record| (layout_record.number, layout_record.parent) = (1, LayoutId::default())),
+        ("0 nodes", |layout_record| layout_record.nodes.clear()),
+        ("out of order", |layout_record| layout_record.nodes.swap(0, 1)),
+        ("beyond the limits", |layout_record| layout_record.nodes[0].weight = 0),
+        ("beyond the limits", |layout_record| layout_record.nodes[0].zone = "z".repeat(65)),
+        ("are to stay", |layout_record| layout_record.leaving = vec![layout_record.nodes[0].node]),
+        ("65 bytes", |layout_record| layout_record.author = "a".repeat(65)),
+        ("names 7 owners", |layout_record| layout_record.owners.truncate(7)),
+        ("partition 3 of the layout", |layout_record| layout_record.owners[6] = layout_record.owners[7]),
+        ("partition 3 of the layout", |layout_record| layout_record.owners[6] = 3),
     ];
     for (expected, change) in cases {
-        let refused = refusal(change);
+        let refused = error_after(change);
         assert!(refused.contains(expected), "{refused}, not {expected}");
     }
-    let damaged = second().to_record(content().id());
-    assert!(matches!(Layout::from_record(&damaged), Err(LayoutError::Damaged { .. })));
+    let corrupt = second_record().to_record(first_record().id());
+    assert!(matches!(Layout::from_record(&corrupt), Err(LayoutError::Corrupt { .. })));
     assert_eq!(Layout::from_record(&[2, 0]), Err(LayoutError::Format(2)));
     assert_eq!(Layout::from_record(&[]), Err(LayoutError::Malformed));
 }
@@ -102,36 +102,37 @@ fn a_layout_that_cannot_be_followed_is_refused() {
 #[test]
 fn a_layout_that_is_shown_is_checked_and_one_that_is_only_named_is_planned() {
     let roster = roster(&[(1, 1), (2, 0), (1, 2)]);
-    let (first, parameters) = (Layout::from(content()), parameters(2, 2));
-    for shown in [Vec::new(), first.to_record()] {
-        assert_eq!(Layout::named(first.id(), &shown, &roster, parameters).unwrap(), first);
+    let (first, parameters) = (Layout::from(first_record()), parameters(2, 2));
+    for record in [Vec::new(), first.to_record()] {
+        assert_eq!(Layout::resolve(first.id(), &record, &roster, parameters).unwrap(), first);
     }
     // No plan gives these owners: what is shown is followed all the same.
-    let mut content = content();
-    content.owners = [0, 1].repeat(4);
-    let other = Layout::from(content);
-    assert_eq!(Layout::named(other.id(), &other.to_record(), &roster, parameters).unwrap(), other);
-    let refused = |shown: &[u8], roster, parameters| Layout::named(other.id(), shown, roster, parameters).unwrap_err();
-    assert!(matches!(refused(&[], &roster, parameters), LayoutError::Differs { .. }));
-    assert!(matches!(refused(&first.to_record(), &roster, parameters), LayoutError::Other { .. }));
-    let reseeded = Parameters { hash_seed: 1, ..parameters };
-    assert!(matches!(refused(&other.to_record(), &roster, reseeded), LayoutError::Other { .. }));
+    let mut layout_record = first_record();
+    layout_record.owners = [0, 1].repeat(4);
+    let other = Layout::from(layout_record);
+    assert_eq!(Layout::resolve(other.id(), &other.to_record(), &roster, parameters).unwrap(), other);
+    let refused =
+        |record: &[u8], roster, parameters| Layout::resolve(other.id(), record, roster, parameters).unwrap_err();
+    assert!(matches!(refused(&[], &roster, parameters), LayoutError::IdMismatch { .. }));
+    assert!(matches!(refused(&first.to_record(), &roster, parameters), LayoutError::UnexpectedLayout { .. }));
+    let reseeded = RingParameters { hash_seed: 1, ..parameters };
+    assert!(matches!(refused(&other.to_record(), &roster, reseeded), LayoutError::UnexpectedLayout { .. }));
     let two = Roster::new(roster.members()[..2].to_vec()).unwrap();
-    assert!(matches!(refused(&other.to_record(), &two, parameters), LayoutError::Stranger(_)));
+    assert!(matches!(refused(&other.to_record(), &two, parameters), LayoutError::NotMember(_)));
 }
 
 #[test]
 fn a_change_is_paused_resumed_and_undone_by_layouts_after_it() {
-    let first = Layout::from(content());
-    let seats = first.seats()[..2].to_vec();
-    let gone = first.nodes()[2];
-    let change = first.next(seats.clone(), vec![gone], "alice").unwrap();
+    let first = Layout::from(first_record());
+    let layout_nodes = first.layout_nodes()[..2].to_vec();
+    let removal = first.nodes()[2];
+    let change = first.next(layout_nodes.clone(), vec![removal], "alice").unwrap();
     assert_eq!((change.id().number(), change.parent(), change.author()), (2, first.id(), "alice"));
-    assert_eq!((change.seats(), change.leaving()), (&seats[..], &[gone][..]));
+    assert_eq!((change.layout_nodes(), change.leaving()), (&layout_nodes[..], &[removal][..]));
     let paused = change.with_pause(true, "bob").unwrap();
     let resumed = paused.with_pause(false, "bob").unwrap();
     assert!(paused.is_paused() && !resumed.is_paused() && resumed.parent() == paused.id());
-    let undone = resumed.back_to(&first, "bob").unwrap();
+    let undone = resumed.revert_to(&first, "bob").unwrap();
     assert_eq!((undone.id().number(), undone.leaving()), (5, &[][..]));
     for at in first.partitions() {
         assert_eq!(change.owner_indices(at), resumed.owner_indices(at));
@@ -141,7 +142,7 @@ fn a_change_is_paused_resumed_and_undone_by_layouts_after_it() {
         assert_eq!(Layout::from_record(&layout.to_record()), Ok(layout));
     }
     // Nobody owns partitions and leaves.
-    assert_eq!(first.next(first.seats().to_vec(), vec![gone], ""), Err(LayoutError::Leaving));
+    assert_eq!(first.next(first.layout_nodes().to_vec(), vec![removal], ""), Err(LayoutError::Leaving));
     assert_eq!(first.next(Vec::new(), Vec::new(), ""), Err(LayoutError::Nodes { owning: 0, leaving: 0 }));
 }
 
@@ -149,7 +150,7 @@ fn a_change_is_paused_resumed_and_undone_by_layouts_after_it() {
 fn any_layout() -> impl Strategy<Value = Layout> {
     (1_u32..3, any::<bool>(), "[ab]").prop_map(|(number, paused, author)| {
         let parent = LayoutId::new(number, 0);
-        Layout::from(Content { number: number + 1, parent, paused, author, ..second() })
+        Layout::from(LayoutRecord { number: number + 1, parent, paused, author, ..second_record() })
     })
 }
 
@@ -169,12 +170,12 @@ proptest! {
         byte in any::<u8>(),
         cut in any::<prop::sample::Index>(),
     ) {
-        let record = second().to_record(second().id());
+        let record = second_record().to_record(second_record().id());
         let mut changed = record.clone();
         changed[at.index(record.len())] = byte;
         // The author's name is not in the hash.
         if let Ok(layout) = Layout::from_record(&changed) {
-            prop_assert_eq!(layout.id(), second().id());
+            prop_assert_eq!(layout.id(), second_record().id());
         }
         prop_assert!(Layout::from_record(&record[..cut.index(record.len())]).is_err());
     }

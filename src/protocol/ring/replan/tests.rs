@@ -13,32 +13,32 @@ use crate::types::NodeId;
 /// A node by id, weight and zone; zone 0 is none.
 type Node = (u16, u32, u8);
 
-fn seats(nodes: &[Node]) -> Vec<Seat> {
-    let seat = |&(id, weight, zone): &Node| Seat {
+fn to_layout_nodes(nodes: &[Node]) -> Vec<LayoutNode> {
+    let layout_node = |&(id, weight, zone): &Node| LayoutNode {
         node: NodeId::new(u128::from(id)),
         zone: if zone == 0 { String::new() } else { format!("z{zone}") },
         weight,
     };
-    let mut seats: Vec<Seat> = nodes.iter().map(seat).collect();
-    seats.sort();
-    seats
+    let mut layout_nodes: Vec<LayoutNode> = nodes.iter().map(layout_node).collect();
+    layout_nodes.sort();
+    layout_nodes
 }
 
 /// A first layout of some nodes.
-fn founded(nodes: &[Node], bits: u32, replicas: u8) -> Layout {
-    let member = |(at, seat): (u16, Seat)| Member {
-        id: seat.node,
+fn initial_layout(nodes: &[Node], bits: u32, replicas: u8) -> Layout {
+    let member = |(at, layout_node): (u16, LayoutNode)| Member {
+        id: layout_node.node,
         name: format!("n{at}"),
-        zone: seat.zone,
-        weight: seat.weight,
+        zone: layout_node.zone,
+        weight: layout_node.weight,
         address: ([127, 0, 0, 1], 7000 + at).into(),
     };
-    let roster = Roster::new((0..).zip(seats(nodes)).map(member).collect()).unwrap();
-    Layout::first(&roster, parameters(bits, replicas)).unwrap()
+    let roster = Roster::new((0..).zip(to_layout_nodes(nodes)).map(member).collect()).unwrap();
+    Layout::initial(&roster, parameters(bits, replicas)).unwrap()
 }
 
 fn change(now: &Layout, nodes: &[Node]) -> Layout {
-    now.next(seats(nodes), Vec::new(), "").unwrap()
+    now.next(to_layout_nodes(nodes), Vec::new(), "").unwrap()
 }
 
 fn moves(before: &Layout, after: &Layout) -> usize {
@@ -46,8 +46,8 @@ fn moves(before: &Layout, after: &Layout) -> usize {
     after.partitions().map(moved).sum()
 }
 
-fn zone_count(seats: &[Seat]) -> usize {
-    zones_of(seats).into_iter().collect::<BTreeSet<_>>().len()
+fn zone_count(layout_nodes: &[LayoutNode]) -> usize {
+    zones_of(layout_nodes).into_iter().collect::<BTreeSet<_>>().len()
 }
 
 /// Nodes of a cluster, and what becomes of them.
@@ -62,17 +62,17 @@ fn changes() -> impl Strategy<Value = (Vec<Node>, Vec<Vec<Node>>, u8)> {
 proptest! {
     #[test]
     fn a_plan_moves_the_fewest_copies((founders, changes, replicas) in changes()) {
-        let mut now = founded(&founders, 4, replicas);
+        let mut now = initial_layout(&founders, 4, replicas);
         for nodes in changes {
             let next = change(&now, &nodes);
-            prop_assert_eq!(moves(&now, &next), flow::fewest_moves(&now, &seats(&nodes)));
+            prop_assert_eq!(moves(&now, &next), flow::fewest_moves(&now, &to_layout_nodes(&nodes)));
             now = next;
         }
     }
 
     #[test]
     fn planning_twice_moves_nothing((founders, changes, replicas) in changes(), bits in 0_u32..8) {
-        let mut now = founded(&founders, bits, replicas);
+        let mut now = initial_layout(&founders, bits, replicas);
         for nodes in changes {
             now = change(&now, &nodes);
             let again = change(&now, &nodes);
@@ -84,16 +84,16 @@ proptest! {
 
     #[test]
     fn zones_as_far_as_they_go((founders, changes, replicas) in changes(), bits in 0_u32..8) {
-        let mut now = founded(&founders, bits, replicas);
+        let mut now = initial_layout(&founders, bits, replicas);
         for nodes in changes {
             now = change(&now, &nodes);
-            let seats = seats(&nodes);
-            let zones = zones_of(&seats);
+            let layout_nodes = to_layout_nodes(&nodes);
+            let zones = zones_of(&layout_nodes);
             // A crew has N owners, or all nodes while there are fewer.
-            prop_assert_eq!(now.crew_size(), nodes.len().min(usize::from(replicas)));
+            prop_assert_eq!(now.replica_set_size(), nodes.len().min(usize::from(replicas)));
             for at in now.partitions() {
                 let used: BTreeSet<_> = now.owner_indices(at).iter().map(|at| zones[usize::from(*at)]).collect();
-                prop_assert_eq!(used.len(), zone_count(&seats).min(now.crew_size()));
+                prop_assert_eq!(used.len(), zone_count(&layout_nodes).min(now.replica_set_size()));
             }
         }
     }
@@ -104,7 +104,7 @@ proptest! {
         weights in prop::collection::vec(1_u32..5, 3..12),
     ) {
         let node = |(id, weight): (u16, &u32)| (id, *weight, 0);
-        let now = founded(&(0..).zip(&founders).map(node).collect::<Vec<_>>(), 8, 3);
+        let now = initial_layout(&(0..).zip(&founders).map(node).collect::<Vec<_>>(), 8, 3);
         let next = change(&now, &(1..).zip(&weights).map(node).collect::<Vec<_>>());
         let total: u32 = weights.iter().sum();
         // Nobody owns a partition twice: what a heavy node cannot take is the others', in proportion.
@@ -122,7 +122,7 @@ proptest! {
 #[test]
 fn what_a_dead_node_had_is_shared_by_all_others() {
     let nodes: Vec<Node> = (0..10).map(|id| (id, 1, 0)).collect();
-    let now = change(&change(&founded(&nodes[..3], 10, 3), &nodes[..7]), &nodes);
+    let now = change(&change(&initial_layout(&nodes[..3], 10, 3), &nodes[..7]), &nodes);
     let next = change(&now, &nodes[1..]);
     for node in next.nodes() {
         let taken = next.owned_by(*node).filter(|at| !now.is_owner(*at, *node)).count();
@@ -134,7 +134,7 @@ fn what_a_dead_node_had_is_shared_by_all_others() {
 #[test]
 fn any_two_nodes_share_about_as_many_partitions() {
     let nodes: Vec<Node> = (0..10).map(|id| (id, 1, 0)).collect();
-    let mut now = founded(&nodes[..3], 10, 3);
+    let mut now = initial_layout(&nodes[..3], 10, 3);
     for count in [4, 5, 10] {
         now = change(&now, &nodes[..count]);
         let fair = 1024 * 3 / count * 2 / (count - 1);
@@ -150,15 +150,15 @@ fn any_two_nodes_share_about_as_many_partitions() {
 #[test]
 fn a_cluster_grows_from_one_node_to_three_copies_and_back() {
     let nodes = [(1, 1, 0), (2, 1, 0), (3, 1, 0), (4, 1, 0)];
-    let three = founded(&nodes[..3], 6, 3);
+    let three = initial_layout(&nodes[..3], 6, 3);
     let one = change(&three, &nodes[..1]);
-    assert_eq!((one.crew_size(), moves(&three, &one)), (1, 0));
+    assert_eq!((one.replica_set_size(), moves(&three, &one)), (1, 0));
     let two = change(&one, &nodes[..2]);
-    assert_eq!((two.crew_size(), moves(&one, &two)), (2, 64));
+    assert_eq!((two.replica_set_size(), moves(&one, &two)), (2, 64));
     let three = change(&two, &nodes[..3]);
-    assert_eq!((three.crew_size(), moves(&two, &three)), (3, 64));
+    assert_eq!((three.replica_set_size(), moves(&two, &three)), (3, 64));
     let four = change(&three, &nodes);
-    assert_eq!((four.crew_size(), moves(&three, &four)), (3, 48));
+    assert_eq!((four.replica_set_size(), moves(&three, &four)), (3, 48));
 }
 
 /// The fewest moves as a flow of minimal cost from partitions through their zones to nodes: the textbook's algorithm,
@@ -168,7 +168,7 @@ mod flow {
 
     struct Edge {
         to: usize,
-        room: u32,
+        capacity: u32,
         cost: i64,
     }
 
@@ -186,9 +186,9 @@ mod flow {
             self.vertices - 1
         }
 
-        fn edge(&mut self, from: usize, to: usize, room: usize, cost: i64) {
-            self.edges.push(Edge { to, room: u32::try_from(room).unwrap(), cost });
-            self.edges.push(Edge { to: from, room: 0, cost: -cost });
+        fn edge(&mut self, from: usize, to: usize, capacity: usize, cost: i64) {
+            self.edges.push(Edge { to, capacity: u32::try_from(capacity).unwrap(), cost });
+            self.edges.push(Edge { to: from, capacity: 0, cost: -cost });
             self.from.extend([from, to]);
         }
 
@@ -201,7 +201,7 @@ mod flow {
                 let mut has_changed = true;
                 while has_changed {
                     has_changed = false;
-                    for (at, edge) in self.edges.iter().enumerate().filter(|(_, edge)| edge.room > 0) {
+                    for (at, edge) in self.edges.iter().enumerate().filter(|(_, edge)| edge.capacity > 0) {
                         let Some((cost, _)) = found[self.from[at]] else { continue };
                         if found[edge.to].is_none_or(|(known, _)| cost + edge.cost < known) {
                             found[edge.to] = Some((cost + edge.cost, at));
@@ -214,8 +214,8 @@ mod flow {
                 let mut at = sink;
                 while at != source {
                     let (_, edge) = found[at].unwrap();
-                    self.edges[edge].room -= 1;
-                    self.edges[edge ^ 1].room += 1;
+                    self.edges[edge].capacity -= 1;
+                    self.edges[edge ^ 1].capacity += 1;
                     at = self.from[edge];
                 }
             }
@@ -225,18 +225,18 @@ mod flow {
     /// Dearer than all copies together: what a node must have is filled first.
     const NEEDED: i64 = -1_000_000;
 
-    pub(super) fn fewest_moves(now: &Layout, seats: &[Seat]) -> usize {
-        let (zones, size) = (zones_of(seats), seats.len().min(usize::from(now.parameters().replicas)));
-        let zone_count = zone_count(seats);
-        let shares = shares(seats, &zones, now.parameters().partitions, size);
+    pub(super) fn fewest_moves(now: &Layout, layout_nodes: &[LayoutNode]) -> usize {
+        let (zones, size) = (zones_of(layout_nodes), layout_nodes.len().min(usize::from(now.parameters().replicas)));
+        let zone_count = zone_count(layout_nodes);
+        let shares = shares(layout_nodes, &zones, now.parameters().partitions, size);
         let mut network = Network::default();
         let (source, sink) = (network.vertex(), network.vertex());
-        let nodes: Vec<usize> = seats.iter().map(|_| network.vertex()).collect();
+        let nodes: Vec<usize> = layout_nodes.iter().map(|_| network.vertex()).collect();
         let mut needed = 0;
         for (node, share) in nodes.iter().zip(&shares) {
-            network.edge(*node, sink, share.least as usize, NEEDED);
-            network.edge(*node, sink, (share.most - share.least) as usize, 0);
-            needed += i64::from(share.least);
+            network.edge(*node, sink, share.min as usize, NEEDED);
+            network.edge(*node, sink, (share.max - share.min) as usize, 0);
+            needed += i64::from(share.min);
         }
         for partition in now.partitions() {
             let (all, doubles) = (network.vertex(), network.vertex());
@@ -247,8 +247,8 @@ mod flow {
                 network.edge(all, *zone, 1, 0);
                 network.edge(doubles, *zone, size, 0);
             }
-            for (at, seat) in seats.iter().enumerate() {
-                let cost = i64::from(!now.is_owner(partition, seat.node));
+            for (at, layout_node) in layout_nodes.iter().enumerate() {
+                let cost = i64::from(!now.is_owner(partition, layout_node.node));
                 network.edge(in_zones[zones[at]], nodes[at], 1, cost);
             }
         }

@@ -45,9 +45,9 @@ proptest! {
     fn a_change_is_later_than_what_it_replaces_whatever_the_clocks_say(
         known in any_tables(),
         settings in any_settings(),
-        wall in 0_u64..3,
+        wall_time in 0_u64..3,
     ) {
-        let change = known.change(&name("a"), settings, "ann", WallTime::from_millis(wall)).unwrap();
+        let change = known.change(&name("a"), settings, "ann", WallTime::from_millis(wall_time)).unwrap();
         for joined in [known.clone().join(change.clone()), change.clone().join(known.clone())] {
             prop_assert_eq!(joined.entry("a"), change.entry("a"));
             prop_assert_eq!(joined.settings("a"), settings.unwrap_or_default());
@@ -66,7 +66,7 @@ fn one_wrong_clock_freezes_no_table() {
     let wrong = Tables::default().change(&name("carts"), Some(lww), "ann", far).unwrap();
     let mended = wrong.change(&name("carts"), Some(TableSettings::default()), "bob", NOW).unwrap();
     assert_eq!(wrong.join(mended).settings("carts"), TableSettings::default());
-    let last = TableEntry { stamp: Hlc::LAST, settings: None, author: String::new() };
+    let last = TableEntry { stamp: Hlc::MAX, settings: None, author: String::new() };
     let frozen = Tables(BTreeMap::from([("carts".to_owned(), last)]));
     assert_eq!(frozen.change(&name("carts"), None, "ann", NOW), Err(TablesError::LastStamp));
 }
@@ -91,7 +91,7 @@ fn what_cannot_be_is_refused_with_the_limit() {
     assert_eq!(ttl, "a ttl of 0 ms cannot be; use 1 ms to 3653 days, or leave it out");
     let versions = change(TableSettings { versions: Some(VERSIONS_KEPT_MAX + 1), ..TableSettings::default() });
     assert_eq!(versions, "1001 versions of a cell cannot be kept; use 1 to 1000");
-    let many = Tables::first((0..TABLES_MAX).map(|at| (format!("t{at}"), ConflictPolicy::Siblings)));
+    let many = Tables::initial((0..TABLES_MAX).map(|at| (format!("t{at}"), ConflictPolicy::Siblings)));
     assert_eq!(many.change(&name("new"), None, "ann", NOW), Err(TablesError::Full));
     assert!(many.change(&name("t1"), None, "ann", NOW).is_ok());
 }

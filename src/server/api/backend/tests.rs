@@ -1,17 +1,17 @@
 //! A scrape of a node whose shards and disk do not answer: there are none. All that it can read is memory.
 
 use quorate_config::ServerConfig;
-use quorate_pki::{Authority, Credentials, CurrentCredentials, Moment, Role};
-use quorate_protocol::ring::{Member, Parameters, Roster};
+use quorate_pki::{Authority, CertTime, Credentials, ReloadableCredentials, Role};
+use quorate_protocol::ring::{Member, RingParameters, Roster};
 use quorate_protocol::types::{
     BootGeneration, ClusterId, DiskId, Histogram, Instant as Stopwatch, NodeId, PartitionId, TableName,
 };
-use quorate_protocol::wire::Creation;
-use quorate_shard::{Counters, Measures};
+use quorate_protocol::wire::ClusterSpec;
+use quorate_shard::{Counters, RequestStats};
 
 use super::*;
 use crate::clock::Clock;
-use crate::metrics::{ShardNumbers, TurnNumbers};
+use crate::metrics::{ShardStats, TurnStats};
 use crate::shard::status::ShardReport;
 
 const NODES: u16 = 3;
@@ -19,20 +19,20 @@ const PARTITIONS: u16 = 64;
 const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn door(shards: u16) -> NodeDoor {
+fn backend(shards: u16) -> NodeBackend {
     let text = format!(
         "name = \"n1\"\ndata_dir = \"data\"\nlisten = \"127.0.0.1:7400\"\nshards = {shards}\n\
          [tls]\ncertificate = \"n1.crt\"\nkey = \"n1.key\"\nca = \"ca.crt\"\n"
     );
     let config = ServerConfig::parse(std::path::Path::new("/etc/quorate/quorate.toml"), &text).unwrap();
     let me = NodeId::new(1);
-    let authority = Authority::generate(CLUSTER, 10 * HOUR, Moment::now()).unwrap();
-    let leaf = authority.issue("n1", Role::Node(me), HOUR, Moment::now()).unwrap();
-    let credentials = Credentials::from_leaf(&authority, &leaf, Moment::now()).unwrap();
-    let credentials = CurrentCredentials::new(credentials);
-    let started = (BootGeneration::new(1), DiskId::new(1), 1);
-    let shared = NodeShared::new(config, (me, CLUSTER), started, Clock::start(), "test");
-    NodeDoor::new(Arc::new(shared), Arc::default(), credentials)
+    let authority = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
+    let leaf = authority.issue("n1", Role::Node(me), HOUR, CertTime::now()).unwrap();
+    let credentials = Credentials::from_leaf(&authority, &leaf, CertTime::now()).unwrap();
+    let credentials = ReloadableCredentials::new(credentials);
+    let boot = (BootGeneration::new(1), DiskId::new(1), 1);
+    let shared = NodeShared::new(config, (me, CLUSTER), boot, Clock::start(), "test");
+    NodeBackend::new(Arc::new(shared), Arc::default(), credentials)
 }
 
 fn view() -> View {
@@ -44,28 +44,28 @@ fn view() -> View {
         address: ([127, 0, 0, 1], 7400 + number).into(),
     };
     let roster = Roster::new((1..=NODES).map(member).collect()).unwrap();
-    let parameters = Parameters { partitions: u32::from(PARTITIONS), replicas: 3, hash_seed: 7 };
-    let creation = Creation::first(CLUSTER, roster, parameters, [5; 16]).unwrap();
-    View::of(NodeId::new(1), &creation, 2, 2).unwrap()
+    let parameters = RingParameters { partitions: u32::from(PARTITIONS), replicas: 3, hash_seed: 7 };
+    let spec = ClusterSpec::initial(CLUSTER, roster, parameters, [5; 16]).unwrap();
+    View::from_spec(NodeId::new(1), &spec, 2, 2).unwrap()
 }
 
 /// As full as a report gets: all tables, all peers, a share of the partitions.
 fn report(shard: u16, shards: u16) -> ShardReport {
-    let mut measures = Measures::default();
+    let mut request_stats = RequestStats::default();
     for table in 0..quorate_shard::TABLES_MAX {
         let name = TableName::new(format!("table-{table}").into()).unwrap();
-        measures.tables.insert(name, quorate_shard::TableMeasures { gets: 1, puts: 2 });
+        request_stats.tables.insert(name, quorate_shard::TableRequestStats { gets: 1, puts: 2 });
     }
     let mut round_trips = Histogram::default();
     round_trips.record_time(Duration::from_micros(300));
-    measures.round_trips = vec![round_trips; usize::from(NODES)];
+    request_stats.round_trips = vec![round_trips; usize::from(NODES)];
     let partitions = (0..PARTITIONS).filter(|partition| partition % shards == shard);
     ShardReport {
         at: Stopwatch::from_nanos(0),
         counters: Counters { gets: 5, ..Counters::default() },
-        measures,
-        turns: TurnNumbers::default(),
-        items: quorate_storage::ItemCacheNumbers::default(),
+        request_stats,
+        turns: TurnStats::default(),
+        item_cache: quorate_storage::ItemCacheStats::default(),
         unverified: false,
         in_sync: partitions.map(|p| (PartitionId::new(p), Some(Stopwatch::from_nanos(0)))).collect(),
         in_flight: 1,
@@ -79,72 +79,72 @@ fn report(shard: u16, shards: u16) -> ShardReport {
 }
 
 /// The page that is shown then.
-fn page(door: &NodeDoor, then: Instant) -> String {
-    String::from_utf8(door.page(then).to_vec()).unwrap()
+fn metrics_page(backend: &NodeBackend, now: Instant) -> String {
+    String::from_utf8(backend.metrics_page(now).to_vec()).unwrap()
 }
 
 #[test]
 fn scrape_waits_for_no_shard_and_no_disk() {
-    let door = door(4);
-    let page = page(&door, Instant::now());
+    let backend = backend(4);
+    let page = metrics_page(&backend, Instant::now());
     assert!(page.contains("quorate_requests_total{operation=\"get\"} 0\n"), "{page}");
     assert!(page.contains("quorate_certificate_not_after_seconds{certificate=\"ca\"} "), "{page}");
-    for inbox in &door.shared.inboxes {
-        let mut asked = Vec::new();
-        inbox.take(&mut asked);
-        assert!(asked.is_empty(), "a scrape asks the shards for nothing: {asked:?}");
+    for inbox in &backend.shared.inboxes {
+        let mut inputs = Vec::new();
+        inbox.drain_into(&mut inputs);
+        assert!(inputs.is_empty(), "a scrape asks the shards for nothing: {inputs:?}");
     }
 }
 
 /// `cargo nextest run --release --lib -E 'test(scrape_of_64_partitions)' --no-capture` prints how long it takes.
 #[test]
 fn scrape_of_64_partitions_lays_out_what_was_pinned_up() {
-    let door = door(2);
-    door.shared.adopt(Arc::new(view()));
-    for (shard, inbox) in (0..).zip(&door.shared.inboxes) {
-        inbox.pinboard().pin(report(shard, 2));
+    let backend = backend(2);
+    backend.shared.set_view(Arc::new(view()));
+    for (shard, inbox) in (0..).zip(&backend.shared.inboxes) {
+        inbox.status_cache().publish(report(shard, 2));
     }
-    let began = Instant::now();
-    let page = page(&door, began);
-    println!("a page of {} bytes, {} lines, in {:?}", page.len(), page.lines().count(), began.elapsed());
+    let started = Instant::now();
+    let page = metrics_page(&backend, started);
+    println!("a page of {} bytes, {} lines, in {:?}", page.len(), page.lines().count(), started.elapsed());
     assert!(page.contains("quorate_requests_total{operation=\"get\"} 10\n"), "{page}");
     for partition in 0..PARTITIONS {
         let line = format!("\nquorate_partition_in_sync_age_seconds{{partition=\"{}\"}} ", PartitionId::new(partition));
         assert!(page.contains(&line), "{line} is missing in\n{page}");
     }
-    let next = self::page(&door, began + SHOWN_FOR);
+    let next = self::metrics_page(&backend, started + CACHE_TTL);
     assert!(next.contains("\nquorate_scrape_seconds "), "{next}");
 }
 
 #[test]
 fn page_is_made_once_for_all_who_ask_within_a_moment() {
-    let (door, now) = (door(1), Instant::now());
-    let first = door.page(now);
-    assert_eq!(door.page(now + SHOWN_FOR / 2).as_ptr(), first.as_ptr());
-    assert_ne!(door.page(now + SHOWN_FOR).as_ptr(), first.as_ptr());
+    let (backend, now) = (backend(1), Instant::now());
+    let first = backend.metrics_page(now);
+    assert_eq!(backend.metrics_page(now + CACHE_TTL / 2).as_ptr(), first.as_ptr());
+    assert_ne!(backend.metrics_page(now + CACHE_TTL).as_ptr(), first.as_ptr());
 }
 
 /// `quorate cluster create` said that a node had joined, and the node's status still said that it waited.
 #[test]
 fn status_says_at_once_that_the_node_has_joined_and_whether_it_counts() {
-    let door = door(1);
-    assert_eq!((door.status().role.as_str(), door.status().layout), ("waiting", None));
+    let backend = backend(1);
+    assert_eq!((backend.status().role.as_str(), backend.status().layout), ("waiting", None));
     let view = Arc::new(view());
-    door.shared.adopt(view.clone());
-    assert_eq!((door.status().role.as_str(), door.status().layout), ("member", Some(view.layout.id())));
+    backend.shared.set_view(view.clone());
+    assert_eq!((backend.status().role.as_str(), backend.status().layout), ("member", Some(view.layout.id())));
     for (verification, unverified) in [(Verification::Lost, true), (Verification::Verified, false)] {
-        door.shared.set_verification(verification);
-        assert_eq!(door.status().unverified, unverified);
+        backend.shared.set_verification(verification);
+        assert_eq!(backend.status().unverified, unverified);
     }
 }
 
 #[test]
 fn ages_grow_while_nothing_is_pinned_up() {
-    let pinned = report(0, 1);
+    let published = report(0, 1);
     let later = Stopwatch::from_nanos(0).after(Duration::from_secs(60));
-    let ShardNumbers { oldest_hint, in_sync_ages, .. } = pinned.numbers(later);
+    let ShardStats { oldest_hint, in_sync_ages, .. } = published.stats(later);
     assert_eq!(oldest_hint, Duration::from_secs(69));
     assert!(in_sync_ages.iter().all(|(_, age)| *age == Some(Duration::from_secs(60))));
-    let without = ShardReport { hints: (0, 0), oldest_hint: Duration::ZERO, ..pinned };
-    assert_eq!(without.numbers(later).oldest_hint, Duration::ZERO, "no hint grows old");
+    let without = ShardReport { hints: (0, 0), oldest_hint: Duration::ZERO, ..published };
+    assert_eq!(without.stats(later).oldest_hint, Duration::ZERO, "no hint grows old");
 }

@@ -1,4 +1,4 @@
-//! Tests of `server::renewal`: what changes is taken, what cannot be used changes nothing.
+//! Tests of `server::handle`: what changes is taken, what cannot be used changes nothing.
 
 use std::fs;
 use std::sync::Arc;
@@ -10,91 +10,95 @@ use super::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-struct Place {
+struct Fixture {
     dir: tempfile::TempDir,
     authority: Authority,
-    renewer: Renewer,
-    current: CurrentCredentials,
-    renewal: Arc<Renewal>,
+    reloader: CertReloader,
+    current: ReloadableCredentials,
+    handle: Arc<CertReloadHandle>,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(dir.path(), ClusterId::new(7), HOUR * 9, Moment::now()).unwrap();
+        let authority = Authority::create(dir.path(), ClusterId::new(7), HOUR * 9, CertTime::now()).unwrap();
         issue(&authority, dir.path(), 1, HOUR);
         let files = CredentialFiles::named(dir.path(), "n1");
-        let (renewer, credentials) = Renewer::load(files, Moment::now()).unwrap();
-        let current = CurrentCredentials::new(credentials);
-        Self { dir, authority, renewer, current, renewal: Arc::default() }
+        let (reloader, credentials) = CertReloader::load(files, CertTime::now()).unwrap();
+        let current = ReloadableCredentials::new(credentials);
+        Self { dir, authority, reloader, current, handle: Arc::default() }
     }
 
     /// Two looks, as a change needs.
-    fn look(&mut self) {
+    fn poll(&mut self) {
         for _ in 0..2 {
-            let look = self.renewer.look(false, Moment::now());
-            self.renewer.act(look, false, &self.current, &self.renewal);
+            let result = self.reloader.poll(false, CertTime::now());
+            self.reloader.apply(result, false, &self.current, &self.handle);
         }
     }
 
     fn state(&self) -> (u64, bool) {
-        (self.renewal.renewed(), self.renewal.is_failing())
+        (self.handle.reloads(), self.handle.is_failing())
     }
 }
 
 fn issue(authority: &Authority, dir: &Path, node: u128, lifetime: Duration) {
-    let leaf = authority.issue("n1", Role::Node(NodeId::new(node)), lifetime, Moment::now()).unwrap();
+    let leaf = authority.issue("n1", Role::Node(NodeId::new(node)), lifetime, CertTime::now()).unwrap();
     leaf.replace(dir, "n1").unwrap();
 }
 
 #[test]
 fn renewed_files_are_taken_and_told() {
-    let mut place = Place::new();
-    let told = place.current.renewals();
-    place.look();
-    assert_eq!(place.state(), (0, false));
-    assert!(!told.has_changed().unwrap());
-    issue(&place.authority, place.dir.path(), 1, HOUR * 5);
-    place.look();
-    assert_eq!(place.state(), (1, false));
-    assert!(told.has_changed().unwrap());
-    assert!(place.current.now().not_after() > Moment::now().after(HOUR * 4));
+    let mut fixture = Fixture::new();
+    let renewals = fixture.current.subscribe();
+    fixture.poll();
+    assert_eq!(fixture.state(), (0, false));
+    assert!(!renewals.has_changed().unwrap());
+    issue(&fixture.authority, fixture.dir.path(), 1, HOUR * 5);
+    fixture.poll();
+    assert_eq!(fixture.state(), (1, false));
+    assert!(renewals.has_changed().unwrap());
+    assert!(fixture.current.current().not_after() > CertTime::now().after(HOUR * 4));
 }
 
 #[test]
 fn change_counts_at_the_second_look_or_when_asked_for() {
-    let mut place = Place::new();
-    issue(&place.authority, place.dir.path(), 1, HOUR * 5);
-    assert!(matches!(place.renewer.look(false, Moment::now()), Look::Changing));
-    assert!(matches!(place.renewer.look(false, Moment::now()), Look::New(_)));
-    issue(&place.authority, place.dir.path(), 1, HOUR * 6);
-    assert!(matches!(place.renewer.look(true, Moment::now()), Look::New(_)));
+    let mut fixture = Fixture::new();
+    issue(&fixture.authority, fixture.dir.path(), 1, HOUR * 5);
+    assert!(matches!(fixture.reloader.poll(false, CertTime::now()), CertPollResult::Changing));
+    assert!(matches!(fixture.reloader.poll(false, CertTime::now()), CertPollResult::New(_)));
+    issue(&fixture.authority, fixture.dir.path(), 1, HOUR * 6);
+    assert!(matches!(fixture.reloader.poll(true, CertTime::now()), CertPollResult::New(_)));
 }
 
 #[test]
 fn bad_files_change_nothing_until_they_are_good_again() {
-    let mut place = Place::new();
-    let before = place.current.now().not_after();
-    let certificate = place.dir.path().join("n1.crt");
+    let mut fixture = Fixture::new();
+    let before = fixture.current.current().not_after();
+    let certificate = fixture.dir.path().join("n1.crt");
     let good = fs::read(&certificate).unwrap();
 
     fs::write(&certificate, "rubbish").unwrap();
-    place.look();
-    assert_eq!((place.state(), place.current.now().not_after()), ((0, true), before));
-    assert!(place.renewer.told.as_ref().unwrap().contains("n1.crt"), "{:?}", place.renewer.told);
+    fixture.poll();
+    assert_eq!((fixture.state(), fixture.current.current().not_after()), ((0, true), before));
+    assert!(fixture.reloader.last_error.as_ref().unwrap().contains("n1.crt"), "{:?}", fixture.reloader.last_error);
     fs::remove_file(&certificate).unwrap();
-    place.look();
-    assert_eq!(place.state(), (0, true));
+    fixture.poll();
+    assert_eq!(fixture.state(), (0, true));
     fs::write(&certificate, good).unwrap();
-    place.look();
-    assert_eq!(place.state(), (0, false));
+    fixture.poll();
+    assert_eq!(fixture.state(), (0, false));
 }
 
 #[test]
 fn certificate_of_another_node_is_refused() {
-    let mut place = Place::new();
-    issue(&place.authority, place.dir.path(), 2, HOUR * 5);
-    place.look();
-    assert_eq!(place.state(), (0, true));
-    assert!(place.renewer.told.as_ref().unwrap().contains("a process keeps its identity"), "{:?}", place.renewer.told);
+    let mut fixture = Fixture::new();
+    issue(&fixture.authority, fixture.dir.path(), 2, HOUR * 5);
+    fixture.poll();
+    assert_eq!(fixture.state(), (0, true));
+    assert!(
+        fixture.reloader.last_error.as_ref().unwrap().contains("a process keeps its identity"),
+        "{:?}",
+        fixture.reloader.last_error
+    );
 }

@@ -2,7 +2,7 @@
 //! write, and any number of strict reads.
 //!
 //! What must hold: once the write is confirmed, or was shown, every later strict read shows it. Merges are joins, so
-//! that one write stands for all. A rule that is broken on purpose ([`Rules`]) has to give a counterexample, or the
+//! that one write stands for all. A rule that is broken on purpose ([`ModelBug`]) has to give a counterexample, or the
 //! search proves nothing.
 //!
 //! Two things keep the number of states small. Marks and holdings that were ever told may be heard by anybody at any
@@ -14,69 +14,69 @@ use std::rc::Rc;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::crew;
-use crate::ring::ownership::{Claim, Duty, Others, Ownership};
-use crate::ring::{Crew, Holding, LayoutId, Register};
+use super::set_of;
+use crate::ring::ownership::{Action, CatchUpStatus, Ownership, PeerView};
+use crate::ring::{LayoutId, MemberRegistry, ReplicaConfig, ReplicaSet};
 use crate::types::NodeId;
 
 /// What is changed about the rules, to see that the search finds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Rules {
-    Kept,
+enum ModelBug {
+    NoBug,
     /// Newcomers are ready without having compared.
     ReadyUncompared,
     /// An answer counts under whatever name it was given.
-    AnswerUnderAnyName,
+    IgnoreConfigId,
     /// A read asks the settled crew only.
-    ReadOldCrewOnly,
+    ReadOldSetOnly,
     /// A write counts the settled crew only.
-    CountOldCrewOnly,
+    CountOldSetOnly,
     /// What a read has merged is stored in the settled crew only.
-    StoreMergeOnOldCrewOnly,
+    StoreMergeOnOldSetOnly,
     /// Newcomers are compared with the settled crew only.
-    CompareSettledCrewOnly,
+    CompareCurrentSetOnly,
 }
 
 struct Case {
-    rules: Rules,
+    bug: ModelBug,
     /// The first owns the partition; the others are wanted, each by a layout of its own.
-    crews: Vec<Crew>,
+    replica_sets: Vec<ReplicaSet>,
     quorum: u8,
     /// Disks that may be lost.
     losses: u8,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct World {
-    nodes: Vec<Rc<Place>>,
+struct ModelState {
+    nodes: Vec<Rc<ModelNode>>,
     /// Holdings that some node has, or had.
-    reached: Rc<BTreeSet<Holding>>,
+    reached: Rc<BTreeSet<ReplicaConfig>>,
     /// Who was ready under which of them.
-    ready: Rc<BTreeSet<(Holding, NodeId)>>,
-    write: Write,
-    read: Option<Read>,
+    ready: Rc<BTreeSet<(ReplicaConfig, NodeId)>>,
+    write: WriteState,
+    read: Option<ReadState>,
     losses: u8,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Place {
+struct ModelNode {
     ownership: Ownership,
     has_write: bool,
-    in_doubt: bool,
+    unverified: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-enum Write {
-    No,
+enum WriteState {
+    NotStarted,
     /// Sent by somebody who knows this holding; these confirmed it under its name.
-    UnderWay(Holding, BTreeSet<NodeId>),
+    InFlight(ReplicaConfig, BTreeSet<NodeId>),
     /// Confirmed, or shown: it must be seen.
-    Known,
+    Acked,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Read {
-    by: Holding,
+struct ReadState {
+    config: ReplicaConfig,
     answered: BTreeSet<NodeId>,
     have: BTreeSet<NodeId>,
     /// The answers differed, and their merge is being stored.
@@ -86,127 +86,128 @@ struct Read {
 /// What happened, to whom, and under which name: told only on the way to a counterexample.
 type Event = (&'static str, NodeId, LayoutId);
 
-const NOBODY: NodeId = NodeId::new(0);
+const NO_NODE: NodeId = NodeId::new(0);
 
 /// The search: how many states there were, and the way to the first in which something confirmed is not read.
-struct Found {
+struct SearchResult {
     states: usize,
     ended: bool,
     lost: Option<Vec<Event>>,
 }
 
 impl Case {
-    fn begin(&self) -> World {
-        let mut members: Vec<NodeId> = self.crews.iter().flat_map(Crew::owners).copied().collect();
+    fn initial_state(&self) -> ModelState {
+        let mut members: Vec<NodeId> = self.replica_sets.iter().flat_map(ReplicaSet::owners).copied().collect();
         members.sort_unstable();
         members.dedup();
-        let first = Holding::new(self.crews[0].clone());
-        let place = |me: &NodeId| {
-            let ownership = Ownership::new(*me, self.quorum, first.clone(), self.crews[0].owners().contains(me));
-            Rc::new(Place { ownership, has_write: false, in_doubt: false })
+        let first = ReplicaConfig::new(self.replica_sets[0].clone());
+        let model_node = |me: &NodeId| {
+            let ownership = Ownership::new(*me, self.quorum, first.clone(), self.replica_sets[0].owners().contains(me));
+            Rc::new(ModelNode { ownership, has_write: false, unverified: false })
         };
-        World {
-            nodes: members.iter().map(place).collect(),
+        ModelState {
+            nodes: members.iter().map(model_node).collect(),
             reached: Rc::new(BTreeSet::from([first])),
             ready: Rc::default(),
-            write: Write::No,
+            write: WriteState::NotStarted,
             read: None,
             losses: self.losses,
         }
     }
 
-    fn is_met(&self, by: &Holding, nodes: &BTreeSet<NodeId>, old_crew_only: bool) -> bool {
-        let met = |crew: &Crew| {
-            let wanted = usize::from(self.quorum).min(crew.owners().len());
-            crew.owners().iter().filter(|owner| nodes.contains(owner)).count() >= wanted
+    fn is_met(&self, sender_config: &ReplicaConfig, nodes: &BTreeSet<NodeId>, old_set_only: bool) -> bool {
+        let met = |replica_set: &ReplicaSet| {
+            let desired = usize::from(self.quorum).min(replica_set.owners().len());
+            replica_set.owners().iter().filter(|owner| nodes.contains(owner)).count() >= desired
         };
-        if old_crew_only { met(by.settled()) } else { by.live().all(met) }
+        if old_set_only { met(sender_config.current()) } else { sender_config.replica_sets().all(met) }
     }
 
     /// Whether what a node says to somebody who knows `by` counts.
-    fn counts(&self, place: &Place, by: &Holding) -> bool {
-        let same = place.ownership.holding() == by || self.rules == Rules::AnswerUnderAnyName;
-        same && by.owners().contains(&place.ownership.me)
+    fn counts(&self, model_node: &ModelNode, sender_config: &ReplicaConfig) -> bool {
+        let same = model_node.ownership.config() == sender_config || self.bug == ModelBug::IgnoreConfigId;
+        same && sender_config.owners().contains(&model_node.ownership.me)
     }
 
     /// All that may happen next. An error is a read that misses what was confirmed.
-    fn next(&self, world: &World) -> Result<Vec<(Event, World)>, Event> {
+    fn next(&self, state: &ModelState) -> Result<Vec<(Event, ModelState)>, Event> {
         let mut next = Vec::new();
-        for at in 0..world.nodes.len() {
-            self.change(world, at, &mut next);
-            self.compare(world, at, &mut next);
-            lose(world, at, &mut next);
+        for at in 0..state.nodes.len() {
+            self.change(state, at, &mut next);
+            self.compare(state, at, &mut next);
+            lose_disk(state, at, &mut next);
         }
-        self.write(world, &mut next);
-        self.read(world, &mut next)?;
+        self.write(state, &mut next);
+        self.read(state, &mut next)?;
         Ok(next)
     }
 
     /// A node hears of a layout, a holding, or that others are ready, and goes on by it.
-    fn change(&self, world: &World, at: usize, next: &mut Vec<(Event, World)>) {
-        let me = world.nodes[at].ownership.me;
-        let heard = world.reached.iter().map(|holding| (Some(holding), None));
-        let told = self.crews.iter().skip(1).map(|wanted| (None, Some(wanted)));
+    fn change(&self, state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>) {
+        let me = state.nodes[at].ownership.me;
+        let heard = state.reached.iter().map(|config| (Some(config), None));
+        let told = self.replica_sets.iter().skip(1).map(|desired| (None, Some(desired)));
         let news = heard.chain(told).chain([(None, None)]);
         // Who is ready may be heard first, or later.
-        let news = news.flat_map(|(holding, wanted)| [true, false].map(|hears| (holding, wanted, hears)));
-        for (holding, wanted, hears) in news {
-            let mut then = world.clone();
+        let news = news.flat_map(|(config, desired)| [true, false].map(|hears| (config, desired, hears)));
+        for (config, desired, hears) in news {
+            let mut then = state.clone();
             let ownership = &mut Rc::make_mut(&mut then.nodes[at]).ownership;
-            if let Some(holding) = holding {
-                ownership.handle_holding(holding);
+            if let Some(config) = config {
+                ownership.handle_config(config);
             }
-            if let Some(wanted) = wanted {
-                ownership.handle_layout(wanted.clone());
-                wanted.owners().iter().for_each(|guest| ownership.handle_mark(*guest, Claim::Warm));
+            if let Some(desired) = desired {
+                ownership.handle_layout(desired.clone());
+                desired.owners().iter().for_each(|learner| ownership.handle_catch_up(*learner, CatchUpStatus::Warm));
             }
-            let name = ownership.holding().clone();
-            for (_, ready) in world.ready.iter().filter(|(told_under, _)| hears && *told_under == name) {
-                ownership.handle_mark(*ready, Claim::Ready);
+            let name = ownership.config().clone();
+            for (_, ready) in state.ready.iter().filter(|(told_under, _)| hears && *told_under == name) {
+                ownership.handle_catch_up(*ready, CatchUpStatus::Ready);
             }
-            if self.rules == Rules::ReadyUncompared {
-                name.owners().iter().for_each(|owner| ownership.handle_mark(*owner, Claim::Ready));
+            if self.bug == ModelBug::ReadyUncompared {
+                name.owners().iter().for_each(|owner| ownership.handle_catch_up(*owner, CatchUpStatus::Ready));
             }
-            let steps = steps(ownership);
-            if let Some(Duty::Adopt(holding)) = steps.first() {
-                ownership.adopt(holding.clone());
-                Rc::make_mut(&mut then.reached).insert(holding.clone());
-                next.push((("goes by", me, holding.name()), then));
+            let actions = actions_of(ownership);
+            if let Some(Action::Adopt(config)) = actions.first() {
+                ownership.adopt(config.clone());
+                Rc::make_mut(&mut then.reached).insert(config.clone());
+                next.push((("goes by", me, config.id()), then));
             }
         }
     }
 
-    fn compare(&self, world: &World, at: usize, next: &mut Vec<(Event, World)>) {
-        let place = &world.nodes[at];
-        let (me, holding) = (place.ownership.me, place.ownership.holding());
-        let wanted = steps(&mut place.ownership.clone());
+    fn compare(&self, state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>) {
+        let model_node = &state.nodes[at];
+        let (me, config) = (model_node.ownership.me, model_node.ownership.config());
+        let desired = actions_of(&mut model_node.ownership.clone());
         let is_skipped =
-            |owner: &NodeId| self.rules == Rules::CompareSettledCrewOnly && !holding.settled().owners().contains(owner);
-        for other in 0..world.nodes.len() {
-            let with = world.nodes[other].ownership.me;
-            let is_wanted = wanted.contains(&Duty::Compare(with)) || place.in_doubt && holding.owners().contains(&with);
-            if with == me || !is_wanted || world.nodes[other].ownership.holding() != holding {
+            |owner: &NodeId| self.bug == ModelBug::CompareCurrentSetOnly && !config.current().owners().contains(owner);
+        for other in 0..state.nodes.len() {
+            let with = state.nodes[other].ownership.me;
+            let is_wanted =
+                desired.contains(&Action::Compare(with)) || model_node.unverified && config.owners().contains(&with);
+            if with == me || !is_wanted || state.nodes[other].ownership.config() != config {
                 continue;
             }
-            let mut then = world.clone();
-            let has_write = place.has_write || world.nodes[other].has_write;
+            let mut then = state.clone();
+            let has_write = model_node.has_write || state.nodes[other].has_write;
             for at in [at, other] {
                 Rc::make_mut(&mut then.nodes[at]).has_write = has_write;
             }
-            if !world.nodes[other].in_doubt {
-                let Place { ownership, in_doubt, has_write } = Rc::make_mut(&mut then.nodes[at]);
+            if !state.nodes[other].unverified {
+                let ModelNode { ownership, unverified, has_write } = Rc::make_mut(&mut then.nodes[at]);
                 ownership.handle_compared(with);
-                holding.owners().into_iter().filter(is_skipped).for_each(|owner| ownership.handle_compared(owner));
-                if holding.owners().iter().all(|owner| *owner == me || ownership.compared.contains(owner)) {
-                    ownership.set_doubt(false);
-                    *in_doubt = false;
+                config.owners().into_iter().filter(is_skipped).for_each(|owner| ownership.handle_compared(owner));
+                if config.owners().iter().all(|owner| *owner == me || ownership.compared.contains(owner)) {
+                    ownership.set_unverified(false);
+                    *unverified = false;
                 }
-                for step in steps(ownership) {
+                for step in actions_of(ownership) {
                     match step {
-                        Duty::Tell(Claim::Ready, _) => {
-                            Rc::make_mut(&mut then.ready).insert((holding.clone(), me));
+                        Action::Announce(CatchUpStatus::Ready, _) => {
+                            Rc::make_mut(&mut then.ready).insert((config.clone(), me));
                         }
-                        Duty::Drop => {
+                        Action::DropReplica => {
                             ownership.handle_dropped();
                             *has_write = false;
                             break;
@@ -215,155 +216,164 @@ impl Case {
                     }
                 }
             }
-            if then != *world {
-                next.push((("is compared with", with, holding.name()), then));
+            if then != *state {
+                next.push((("is compared with", with, config.id()), then));
             }
         }
     }
 
-    fn write(&self, world: &World, next: &mut Vec<(Event, World)>) {
-        let begun = match &world.write {
-            Write::Known => return,
-            Write::No => None,
-            Write::UnderWay(by, _) => Some(by),
+    fn write(&self, state: &ModelState, next: &mut Vec<(Event, ModelState)>) {
+        let begun = match &state.write {
+            WriteState::Acked => return,
+            WriteState::NotStarted => None,
+            WriteState::InFlight(sender_config, _) => Some(sender_config),
         };
-        for by in world.reached.iter().filter(|by| Some(*by) != begun) {
-            let write = Write::UnderWay(by.clone(), BTreeSet::new());
-            next.push((("the write is sent", NOBODY, by.name()), World { write, ..world.clone() }));
+        for sender_config in state.reached.iter().filter(|sender_config| Some(*sender_config) != begun) {
+            let write = WriteState::InFlight(sender_config.clone(), BTreeSet::new());
+            next.push((("the write is sent", NO_NODE, sender_config.id()), ModelState { write, ..state.clone() }));
         }
-        let Write::UnderWay(by, stored) = &world.write else { return };
-        for at in (0..world.nodes.len()).filter(|at| self.counts(&world.nodes[*at], by)) {
-            let (mut then, me) = (world.clone(), world.nodes[at].ownership.me);
+        let WriteState::InFlight(sender_config, stored) = &state.write else { return };
+        for at in (0..state.nodes.len()).filter(|at| self.counts(&state.nodes[*at], sender_config)) {
+            let (mut then, me) = (state.clone(), state.nodes[at].ownership.me);
             Rc::make_mut(&mut then.nodes[at]).has_write = true;
-            let Write::UnderWay(_, stored) = &mut then.write else { continue };
+            let WriteState::InFlight(_, stored) = &mut then.write else { continue };
             if stored.insert(me) {
-                next.push((("stores the write", me, by.name()), then));
+                next.push((("stores the write", me, sender_config.id()), then));
             }
         }
-        if self.is_met(by, stored, self.rules == Rules::CountOldCrewOnly) {
-            next.push((("the write is confirmed", NOBODY, by.name()), known(world)));
+        if self.is_met(sender_config, stored, self.bug == ModelBug::CountOldSetOnly) {
+            next.push((("the write is confirmed", NO_NODE, sender_config.id()), with_write_acked(state)));
         }
     }
 
-    fn read(&self, world: &World, next: &mut Vec<(Event, World)>) -> Result<(), Event> {
-        let Some(read) = &world.read else {
-            let matters = world.write == Write::Known || world.nodes.iter().any(|place| place.has_write);
-            for by in world.reached.iter().filter(|_| matters) {
+    fn read(&self, state: &ModelState, next: &mut Vec<(Event, ModelState)>) -> Result<(), Event> {
+        let Some(read) = &state.read else {
+            let matters = state.write == WriteState::Acked || state.nodes.iter().any(|model_node| model_node.has_write);
+            for sender_config in state.reached.iter().filter(|_| matters) {
                 let none = BTreeSet::new();
-                let read = Read { by: by.clone(), answered: none.clone(), have: none, stores: false };
-                next.push((("a read begins", NOBODY, by.name()), World { read: Some(read), ..world.clone() }));
+                let read =
+                    ReadState { config: sender_config.clone(), answered: none.clone(), have: none, stores: false };
+                next.push((
+                    ("a read begins", NO_NODE, sender_config.id()),
+                    ModelState { read: Some(read), ..state.clone() },
+                ));
             }
             return Ok(());
         };
-        let name = read.by.name();
-        next.push((("the read is given up", NOBODY, name), World { read: None, ..world.clone() }));
-        for place in world.nodes.iter().filter(|place| self.counts(place, &read.by) && !place.in_doubt) {
-            let (mut then, me) = (world.clone(), place.ownership.me);
+        let name = read.config.id();
+        next.push((("the read is given up", NO_NODE, name), ModelState { read: None, ..state.clone() }));
+        for model_node in
+            state.nodes.iter().filter(|model_node| self.counts(model_node, &read.config) && !model_node.unverified)
+        {
+            let (mut then, me) = (state.clone(), model_node.ownership.me);
             let Some(read) = &mut then.read else { continue };
             // Once the write is known, only answers without it can do harm.
-            if !read.stores && (!place.has_write || world.write != Write::Known) && read.answered.insert(me) {
-                if place.has_write {
+            if !read.stores && (!model_node.has_write || state.write != WriteState::Acked) && read.answered.insert(me) {
+                if model_node.has_write {
                     read.have.insert(me);
                 }
-                let what = if place.has_write { "answers that it has it" } else { "answers that it has nothing" };
+                let what = if model_node.has_write { "answers that it has it" } else { "answers that it has nothing" };
                 next.push(((what, me, name), then));
             } else if read.stores && read.have.insert(me) {
-                let at = world.nodes.iter().position(|other| other.ownership.me == me);
+                let at = state.nodes.iter().position(|other| other.ownership.me == me);
                 if let Some(at) = at {
                     Rc::make_mut(&mut then.nodes[at]).has_write = true;
                 }
                 next.push((("stores what was read", me, name), then));
             }
         }
-        let old_crew_only = self.rules == Rules::ReadOldCrewOnly;
-        if read.stores && self.is_met(&read.by, &read.have, self.rules == Rules::StoreMergeOnOldCrewOnly) {
-            next.push((("the read shows the write", NOBODY, name), known(world)));
+        let old_set_only = self.bug == ModelBug::ReadOldSetOnly;
+        if read.stores && self.is_met(&read.config, &read.have, self.bug == ModelBug::StoreMergeOnOldSetOnly) {
+            next.push((("the read shows the write", NO_NODE, name), with_write_acked(state)));
         }
-        if !read.stores && self.is_met(&read.by, &read.answered, old_crew_only) {
+        if !read.stores && self.is_met(&read.config, &read.answered, old_set_only) {
             match (read.have.is_empty(), read.have == read.answered) {
-                (true, _) if world.write == Write::Known => {
+                (true, _) if state.write == WriteState::Acked => {
                     return Err((
                         "the read shows nothing, and the write was confirmed or shown before it",
-                        NOBODY,
+                        NO_NODE,
                         name,
                     ));
                 }
                 (true, _) => {}
-                (false, true) => next.push((("the read shows the write", NOBODY, name), known(world))),
+                (false, true) => next.push((("the read shows the write", NO_NODE, name), with_write_acked(state))),
                 (false, false) => {
-                    let read = Read { stores: true, ..read.clone() };
-                    next.push((("the answers differ", NOBODY, name), World { read: Some(read), ..world.clone() }));
+                    let read = ReadState { stores: true, ..read.clone() };
+                    next.push((
+                        ("the answers differ", NO_NODE, name),
+                        ModelState { read: Some(read), ..state.clone() },
+                    ));
                 }
             }
         }
         Ok(())
     }
 
-    fn search(&self, states_max: usize) -> Found {
-        let hash = |world: &World| {
+    fn search(&self, states_max: usize) -> SearchResult {
+        let hash = |state: &ModelState| {
             let mut hasher = Xxh3::new();
-            world.hash(&mut hasher);
+            state.hash(&mut hasher);
             hasher.finish()
         };
-        let first = self.begin();
+        let first = self.initial_state();
         let mut seen = BTreeSet::from([hash(&first)]);
-        let mut ways: Vec<(usize, Event)> = vec![(0, ("the beginning", NOBODY, LayoutId::default()))];
-        let mut open = VecDeque::from([(0, first)]);
-        while let Some((from, world)) = open.pop_front() {
-            let steps = match self.next(&world) {
-                Ok(steps) => steps,
+        let mut ways: Vec<(usize, Event)> = vec![(0, ("the beginning", NO_NODE, LayoutId::default()))];
+        let mut pending = VecDeque::from([(0, first)]);
+        while let Some((from, state)) = pending.pop_front() {
+            let actions = match self.next(&state) {
+                Ok(actions) => actions,
                 Err(wrong) => {
-                    let mut way = vec![wrong];
+                    let mut path = vec![wrong];
                     let mut at = from;
                     while at != 0 {
-                        way.push(ways[at].1);
+                        path.push(ways[at].1);
                         at = ways[at].0;
                     }
-                    way.reverse();
-                    return Found { states: seen.len(), ended: false, lost: Some(way) };
+                    path.reverse();
+                    return SearchResult { states: seen.len(), ended: false, lost: Some(path) };
                 }
             };
-            for (what, then) in steps {
+            for (what, then) in actions {
                 if seen.insert(hash(&then)) {
                     if seen.len() == states_max {
-                        return Found { states: states_max, ended: false, lost: None };
+                        return SearchResult { states: states_max, ended: false, lost: None };
                     }
                     ways.push((from, what));
-                    open.push_back((ways.len() - 1, then));
+                    pending.push_back((ways.len() - 1, then));
                 }
             }
         }
-        Found { states: seen.len(), ended: true, lost: None }
+        SearchResult { states: seen.len(), ended: true, lost: None }
     }
 }
 
 /// From here on it must be seen. More copies only help, so that who had confirmed it matters no more.
-fn known(world: &World) -> World {
-    World { write: Write::Known, read: None, ..world.clone() }
+fn with_write_acked(state: &ModelState) -> ModelState {
+    ModelState { write: WriteState::Acked, read: None, ..state.clone() }
 }
 
 /// Nobody is waited for that need not be: whatever is safe then is safe when more take part.
-fn steps(ownership: &mut Ownership) -> Vec<Duty> {
-    let absent = ownership.holding().owners().into_iter().collect();
-    ownership.steps(Others { register: &Register::default(), absent: &absent, have_told: false })
+fn actions_of(ownership: &mut Ownership) -> Vec<Action> {
+    let absent = ownership.config().owners().into_iter().collect();
+    ownership.actions(PeerView { registry: &MemberRegistry::default(), absent: &absent, all_reported: false })
 }
 
 /// A node loses its disk. The holding is kept elsewhere than the data; nobody loses a disk and is believed again within
 /// one request.
-fn lose(world: &World, at: usize, next: &mut Vec<(Event, World)>) {
-    if world.losses == 0 {
+fn lose_disk(state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>) {
+    if state.losses == 0 {
         return;
     }
-    let (mut then, me) = (world.clone(), world.nodes[at].ownership.me);
+    let (mut then, me) = (state.clone(), state.nodes[at].ownership.me);
     then.losses -= 1;
-    for place in then.nodes.iter_mut().map(Rc::make_mut) {
-        place.ownership.handle_loss(me);
-        if place.ownership.me == me {
-            (place.has_write, place.in_doubt) = (false, true);
+    for model_node in then.nodes.iter_mut().map(Rc::make_mut) {
+        model_node.ownership.handle_loss(me);
+        if model_node.ownership.me == me {
+            (model_node.has_write, model_node.unverified) = (false, true);
         }
     }
     Rc::make_mut(&mut then.ready).retain(|(_, ready)| *ready != me);
-    if let Write::UnderWay(_, stored) = &mut then.write {
+    if let WriteState::InFlight(_, stored) = &mut then.write {
         stored.remove(&me);
     }
     if let Some(read) = &mut then.read {
@@ -373,18 +383,18 @@ fn lose(world: &World, at: usize, next: &mut Vec<(Event, World)>) {
     next.push((("loses its disk", me, LayoutId::default()), then));
 }
 
-fn case(quorum: u8, crews: &[&[u128]]) -> Case {
-    let crews = (1..).zip(crews).map(|(layout, owners)| crew(layout, owners)).collect();
-    Case { rules: Rules::Kept, crews, quorum, losses: 0 }
+fn case(quorum: u8, replica_sets: &[&[u128]]) -> Case {
+    let replica_sets = (1..).zip(replica_sets).map(|(layout, owners)| set_of(layout, owners)).collect();
+    Case { bug: ModelBug::NoBug, replica_sets, quorum, losses: 0 }
 }
 
 /// Cases, and so many states of each: 0 for all that there are.
 fn search_all(cases: &[(&str, Case, usize)]) {
     for (what, case, states_max) in cases {
-        let found = case.search(if *states_max == 0 { usize::MAX } else { *states_max });
-        println!("{what}: {} states, all of them: {}", found.states, found.ended);
-        assert!(found.lost.is_none(), "{what}: {:#?}", found.lost);
-        assert!(found.ended || *states_max > 0);
+        let result = case.search(if *states_max == 0 { usize::MAX } else { *states_max });
+        println!("{what}: {} states, all of them: {}", result.states, result.ended);
+        assert!(result.lost.is_none(), "{what}: {:#?}", result.lost);
+        assert!(result.ended || *states_max > 0);
     }
 }
 
@@ -414,19 +424,19 @@ fn nothing_is_lost_in_millions_of_orders() {
 
 #[test]
 fn each_broken_rule_of_a_move_loses_something() {
-    for rules in [
-        Rules::ReadyUncompared,
-        Rules::AnswerUnderAnyName,
-        Rules::ReadOldCrewOnly,
-        Rules::CountOldCrewOnly,
-        Rules::StoreMergeOnOldCrewOnly,
-        Rules::CompareSettledCrewOnly,
+    for bug in [
+        ModelBug::ReadyUncompared,
+        ModelBug::IgnoreConfigId,
+        ModelBug::ReadOldSetOnly,
+        ModelBug::CountOldSetOnly,
+        ModelBug::StoreMergeOnOldSetOnly,
+        ModelBug::CompareCurrentSetOnly,
     ] {
         // Whom newcomers are compared with matters where two layouts are taken over at once.
-        let crews: &[&[u128]] =
-            if rules == Rules::CompareSettledCrewOnly { &[&[1], &[2], &[3]] } else { &[&[1], &[2]] };
-        let found = Case { rules, ..case(1, crews) }.search(400_000);
-        let lost = found.lost.unwrap_or_else(|| panic!("{rules:?} was not found in {} states", found.states));
-        println!("{rules:?}: {} states, {} steps", found.states, lost.len());
+        let replica_sets: &[&[u128]] =
+            if bug == ModelBug::CompareCurrentSetOnly { &[&[1], &[2], &[3]] } else { &[&[1], &[2]] };
+        let result = Case { bug, ..case(1, replica_sets) }.search(400_000);
+        let lost = result.lost.unwrap_or_else(|| panic!("{bug:?} was not found in {} states", result.states));
+        println!("{bug:?}: {} states, {} steps", result.states, lost.len());
     }
 }
