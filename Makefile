@@ -51,7 +51,7 @@ help: ## list the targets
 run: deps ## start three nodes in one process; ARGS go to `quorate dev`, such as ARGS=--ephemeral
 	@exec cargo run --release $(LOCKED) -- dev $(ARGS)
 
-test: ## the quick tier: lints, unit tests, the simulator and a process test per feature
+test: ## the quick tier: lints, unit tests, the simulator and quick process tests
 	@.ci/stages $@ deps-test fmt clippy build-dev unit doctest process build-sim sim
 
 test-system: ## the system tier: all process tests on the release binary, third-party clients, containers; needs root

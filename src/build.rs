@@ -9,6 +9,12 @@
 //!
 //! Only packages with a binary use this script, so that a new commit does not recompile the other crates.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the determinism lists of `sim` are not meant for this script"
+)]
+
 use std::path::Path;
 use std::process::Command;
 

@@ -16,7 +16,7 @@ const DETERMINISTIC_DEPENDENCIES: &str = "quorate-protocol base64 bytes hashbrow
 
 /// Words that standard terms have replaced (`src/docs/glossary.md`).
 const RETIRED_WORDS: &str = "charter crew desk disappoint door errand guest holdings lane mend pinboard purse rot \
-                             rotted rotten rumour somebody stranger tally tenure visitor whoever";
+                             rotted rotten rumour somebody stranger tally tenure whoever";
 
 /// The files and directories whose comments are checked for retired words. Elsewhere only names are checked.
 const CHECKED_COMMENTS: &[&str] = &["src/shard/requests/", "src/client/examples/"];
@@ -88,6 +88,17 @@ fn top_level_has_only_the_allowed_names() {
     assert_none(&files().into_iter().filter(|path| !path.starts_with('.') && !is_allowed(path)).collect::<Vec<_>>());
 }
 
+/// rustfmt does not wrap comments or strings.
+#[test]
+fn source_lines_are_ascii_and_fit_120_columns() {
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        let lines = (1..).zip(text.lines()).filter(|(_, line)| line.len() > 120 || !line.is_ascii());
+        violations.extend(lines.map(|(number, _)| format!("{path}:{number}")));
+    }
+    assert_none(&violations);
+}
+
 #[test]
 fn deterministic_crates_have_only_deterministic_dependencies() {
     let names = ["quorate-protocol", "quorate-shard"].into_iter().flat_map(|package| dependencies(package, "1"));
@@ -119,13 +130,13 @@ fn paths_cited_in_documents_exist() {
 
         for cited in text.split('`').filter(|span| !span.contains([' ', '\n', '*'])) {
             let (path, function) = cited.split_once(':').unwrap_or((cited, ""));
-            let is_directory = path.starts_with("src/") || path.starts_with("tests/");
+            let is_path = path.starts_with("src/") || path.starts_with("tests/");
             let exists = match Path::new(path).extension() {
                 Some(extension) if extension == "rs" && path != ".rs" => files
                     .iter()
                     .filter(|file| Path::new(file).ends_with(path))
                     .any(|file| function.is_empty() || identifiers(&read(file)).any(|name| name == function)),
-                _ => !is_directory || root().join(path).exists(),
+                _ => !is_path || root().join(path).exists() || root().join(&page).with_file_name(path).exists(),
             };
             if !exists {
                 violations.push(format!("{page}: `{cited}` does not exist"));

@@ -24,8 +24,8 @@
 //!
 //! *Caveats.* The floor has no rules, no versions, no checksums, no client. It says what part of an operation's CPU is
 //! the price of QUIC and RocksDB, and so what is left to be gained without replacing them. Nodes find recent items in
-//! memory in front of RocksDB (`storage/item_cache.rs`); the floor does not, so that it stays what RocksDB costs: a cluster
-//! whose reads are all found there pays less for storage than its floor says.
+//! memory in front of RocksDB (`storage/item_cache.rs`); the floor does not, so that it stays what RocksDB costs: a
+//! cluster whose reads are all found there pays less for storage than its floor says.
 
 use std::sync::atomic::AtomicBool;
 

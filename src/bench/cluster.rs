@@ -8,7 +8,7 @@
 //! ```
 //!
 //! It is real in everything but distance: processes that are killed with `kill -9`, mutual TLS, QUIC over the loopback
-//! device, RocksDB on the disk under `DEFAULT_DIR`. What it cannot show is a network's latency and loss, and the servers share
+//! device, RocksDB on the disk under `DIR`. What it cannot show is a network's latency and loss, and the servers share
 //! the cores with whoever asks them.
 //!
 //! Dropped, it kills the processes and removes the files. *Caveat.* A harness that is itself killed with `kill -9` can

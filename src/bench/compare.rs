@@ -6,9 +6,10 @@
 //! 1. it is improbable between equals: Welch's t-test (`statistics`) at a chance of one in a thousand that *any* of all
 //!    the metrics of all the runs compared raises a false alarm (Holm). One in a hundred looks strict and is not: who
 //!    compares twice a day would be sent to look for nothing twice a year;
-//! 2. it is large enough to matter: [`MIN_EFFECT_REPEATED`], or [`MIN_EFFECT_SINGLE_RUN`] when one of the sides is a single
-//!    run, for nothing inside a run tells how much whole runs differ from each other;
-//! 3. the machine was theirs: when other processes took more than [`BACKGROUND_LOAD_MAX`] of it in some run, nothing is said.
+//! 2. it is large enough to matter: [`MIN_EFFECT_REPEATED`], or [`MIN_EFFECT_SINGLE_RUN`] when one of the sides is a
+//!    single run, for nothing inside a run tells how much whole runs differ from each other;
+//! 3. the machine was theirs: when other processes took more than [`BACKGROUND_LOAD_MAX`] of it in some run, nothing is
+//!    said.
 //!
 //! The noise of a side comes from its repetitions, or else from its seconds. A single run has one figure for its CPU,
 //! so that is judged between repetitions only. Where repetitions lie within 2 % of each other, three a side find a

@@ -169,7 +169,8 @@ impl ClusterInfo {
 }
 
 impl Report {
-    /// A report of runs that this program has just made on this machine, without a floor. `commit` identifies the build.
+    /// A report of runs that this program has just made on this machine, without a floor. `commit` identifies the
+    /// build.
     #[must_use]
     pub fn new(cluster: ClusterInfo, runs: Vec<RunReport>, commit: &str) -> Self {
         Self {

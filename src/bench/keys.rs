@@ -3,8 +3,8 @@
 //! A choice is made in two steps. A *rank* is drawn by the law, 0 the most popular; then the rank is turned into a
 //! place among the keys. Zipf's ranks are scattered over the places by an affine permutation, `place = rank * step mod
 //! count`, so popular keys have nothing to do with each other; unlike YCSB's hash, it maps no two ranks to one key and
-//! leaves none out. The latest keys are the popular ones of [`Latest`](crate::settings::KeyDistribution::Latest), so there rank r
-//! is the r-th place from the end.
+//! leaves none out. The latest keys are the popular ones of [`Latest`](crate::settings::KeyDistribution::Latest), so
+//! there rank r is the r-th place from the end.
 //!
 //! Zipf's law is drawn by rejection-inversion (Hoermann and Derflinger, "Rejection-inversion to generate variates from
 //! monotone discrete distributions", 1996): exact for every exponent, two logarithms a draw, no table, and hardly ever

@@ -1,37 +1,52 @@
-//! The load-test harness: how a user decides whether to trust a cluster with their traffic, and how we know whether a
-//! change made it faster. `quorate bench` is its command line.
+//! The load-testing harness behind `quorate bench`.
+//!
+//! Users run it to find out whether a cluster can handle their traffic. Developers run it to find out whether a change
+//! made Quorate faster. Workers send requests through the Rust client and record the results. A separate baseline
+//! measures the cost of transport and storage alone on the same machine.
 //!
 //! ```text
-//!   Settings --> run: workers --> Client --> the cluster           floor: the same machine without a database
-//!                 |  schedule, keys, mix, values, verification       |
-//!                 v                                                  v
-//!               Run (counts, distributions, seconds, processes) --> Report --> JSON, table, page; compare
+//!   RunSettings --> run: workers --> Client --> cluster                 baseline
+//!                    |  schedule, keys, operations, values, verify         |
+//!                    v                                                     v
+//!                RunReport (counts, latencies, timeline, processes) --> Report --> JSON, table, HTML, comparison
 //! ```
 //!
-//! | module | noun |
+//! See `src/docs/benchmarks.md` for results and for the settings that affect them.
+//!
+//! # Limitations
+//!
+//! In a local run, clients and servers share one machine. Every result is therefore reported together with the CPU time
+//! that each process used.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `settings`, `report` | what is asked, and what was found |
-//! | `run`, `processes`, `share` | one run: with this process alone, with several; the part of each |
-//! | `sweep` | going over all keys, before and after |
-//! | `worker` | whoever takes a turn, asks and counts |
-//! | `schedule`, `alarm` | when requests are sent |
-//! | `operations`, `mix`, `keys`, `values`, `chance` | what is drawn |
-//! | `items`, `contexts`, `ledger` | what is remembered of the keys, and what reads are checked against |
-//! | `recorder`, `tally` | counts while it runs, and the run that they become |
-//! | `usage`, `place` | CPU and memory of processes; which processes, and on what machine |
-//! | `watch` | who looks on |
-//! | `cluster`, `script`, `recovery` | a local cluster; what is done to it, when, and how long that hurts |
-//! | `search` | the highest rate under a bound |
-//! | `floor`, `bystanders` | what the machine needs at least; what else used it |
-//! | `statistics`, `compare` | noise, and differences beyond it |
-//! | `versus`, `redis` | the same requests to another store, in turn |
-//! | `builds` | the same requests to two builds of this one, in turn |
-//! | `suite`, `file`, `page` | always the same runs; a report as a file, and as a page |
-//!
-//! What was measured with it, and which settings matter: `src/docs/benchmarks.md`.
-//!
-//! *Caveats.* Client and servers share the machine in a local run, so every figure stands beside the CPU that each
-//! process used for it.
+//! | [`settings`] | Parameters of a run: operations, keys, concurrency or rate, and duration |
+//! | [`run`] | Execution of one run in this process |
+//! | [`multi_process`], `worker_share` | Runs with several client processes, and each one's share of the load |
+//! | `key_scan` | Passes over all keys before and after a run |
+//! | `worker` | Tasks that execute operations and record the results |
+//! | `schedule`, `timer` | Send times of requests, and a high-resolution timer |
+//! | `operations`, [`ycsb`] | Operation types, their proportions, and the six YCSB workloads |
+//! | [`keys`], [`values`], `rng` | Seeded generation of keys and values |
+//! | [`item_state`], [`contexts`] | Per-item state of the load generator, and a bounded store of contexts |
+//! | [`verify`] | Verification of reads against acknowledged writes |
+//! | `recorder`, `totals` | Per-second counters, and their aggregation into a run report |
+//! | [`environment`] | Description of the machine, the cluster and the local server processes |
+//! | `resource_usage`, `background_load` | CPU and memory usage of those processes, and unrelated load on the machine |
+//! | [`observer`] | Observation of a run in progress, and attribution of its CPU time |
+//! | [`cluster`] | A local cluster of server processes |
+//! | [`fault_script`], [`recovery`] | Scheduled faults in a local cluster, and the time to recover from them |
+//! | [`max_rate`] | Search for the highest request rate within a latency bound |
+//! | [`baseline`] | The minimum cost of an operation: transport and storage only |
+//! | `statistics`, [`compare`] | Significance tests, and comparison of two reports |
+//! | [`versus`], [`redis`] | Alternating runs of one workload against Quorate and Redis |
+//! | [`compare_builds`] | Alternating runs of one workload against two builds of Quorate |
+//! | [`suite`] | The fixed set of standard runs |
+//! | [`report`], [`report_file`], [`html`] | Report types, their JSON files, and their HTML rendering |
+//! | [`error`] | Errors that prevent or invalidate a run |
+//! | `fixtures` | Sample runs and reports for tests |
 
 mod background_load;
 mod key_scan;

@@ -14,8 +14,8 @@
 //! ```
 //!
 //! Each draws from the same law with another part of the seed, has its part of rate and requests in flight, and writes
-//! the keys that are its own ([`items`](crate::item_state)). A process that ends without a tally fails the run, with what it
-//! said on standard error. One whose first process is gone ends by itself.
+//! the keys that are its own ([`items`](crate::item_state)). A process that ends without a tally fails the run, with
+//! what it said on standard error. One whose first process is gone ends by itself.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

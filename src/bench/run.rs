@@ -160,10 +160,10 @@ async fn measure_local(
             Ok(())
         });
     }
-    let timer = settings.pace.rate().map(|_| PreciseTimer::new()).transpose().map_err(timer_error)?;
-    if let Some(timer) = timer {
+    let send_timer = settings.pace.rate().map(|_| PreciseTimer::new()).transpose().map_err(timer_error)?;
+    if let Some(send_timer) = send_timer {
         let session = session.clone();
-        workers.spawn_local(async move { run_timer(&session, &timer, times.until).await.map_err(timer_error) });
+        workers.spawn_local(async move { run_timer(&session, &send_timer, times.until).await.map_err(timer_error) });
     }
     if !settings.warmup.is_zero() {
         observe_phase(&session, RunPhase::Warmup, times.started_at, settings.warmup, None, observer).await?;

@@ -14,8 +14,8 @@
 //! A read that began when write `min_acked` was acknowledged has to show it or a newer one:
 //!
 //! - *wrong*: a version that is no value of ours, or whose number was never issued for this key;
-//! - *right*: the newest version is at least `min_acked`; also nothing at all, when a delete of at least `min_acked` was
-//!   issued, for a delete shows nothing;
+//! - *right*: the newest version is at least `min_acked`; also nothing at all, when a delete of at least `min_acked`
+//!   was issued, for a delete shows nothing;
 //! - *stale*: everything else. In the last read of all keys it is called *lost*.
 //!
 //! A write without an answer (3) may have happened, or happen later as a sibling of what was written since, and a

@@ -389,8 +389,8 @@ fn next_steps(plan: &CreatePlan) -> String {
         false => String::new(),
     };
     format!(
-        "{under_replicated_note}next: quorate cert client app, and a client.toml beside its files, to name with --profile or \
-         QUORATE_PROFILE:\n\
+        "{under_replicated_note}next: quorate cert client app, and a client.toml beside its files, to name with \
+         --profile or QUORATE_PROFILE:\n\
          \x20 nodes = [{}]\n\
          \x20 certificate = \"app.crt\"\n\
          \x20 key = \"app.key\"\n\

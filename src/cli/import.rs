@@ -98,7 +98,8 @@ impl ImportStats {
         let WriteCounts { written, skipped, already_stored, expired } = self.stored;
         let expired = if expired > 0 { format!(", {expired} over by now") } else { String::new() };
         format!(
-            "{written} stored, {skipped} skipped (existing), {already_stored} stored by an earlier run{expired}, {} errors",
+            "{written} stored, {skipped} skipped (existing), {already_stored} stored by an earlier run{expired}, {} \
+             errors",
             self.errors()
         )
     }

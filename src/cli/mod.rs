@@ -1,8 +1,8 @@
 //! The command line: one subcommand a file. The only place besides `main.rs` where errors become `anyhow`.
 //!
-//! Arguments are taken in two steps. `..Args` is what was typed, parsed by clap and nothing else; `check` turns it into
-//! a plan whose addresses, contexts and limits are facts, before anything is contacted. What clap or `check` refuse is
-//! a usage error.
+//! Arguments are taken in two steps. `..Args` is what was typed, parsed by clap and nothing else; `validate` turns it
+//! into a plan whose addresses, contexts and limits are facts, before anything is contacted. What clap or `validate`
+//! refuse is a usage error.
 //!
 //! | exit code | meaning |
 //! |---|---|

@@ -213,7 +213,7 @@ async fn list(client: &Client, args: &ObjectListArgs) -> anyhow::Result<CommandO
                     "bucket": bucket.name.as_str(), "created": output::format_time(bucket.created),
                 }))?,
                 false => {
-                    output::print(format!("{}\t{}\n", output::format_time(bucket.created), bucket.name).as_bytes())?
+                    output::print(format!("{}\t{}\n", output::format_time(bucket.created), bucket.name).as_bytes())?;
                 }
             }
         }

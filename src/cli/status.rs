@@ -249,8 +249,8 @@ fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Ve
     if error > HLC_AHEAD_MAX {
         let direction = if status.clock_error_ms > 0 { "ahead of" } else { "behind" };
         let text = format!(
-            "the clock of {name} is {} {direction} those of most members: correct it; until then other owners coordinate the \
-             writes of last-writer-wins tables",
+            "the clock of {name} is {} {direction} those of most members: correct it; until then other owners \
+             coordinate the writes of last-writer-wins tables",
             units::age(error)
         );
         messages.push((TextStyle::Bad, text));
@@ -334,14 +334,14 @@ fn status_json(status: &NodeStatus) -> Json {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ring::{Layout, Member as Listed, RingParameters, Roster};
+    use quorate_protocol::ring::{Layout, Member, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, NodeId};
 
     use super::super::member_status::tests::{member, peer, status};
     use super::*;
 
     fn view() -> ViewReply {
-        let listed = |n: u16| Listed {
+        let listed = |n: u16| Member {
             id: NodeId::new(u128::from(n)),
             name: format!("n{n}"),
             zone: "a".to_owned(),

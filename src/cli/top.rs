@@ -1,8 +1,8 @@
 //! `quorate top`: what every node is doing, live.
 //!
-//! Every node is asked over its control connection for what its shards have pinned up anyway (`server/shard/status.rs`), so
-//! that watching costs a request nothing. Two accounts, a moment apart, make rates and quantiles (`rates`); a minute of
-//! them makes the sparklines (`frame`).
+//! Every node is asked over its control connection for what its shards have pinned up anyway
+//! (`server/shard/status.rs`), so that watching costs a request nothing. Two accounts, a moment apart, make rates and
+//! quantiles (`rates`); a minute of them makes the sparklines (`frame`).
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -100,7 +100,9 @@ async fn watch_live(client: &Client, interval: Duration) -> anyhow::Result<Comma
             loop {
                 tokio::select! {
                     () = &mut polling => break,
-                    event = terminal.next_event() => if event == TerminalEvent::Quit { return Ok(CommandOutcome::Success) },
+                    event = terminal.next_event() => if event == TerminalEvent::Quit {
+                    return Ok(CommandOutcome::Success);
+                },
                     () = signals.wait() => return Ok(CommandOutcome::Success),
                 }
             }

@@ -133,7 +133,7 @@ impl AdminClient {
 
     /// Who is a member, and who is to own what. Administrators only.
     pub async fn metadata(&self) -> Result<ClusterMetadata, ClientError> {
-        self.call_metadata(Kind::Charter, Bytes::new()).await
+        self.call_metadata(Kind::Metadata, Bytes::new()).await
     }
 
     /// Wants another charter, in place of one with the layout that is expected. What the cluster has then. One that it
@@ -148,7 +148,7 @@ impl AdminClient {
     }
 
     async fn call_metadata(&self, kind: Kind, body: Bytes) -> Result<ClusterMetadata, ClientError> {
-        let body = self.call(kind, body, Kind::CharterReply).await?;
+        let body = self.call(kind, body, Kind::MetadataReply).await?;
         ClusterMetadata::from_record(&body).map_err(|source| ClientError::Metadata { address: self.address, source })
     }
 
@@ -237,7 +237,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::State => "the state",
         Kind::Create => "the create",
         Kind::Rekey => "the rekey",
-        Kind::Charter => "the charter",
+        Kind::Metadata => "the charter",
         Kind::Change => "the change",
         Kind::Join => "the join",
         Kind::Moves => "the moves",

@@ -44,7 +44,9 @@ pub enum ClientError {
     Rejected { node: String, failure: Failure },
     /// No answer in time, whoever was asked. A write may have happened: retry with the same write id.
     #[error(
-        "no answer to {what} within {} ms, in {attempts} attempts: {last}{}", timeout.as_millis(), retry_advice(*write_id)
+        "no answer to {what} within {} ms, in {attempts} attempts: {last}{}",
+        timeout.as_millis(),
+        retry_advice(*write_id)
     )]
     NoResponse {
         what: &'static str,

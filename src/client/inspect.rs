@@ -131,8 +131,8 @@ impl InspectedReplica {
 }
 
 impl Client {
-    /// Asks the owners of an item, and the first [`FALLBACKS_QUERIED`] fallbacks, what they hold of it; or one node only,
-    /// by name or id. A node that does not answer within the request's timeout is told of, and no error.
+    /// Asks the owners of an item, and the first [`FALLBACKS_QUERIED`] fallbacks, what they hold of it; or one node
+    /// only, by name or id. A node that does not answer within the request's timeout is told of, and no error.
     pub async fn inspect(&self, address: &Address, only: Option<&str>) -> Result<Inspection, ClientError> {
         let map = self.0.map();
         let partition = map.partition_of(address);

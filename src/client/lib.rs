@@ -1,19 +1,17 @@
-//! The async Rust client.
+//! The async Rust client for Quorate.
 //!
 //! ```no_run
-//! use quorate_client::{Client, ClientOptions};
-//! use quorate_pki::Credentials;
-//! use quorate_protocol::types::Address;
+//! use quorate_client::{Address, Client, ClientOptions, Credentials};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! // `quorate dev` leaves these files and addresses in ./.quorate/client.toml.
+//! // `quorate dev` lists these files and addresses in ./.quorate/client.toml.
 //! let credentials = Credentials::load("client.crt".as_ref(), "client.key".as_ref(), "ca.crt".as_ref())?;
 //! let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7400".parse()?], credentials)).await?;
 //!
 //! let cart = Address::new("carts".into(), "alice".into(), "".into())?;
 //! client.put(cart.clone(), "bread").send().await?;
 //!
-//! // Read, change, write: the context says what the new value replaces.
+//! // Read-modify-write: the context identifies the versions that the new value replaces.
 //! let read = client.get(cart.clone()).r(2).strict().send().await?;
 //! let merged: Vec<u8> = read.values.iter().flat_map(|value| value.bytes.to_vec()).chain(*b", milk").collect();
 //! let written = client.put(cart.clone(), merged).context(&read.context).w(2).send().await?;
@@ -24,51 +22,60 @@
 //! # }
 //! ```
 //!
-//! # What it does for you
+//! # Semantics
 //!
-//! It learns roster and layout from the first node that answers, sends each request to an owner of its key, straight to
-//! the port of the shard that has the partition, and learns the layout anew when a node says that it is behind. Frames
-//! of many requests share packets; a request costs no task and no channel. It makes and checks the end-to-end
-//! checksums. It retries what may be retried, at another owner and with the same write id, until the request's timeout
-//! is over. A node that sends nothing at all, not even acknowledgements, is passed over after 150 ms; and when no owner
-//! can be reached, any other node is asked, which passes the request on or stands in.
+//! - A put with a context replaces the versions that the corresponding read returned. A put without a context replaces
+//!   the versions that a quorum has when the put arrives. To modify a value, pass the context of the read it came from.
+//! - A read can return several values, called siblings, if they were written concurrently. Merge them as your
+//!   application requires, and write the result with the context of the read. Alternatively, configure the table as
+//!   last-writer-wins.
+//! - A write that fails with [`ClientError::NoResponse`], or is rejected with `QuorumNotMet`, may still have been
+//!   applied. Retry it with the same write ID ([`Put::write_id`]). The cluster then treats both attempts as one write;
+//!   see I3 (retries are idempotent) in `src/docs/invariants.md`.
+//! - A [`Context`] is valid for one item only. Keep it with the value that it was returned with.
+//!
+//! # Routing and retries
+//!
+//! The client fetches the roster and the layout from the first node that responds, and refreshes them when a node
+//! reports that they are stale. It sends each request to an owner of the key, directly to the port of the shard that
+//! holds the partition. Frames of many requests share packets, and a request needs no task or channel of its own. The
+//! client computes and verifies the end-to-end checksums.
+//!
+//! Retryable failures are retried at another owner, with the same write ID, until the request times out. If a node
+//! sends no packets for 150 ms, not even QUIC acknowledgments, the client also tries the next owner. If no owner is
+//! reachable, the client uses any other node, which forwards the request or acts as a fallback.
 //!
 //! ```text
-//!   Get, Put --> errand --pick--> map: partition -> owners -> node -> line --frame--> shard
-//!                   ^                                                   |
-//!                   +------------------- answer to its place <----------+
+//!   Get, Put --> retry --> cluster_map (partition -> owners) --> node --> connection --frame--> shard
+//!                  ^                                                          |
+//!                  +----------------------- response -------------------------+
 //! ```
 //!
-//! # What you have to know
+//! # Modules
 //!
-//! - A put replaces what is there: without a context what a quorum shows when it arrives, with one what that read saw.
-//!   Whoever changes a value should hand in the context of the read that it comes from.
-//! - A read may have several values: siblings, written concurrently. Merge them as your data wants it, and write the
-//!   result with the read's context. A table can be made last-writer-wins instead.
-//! - [`ClientError::NoResponse`] and a refusal with `QuorumNotMet` do not mean that a write has not happened. Send it
-//!   again with the same write id ([`Put::write_id`]); it is the same write then, and never doubles.
-//! - [`Context`] is a token for one item. Keep it next to the value that it came with.
-//!
-//! | module | noun |
+//! | Module | Contents |
 //! |---|---|
-//! | `handle`, `shared` | the client itself; the view and its refreshing |
-//! | `request` | Get and Put, put together step by step |
-//! | `batch` | many of them side by side |
-//! | `errand`, `attempts` | one request's way through attempts, and those in flight |
-//! | `map` | view, layout and nodes; whom to ask |
-//! | `node`, `line` | a node's ports; a link, and the calls over it |
-//! | `hearing` | whether packets come on a line at all |
-//! | `range` | the items of one key, in pages |
-//! | `values` | many values of one key, and a cursor through them |
-//! | `record` | an item with attributes, each changed by itself |
-//! | `row` | a key with columns in families |
-//! | `bucket`, `content` | objects of any size; where their bytes come from |
-//! | `items` | what the data models stand on |
-//! | `wall` | until when a value lives counts from this machine's clock |
-//! | `scan` | listing addresses |
-//! | `tables` | what tables do, and all the items of one |
-//! | [`inspect`] | what each node itself holds of an item |
-//! | `control` | administration of one node |
+//! | `client`, `shared` | [`Client`], and the shared state that keeps the cluster map current |
+//! | `options`, `error` | [`ClientOptions`] and [`ClientError`] |
+//! | `request`, `versions` | The [`Get`] and [`Put`] builders, and their results |
+//! | `batch` | Concurrent requests with individual results |
+//! | `retry`, `attempts` | The retry loop of one request, and its attempts in flight |
+//! | `cluster_map` | The view, the layout and the nodes; selection of a node for a request |
+//! | `node`, `connection` | The ports of a node, and a link with its pending calls |
+//! | `dialer` | Credentials, UDP endpoints and the hello message, shared by all connections |
+//! | `liveness` | Detection of connections on which no packets arrive |
+//! | `range` | Paginated reads of the items of one key |
+//! | `keys`, `scan` | Listing of keys and of item addresses |
+//! | `set` | Keys with many values, and a cursor over them |
+//! | `record` | Items with individually updatable attributes |
+//! | `row` | Keys with columns grouped in families |
+//! | `bucket`, `object_body` | Objects of any size, and the sources of their bytes |
+//! | `item_store` | The `ItemStore` implementation that the data models use |
+//! | `clock` | The local wall clock, from which expiry times are computed |
+//! | `tables` | Table settings, and operations on all items of a table |
+//! | [`inspect`] | Inspection of each node's local copy of an item |
+//! | `admin` | Administration of one node |
+//! | `test_util` | An in-memory fake cluster for tests (feature `test-util`) |
 
 mod admin;
 mod attempts;
@@ -112,7 +119,9 @@ pub use object_body::read_all;
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
 pub use quorate_model::records::{Attributes, RecordError};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};
+pub use quorate_pki::Credentials;
 pub use quorate_protocol::replica::KeysCursor;
+pub use quorate_protocol::types::Address;
 pub use quorate_protocol::wire::{Cursor, CursorError};
 pub use range::{Page, Range, RangeItem};
 pub use record::Record;

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use quorate_model::item_store::QuorumOptions;
-use quorate_model::row::{Cell, CellSelection, ColumnFamily, RowBuilder as Columns, RowStore as CellsOf, Timestamp};
+use quorate_model::row::{Cell, CellSelection, ColumnFamily, RowBuilder, RowStore, Timestamp};
 use quorate_protocol::types::{Address, AddressError, Strictness};
 use quorate_protocol::wire::Cursor;
 
@@ -20,15 +20,15 @@ const DEFAULT_COLUMNS: usize = 1_000;
 ///
 /// ```no_run
 /// # async fn example(client: &quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use quorate_client::{Family, Selection};
+/// use quorate_client::{CellSelection, ColumnFamily};
 ///
 /// let sensor = client.row("sensors".into(), "roof".into())?;
-/// let (about, heat) = (Family::new("about", 1)?, Family::new("heat", 3)?);
+/// let (about, heat) = (ColumnFamily::new("about", 1)?, ColumnFamily::new("heat", 3)?);
 /// sensor.put(&about, "place", "north side").send().await?;
 /// sensor.put(&heat, "celsius", "21.5").send().await?;
 ///
 /// // The last three of each column of the family.
-/// let page = sensor.cells(Selection::Family("heat".into())).versions(3).send().await?;
+/// let page = sensor.cells(CellSelection::Family("heat".into())).versions(3).send().await?;
 /// for cell in page.cells {
 ///     println!("{:?} at {}: {:?}", cell.column.name, cell.time, cell.value);
 /// }
@@ -78,8 +78,8 @@ impl Row {
         self.store(self.client.0.quorum_options(), self.client.0.timeouts.request).delete(selection).await
     }
 
-    fn store(&self, options: QuorumOptions, timeout: Duration) -> CellsOf<ClientItemStore> {
-        CellsOf { items: ClientItemStore::new(&self.client.0, timeout), row: self.first.clone(), quorum: options }
+    fn store(&self, options: QuorumOptions, timeout: Duration) -> RowStore<ClientItemStore> {
+        RowStore { items: ClientItemStore::new(&self.client.0, timeout), row: self.first.clone(), quorum: options }
     }
 }
 
@@ -192,7 +192,7 @@ impl Cells<'_> {
     /// Reads the cells.
     pub async fn send(self) -> Result<CellsPage, ClientError> {
         let Self { row, selection, versions, columns, after, options, timeout } = self;
-        let page = Columns::new(versions, columns);
+        let page = RowBuilder::new(versions, columns);
         let (cells, next) = row.store(options, timeout).read(&selection, page, after.as_ref()).await?;
         Ok(CellsPage { cells, next })
     }

@@ -3,7 +3,14 @@
 //! A put is applied at once by every node that runs, so any owner's answer is as good as another's. What goes wrong is
 //! written into a node's [`Behavior`]; everything that was asked is in the cluster's log.
 
-#![expect(missing_docs, clippy::must_use_candidate, clippy::unwrap_used, reason = "a test fixture")]
+#![allow(
+    missing_docs,
+    clippy::must_use_candidate,
+    clippy::panic,
+    clippy::unwrap_used,
+    clippy::wildcard_imports,
+    reason = "a test fixture"
+)]
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -345,7 +352,7 @@ impl FakeCluster {
                     let handler = move |peer: &Peer, sender: &FrameSender, frame: Frame| match purpose {
                         ConnectionPurpose::Control => cluster.handle_control(&node, sender, &frame),
                         ConnectionPurpose::Data | ConnectionPurpose::Client => {
-                            cluster.handle_data(&node, shard, peer, sender, &frame)
+                            cluster.handle_data(&node, shard, peer, sender, &frame);
                         }
                     };
                     session.serve(None, Arc::default(), handler).await;

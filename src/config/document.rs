@@ -1,8 +1,8 @@
 //! A TOML file, and errors that point into it.
 //!
-//! serde knows the place of a mistake as a range of bytes and says what it expected in Rust's words. `ConfigDocument` turns
-//! both into what a person sees in an editor: line, field (with its sections, `http.data.mode`), the text that stands
-//! there.
+//! serde knows the place of a mistake as a range of bytes and says what it expected in Rust's words. `ConfigDocument`
+//! turns both into what a person sees in an editor: line, field (with its sections, `http.data.mode`), the text that
+//! stands there.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,15 +1,29 @@
-//! What people write into files: the server's configuration and the client's profile.
+//! Parsing and validation of the server configuration and the client profile.
 //!
-//! Both are TOML, both refuse what they do not know, and every error has the form
+//! Both are TOML files, and unknown keys are rejected. A key that has no effect given the other settings is also
+//! rejected, because it is probably a mistake. An example is a bearer token file combined with `mode = "off"`.
+//!
+//! Every error names the source of the value, so that two similar lines cannot be confused:
 //!
 //! ```text
 //! /etc/quorate/server.toml:4: shards = 100: use 1 to 64 ..
-//! file                     line field   found limit and way out
+//! file                  line  key    value  limit and remedy
 //! ```
 //!
-//! or, for a value that an environment variable gave, `environment: QUORATE_SHARDS = 100: use 1 to 64`,
-//! so that nobody has to guess which of two similar lines was meant. A field that would have no effect beside the
-//! others is refused too: a bearer token file beside `mode = "off"` is a mistake, not a preference.
+//! For a value from an environment variable, the form is `environment: QUORATE_SHARDS = 100: use 1 to 64`.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`server`] | The server configuration, [`ServerConfig`] |
+//! | [`profile`] | The client profile, [`Profile`]: cluster addresses and credentials |
+//! | [`document`] | A TOML file, with source positions for errors |
+//! | `environment` | Overrides from `QUORATE_*` environment variables |
+//! | `field` | Metadata of configuration keys, for the reference, the overrides and errors |
+//! | `error` | [`ConfigError`] |
+//! | `suggest` | Suggestions for mistyped names |
+//! | [`units`] | Sizes and durations such as `"4 MiB"` and `"500ms"` |
 
 pub mod document;
 mod environment;

@@ -1,41 +1,63 @@
-//! The HTTP door: the cluster for whoever has `curl` and no Quorate client.
+//! The HTTP API, for programs such as `curl` that do not use a Quorate client.
 //!
 //! ```text
-//!   PUT | GET | HEAD | DELETE  /v1/kv/{table}/{key}[/{sort}]    an item; the three parts are percent-encoded bytes
-//!   GET | HEAD                 /v1/range/{table}/{key}         the items of one key, by their sort keys
-//!   GET | HEAD                 /v1/keys/{table}                the keys of a table, in the order of their hashes
-//!   PUT | PATCH | GET | HEAD   /v1/record/{table}/{key}[/{sort}]  an item with attributes, each changed by itself
-//!   GET | HEAD | DELETE        /v1/row/{table}/{key}[/{family}]   a key's cells, by family and column
-//!   PUT | GET | HEAD | DELETE  /v1/cell/{table}/{key}/{family}/{column}   one column, with its versions
-//!   POST | GET | HEAD          /v1/values/{table}/{key}                   the many values of a key
-//!   POST                       /v1/batch                       up to 100 reads and writes, each with its own answer
-//!   GET | HEAD                 /v1/cluster/status               this node, its cluster, who has how many partitions
-//!   GET | HEAD                 /v1/openapi.json                 all of this, for programs
-//!   GET | HEAD                 /healthz  /readyz  /metrics      alive, able to serve, numbers
+//!   GET HEAD PUT DELETE  /v1/kv/{table}/{key}[/{sort}]             one item; the segments are percent-encoded bytes
+//!   GET HEAD             /v1/range/{table}/{key}                   the items of one key, in sort key order
+//!   GET HEAD             /v1/keys/{table}                          the keys of a table, in hash order
+//!   GET HEAD PUT PATCH   /v1/record/{table}/{key}[/{sort}]         an item with individually updatable attributes
+//!   GET HEAD DELETE      /v1/row/{table}/{key}[/{family}]          the cells of a key, by family and column
+//!   GET HEAD PUT DELETE  /v1/cell/{table}/{key}/{family}/{column}  one column with its versions
+//!   GET HEAD POST        /v1/values/{table}/{key}                  the set of values of a key
+//!   POST                 /v1/batch                                 up to 100 reads and writes, each with its result
+//!   GET HEAD             /v1/cluster/status                        this node, its cluster, and partitions per node
+//!   GET HEAD             /v1/openapi.json                          the OpenAPI description of these routes
+//!   GET HEAD             /healthz  /readyz  /metrics               liveness, readiness and Prometheus metrics
 //! ```
 //!
-//! The door knows neither shards nor storage. It turns a request into the very message that a QUIC client would send,
-//! hands it to a [`Backend`], and turns the answer into HTTP:
+//! This crate does not depend on shards or storage. It converts an HTTP request into the message that a QUIC client
+//! would send, passes the message to a [`Backend`], and converts the result into an HTTP response:
 //!
 //! ```text
-//!   socket -> connection -> router -> guard (Host, Origin, token) -> path, parameters, body -> item -> Door::ask
-//!                                                                                 reply or refusal <-
+//!   listener -> router -> auth (Host, Origin, token) -> path, parameters, body -> routes -> Backend::request
+//!                                                                         reply or error <-
 //! ```
 //!
-//! It is one end of the end-to-end checksum (design, rule 5): it makes the checksum before a value leaves for the
-//! shards, and verifies every version before a byte of it is shown.
+//! # Access control
 //!
-//! Who may come in (design, section 8). The Host must be a configured name, or a web page could rebind its own name to
-//! this address. A request that a browser sends for another site's page is refused. Data is closed unless it is opened
-//! in one of four ways ([`DataAccess`]). Nothing here changes the cluster itself.
+//! - The `Host` header must be a configured name. This prevents DNS rebinding attacks.
+//! - Cross-site requests from browsers are rejected.
+//! - The data routes are disabled unless one of the four modes of [`DataAccess`] enables them.
+//! - No route changes the configuration of the cluster.
+//! - A TLS connection is closed when the client certificate expires and when the listener's credentials are renewed.
 //!
-//! Invariants: every queue, buffer and wait has a named bound; no input panics; a failed write's answer carries its
-//! write id, so that it can be retried as the same write.
+//! # Invariants
 //!
-//! A connection behind TLS ends with its client's certificate, and when the door's own credentials are renewed.
+//! - The API is one end of I5 (checksums are end to end). It computes the checksum of a value before passing the value
+//!   to a shard, and verifies every version before sending any of its bytes.
+//! - Every queue, buffer and wait has a named limit, and no input causes a panic.
+//! - The response to a failed write contains the write ID, so that the client can retry it as the same write.
 //!
-//! *Caveats.* A value is read whole before it is sent on, and shown whole: 8 MiB is the most that a node can be
-//! configured for.
+//! # Limitations
+//!
+//! Values are not streamed: they are buffered completely in both directions. The configurable maximum is 8 MiB.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `config`, `limits` | Listener configuration, and limits on headers, connections and listeners |
+//! | `listener` | Sockets, connections, and their memory budgets and timeouts |
+//! | `router`, `routes` | Request dispatch, the route table and the handlers |
+//! | `state` | The [`Backend`] trait and the state that handlers share |
+//! | `auth`, `token`, `identity` | Access checks, the bearer token, and [`ClientIdentity`] |
+//! | `path`, `body` | Parsing of item addresses, and reading of bodies within size and time limits |
+//! | `parameter_names`, `parameters` | Names and values of query parameters and custom headers |
+//! | `reply`, `error`, `response` | Success responses, error responses, and their common bodies and headers |
+//! | `bare` | Error bodies for the responses that hyper generates itself |
+//! | `item_store` | The `ItemStore` implementation that the data models use |
+//! | [`openapi`] | The `OpenAPI` 3.1 description |
+//! | `stats`, `log_limit` | Per-route stats, and rate-limited log lines |
+//! | `system` | The wall clock and operating system entropy |
 
 mod auth;
 mod bare;

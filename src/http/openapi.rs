@@ -334,7 +334,8 @@ impl OperationSpec {
                 ),
                 ResponseSpec {
                     status: StatusCode::MULTIPLE_CHOICES,
-                    description: "It has several versions. Write a merged value with this context, and they are one again.",
+                    description: "It has several versions. Write a merged value with this context, and they are one \
+                        again.",
                     content: several,
                     headers: &[CONTEXT, VERSIONS],
                 },

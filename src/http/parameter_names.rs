@@ -93,8 +93,8 @@ const SIBLING: ParamSpec = ParamSpec {
 
 const TTL: ParamSpec = ParamSpec {
     name: "ttl_ms",
-    description: "The value is over after this time: no read shows it any more. Without it, it lives as its table says, \
-            whatever the value before had.",
+    description: "The value is over after this time: no read shows it any more. Without it, it lives as its table \
+            says, whatever the value before had.",
     value_type: ParamType::Millis(TTL_MAX.as_secs() * 1_000),
 };
 
@@ -202,7 +202,8 @@ pub(crate) const FAMILY: QuerySpec = QuerySpec {
         VERSIONS,
         ParamSpec {
             name: "limit",
-            description: "Columns of a page at most; 1,000 when nothing is said. A page of more than 4 MiB ends earlier.",
+            description: "Columns of a page at most; 1,000 when nothing is said. A page of more than 4 MiB ends \
+                earlier.",
             value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
         },
         ParamSpec {
@@ -229,8 +230,8 @@ pub(crate) const CELL_WRITE: QuerySpec = QuerySpec {
     params: &[
         ParamSpec {
             name: "versions",
-            description: "How many versions the column keeps; older ones are deleted. When nothing is said as many as its \
-                    table says, else 1.",
+            description: "How many versions the column keeps; older ones are deleted. When nothing is said as many as \
+                    its table says, else 1.",
             value_type: ParamType::Number(1, RANGE_ITEMS_MAX as u32),
         },
         ParamSpec {

@@ -16,8 +16,8 @@ use crate::stats::HttpCounters;
 
 /// What the door stands on: a node that answers messages and knows how it is.
 pub trait Backend: Clone + Send + Sync + 'static {
-    /// Carries a visitor's request to the shard that it belongs to and brings its answer, within `timeout`. An answer of
-    /// kind [`Kind::Error`] is a [`Failure`] from the shard; an `Err` is one from the way there.
+    /// Carries a visitor's request to the shard that it belongs to and brings its answer, within `timeout`. An answer
+    /// of kind [`Kind::Error`] is a [`Failure`] from the shard; an `Err` is one from the way there.
     fn request(
         &self,
         client: &ClientIdentity,

@@ -26,8 +26,8 @@ impl HttpCounters {
 
     /// The same for a door that has routes of its own.
     pub fn record_route(&self, route: &'static str, status: StatusCode, elapsed: Duration) {
-        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
-        let RouteStats { responses, times: latency } = stats.0.entry(route).or_default();
+        let mut routes = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let RouteStats { responses, times: latency } = routes.0.entry(route).or_default();
         let class = usize::from(status.as_u16() / 100).saturating_sub(1);
         if let Some(count) = responses.get_mut(class) {
             *count += 1;

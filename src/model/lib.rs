@@ -1,17 +1,20 @@
-//! Data models over plain items: how a set, a record or a row lies in the items of a key.
+//! Data models built on plain items: sets, records, rows and objects.
 //!
-//! What is small is a pure function between what people have and addresses, sort keys and values. What takes several
-//! requests is written once over [`item_store::ItemStore`], which the client and a node's own doors both are. So library,
-//! command line and doors agree.
+//! Simple operations are pure functions that convert between application data and addresses, sort keys and values.
+//! Operations that need several requests are written once against [`item_store::ItemStore`]. The Rust client and a
+//! node's HTTP and S3 APIs all use this trait, so the library, the command line and the APIs behave alike.
 //!
-//! | module | model |
+//! # Modules
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | [`values`] | a key has many values, in order |
-//! | [`records`] | an item has named attributes, each changed by itself: `SimpleDB`, `DynamoDB` |
-//! | [`cells`] | a key is a row of columns in families, with their newest versions: Bigtable, Cassandra |
-//! | [`objects`] | buckets of objects of any size |
-//! | [`items`] | what models of several items stand on |
-//! | [`notation`] | bytes and times in JSON |
+//! | [`set`] | A key with a sorted set of values |
+//! | [`records`] | An item with individually updatable attributes, as in `SimpleDB` and `DynamoDB` |
+//! | [`row`] | A key with columns in families, each with its newest versions, as in Bigtable and Cassandra |
+//! | [`objects`] | Buckets of objects of any size |
+//! | [`item_store`] | The trait through which the models read and write items |
+//! | [`json`] | JSON representation of bytes and times |
+//! | `timestamp` | [`WriteStamp`], which orders writes where a model must choose the later one |
 
 pub mod item_store;
 pub mod json;

@@ -96,11 +96,14 @@ mod tests {
         fn items_are_a_sorted_set(values in prop::collection::vec(any_value(), 0..20)) {
             let items: BTreeSet<(Bytes, Bytes)> = values.iter().cloned().map(encode_value).collect();
             let set: BTreeSet<Bytes> = values.into_iter().collect();
-            let decoded: Vec<Bytes> = items.iter().map(|(sort, content)| decode_value(sort, content).unwrap()).collect();
+            let decoded: Vec<Bytes> =
+                items.iter().map(|(sort, content)| decode_value(sort, content).unwrap()).collect();
             prop_assert_eq!(items.iter().map(|(sort, _)| sort).collect::<BTreeSet<_>>().len(), set.len());
-            let fits = |sort: &Bytes| sort.len() <= SORT_KEY_BYTES_MAX && (RANGE_START..RANGE_END).contains(&sort.as_ref());
+            let fits =
+                |sort: &Bytes| sort.len() <= SORT_KEY_BYTES_MAX && (RANGE_START..RANGE_END).contains(&sort.as_ref());
             prop_assert!(items.iter().all(|(sort, _)| fits(sort)));
-            let (short, long): (Vec<Bytes>, Vec<Bytes>) = decoded.into_iter().partition(|v| v.len() < SORT_KEY_BYTES_MAX);
+            let (short, long): (Vec<Bytes>, Vec<Bytes>) =
+                decoded.into_iter().partition(|v| v.len() < SORT_KEY_BYTES_MAX);
             prop_assert!(short.is_sorted());
             prop_assert_eq!(short.into_iter().chain(long).collect::<BTreeSet<_>>(), set);
         }

@@ -1,37 +1,43 @@
-//! Who is who: certificates, the private authority that signs them, and TLS built from both.
+//! Certificates, the cluster's private certificate authority (CA), and the TLS configurations built from them.
 //!
-//! There is no password and no shared key in Quorate. A cluster is a trust domain with one certificate authority, and
-//! everything that opens a connection (node, client, administrator) shows a certificate of that authority:
+//! Connections are authenticated by mutual TLS, without passwords or shared keys. A cluster is a trust domain with one
+//! CA. Every node, client and administrator presents a certificate that this CA issued:
 //!
 //! ```text
-//! ca.crt        spiffe://<cluster>                    signs, for ten years
+//! ca.crt        spiffe://<cluster>                    signs the others; valid for ten years
 //!   n1.crt      spiffe://<cluster>/node/<NodeId>      clientAuth, serverAuth
 //!   app.crt     spiffe://<cluster>/client/app         clientAuth
 //!   ops.crt     spiffe://<cluster>/admin/ops          clientAuth
 //! ```
 //!
-//! The identity is the one URI in the certificate's subject alternative name, as SPIFFE has it. Common names, DNS names
-//! and addresses mean nothing here: a node keeps its identity when it moves, and no name service has to be trusted.
+//! As in SPIFFE, the identity is the single URI in the certificate's subject alternative name. Common names, DNS names
+//! and IP addresses are ignored. A node therefore keeps its identity when its address changes, and no name service has
+//! to be trusted.
 //!
-//! A handshake answers "who is this?" and no more. Whether a node is on the roster, and what a role may ask for, is
-//! decided per frame by those who know the roster.
+//! The TLS handshake only authenticates the peer. The layers that know the roster decide for each frame whether a node
+//! is a member and whether a role may send that request.
 //!
-//! | module | noun |
+//! # Limitations
+//!
+//! - Nodes are excluded through the roster. Certificate revocation lists are optional.
+//! - webpki does not check the validity period of a trust anchor, so an expired CA still verifies. This is harmless
+//!   because [`authority`] never issues a leaf certificate that outlives its CA.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | [`identity`] | the URI, parsed |
-//! | [`moment`] | wall-clock seconds, validity |
-//! | [`pem`] | files: reading, modes, never overwriting |
-//! | [`authority`] | makes and loads the authority, issues leaves |
-//! | [`credentials`] | what one process shows: chain, key, roots, all checked when loaded |
-//! | [`verifier`] | judges what a peer shows |
-//! | [`revocation`] | the authority's list of what it took back |
-//! | [`description`] | what certificates say, for people |
-//! | [`current`] | credentials that are renewed while the process runs |
-//! | [`tls`] | rustls and quinn configurations |
-//!
-//! *Caveats.* Keeping a node out is the roster's business; lists of revoked certificates are optional. webpki does not
-//! look at the dates of a trust anchor, so an expired authority goes on verifying; because [`authority`] never issues a
-//! leaf that outlives it, its last leaf dies with it.
+//! | [`identity`] | Parsed SPIFFE URIs and roles |
+//! | [`time`] | Certificate timestamps and validity periods |
+//! | [`pem`] | Reading and writing of PEM files, with file modes and protection against overwriting |
+//! | [`authority`] | Creation and loading of the CA, and issuing of leaf certificates |
+//! | [`credentials`], `credentials_error` | The chain, key and roots of one process, validated on load |
+//! | [`reloadable`] | Credentials that can be renewed while the process runs |
+//! | [`verifier`], `chain` | Verification of a peer's certificate and its chain |
+//! | [`revocation`] | Certificate revocation lists |
+//! | [`summary`] | Human-readable summaries of certificates and revocation lists |
+//! | [`tls`] | Configurations for rustls and quinn |
+//! | `provider` | The cryptography provider, ring |
 
 pub mod authority;
 mod chain;

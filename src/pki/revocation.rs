@@ -1,7 +1,7 @@
 //! Certificates that their authority took back: a list that it signs, `ca.crl`.
 //!
 //! Leaves are few and live for a year, so a list is short and is passed around as a file. Nodes read it when they start
-//! and when it changes, and end the sessions of whoever is on it (`transport::tenure`).
+//! and when it changes, and end the sessions of whoever is on it (`transport::session_lifetime`).
 //!
 //! A file may have several lists, of which **the newest of each authority counts**: whoever appends the next list to
 //! the last one has both in there, and webpki, which checks the certificates, asks the first that it finds. The older

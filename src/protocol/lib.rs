@@ -1,11 +1,27 @@
-//! The rules: pure and deterministic.
+//! The deterministic core of Quorate: data types, wire formats and protocol state machines.
 //!
-//! Nothing below this line reads a clock, opens a socket or a file, starts a thread or asks for entropy. Time comes in
-//! as an argument, randomness from a seed, and everything that leaves is data for the caller to carry out. That is
-//! why the server and the simulator can run the very same `shard`.
+//! Nothing in this crate reads a clock, opens a socket or a file, starts a thread or requests entropy. Time is an
+//! argument, randomness comes from a seed, and every effect is returned as data for the caller to execute. The server
+//! and the simulator can therefore run the same code.
 //!
-//! Arrows point down: `shard` composes the machines, the machines stand on `version`, `ring` and `wire`, and all of
-//! them on `types`.
+//! The `quorate-shard` crate composes the replication state machines. They build on [`version`], [`ring`] and [`wire`],
+//! and everything builds on [`types`].
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`types`] | Addresses, IDs, times, quorums and their limits |
+//! | [`version`] | Dots, version vectors, siblings and contexts (Dynamo 4.4) |
+//! | [`ring`] | Partitions, layouts, the roster, cluster metadata and ownership (Dynamo 4.2) |
+//! | [`wire`] | Frames and the encoding of messages |
+//! | [`view`] | An immutable snapshot of roster, layout, keys and defaults |
+//! | [`coordinator`] | Quorum decisions for one get or put (Dynamo 4.5) |
+//! | [`replica`] | One node's copy of a partition, and the storage interface |
+//! | [`merkle`] | The Merkle tree of a partition (Dynamo 4.7) |
+//! | [`anti_entropy`] | Exchanges between replicas, and their schedule (Dynamo 4.7) |
+//! | [`membership`] | Failure detection by SWIM with Lifeguard, and clock skew detection |
+//! | [`epoch`] | Detection of data directories that were rolled back, cloned or replaced |
 
 pub mod anti_entropy;
 pub mod coordinator;

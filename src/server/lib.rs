@@ -1,27 +1,27 @@
-//! The server: real clocks, threads, sockets and disks around the machines of `protocol`.
+//! The Quorate server: runs the deterministic state machines with real clocks, threads, sockets and disks.
 //!
-//! | module | noun |
-//! |---|---|
-//! | [`node`], `node_error` | a node from its first port to its last flush; why it did not start, or ended |
-//! | `shard_thread`, `driver`, `inbox`, `links` | a shard: thread, turns, queue in, lanes out |
-//! | `control`, `members`, `state`, `reach` | the control endpoint, who is let in, what is shared, who is reached |
-//! | `entrance`, `greetings`, `places`, `refusals` | how connections come in, how many, and who is told of the rest |
-//! | `admission`, `allowance`, `pace`, `space`, `descriptors` | what there may be too much of |
-//! | `report`, `process` | what a shard and the process tell operators |
-//! | `slow`, `strays` | slow requests, and hints that did not go home, in the log |
-//! | `standings`, `gossip` | the membership machine and its datagrams |
-//! | `items`, `sweeper`, `object_tally` | what data models stand on here; chunks of objects that nobody needs |
-//! | `member_walls`, `walls` | whether this node's wall clock is that of most members |
-//! | `lives` | what tells a node's disk from a new one, an older copy and a clone |
-//! | [`http`], `door`, `door_thread` | the HTTP door, the node behind it, and their thread |
-//! | `s3`, [`access`] | the S3 door, and who may use it |
-//! | [`run`], [`dev`] | `quorate server` and `quorate dev` |
-//! | [`phase`], [`reload`] | what a node is busy with; what it takes from a changed configuration |
-//! | `supervision`, `notify`, `progress` | what systemd is told |
-//! | `watchdog`, `pulse` | whether everything in the process answers |
+//! The state machines are in `quorate-protocol` and `quorate-shard`. A node runs them on one thread per shard and on a
+//! control thread for membership and administration. Another thread serves the HTTP and S3 APIs. All shards share one
+//! store.
 //!
-//! A request never changes thread between its lane and the memtable, except when it came over HTTP or to the wrong
+//! A request stays on one thread from its QUIC stream to the memtable, unless it arrived over HTTP or at the wrong
 //! shard.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`node`] | Startup, bootstrap, reload, shutdown and resource limits; `quorate server` and `quorate dev` |
+//! | `shard` | Shard threads: the driver, its inbox, links to peers, status and logs |
+//! | [`cluster`] | Control RPCs, authorization, gossip, disk epochs, clock skew and access key replication |
+//! | `limits` | Overload protection: request admission, handshake and session limits, and rate limits |
+//! | `api` | The backend of the HTTP and S3 APIs, their thread, and object garbage collection |
+//! | `s3` | The S3 API |
+//! | [`metrics`] | Prometheus metrics |
+//! | `systemd` | `sd_notify` messages, health checks and the watchdog |
+//! | `state` | State that the threads of a node share |
+//! | `clock`, `entropy` | The monotonic and wall clocks, and operating system entropy |
+//! | `error` | Errors that prevent a node from starting or make it stop |
 
 mod api;
 mod clock;

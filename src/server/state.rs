@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 use crate::clock::Clock;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
-use crate::limits::admission::{Admission, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX, Ticket};
+use crate::limits::admission::{Admission, AdmissionPermit, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
 use crate::metrics::objects::ObjectCounters;
 use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
@@ -273,23 +273,23 @@ impl NodeShared {
         request: (Kind, Bytes),
         timeout: Duration,
     ) -> Result<Frame, Failure> {
-        let ticket = self.admission.for_http_client(client).admit(request.1.len())?;
-        self.call_with(ticket, request, timeout, |header| header).await
+        let permit = self.admission.for_http_client(client).admit(request.1.len())?;
+        self.call_with(permit, request, timeout, |header| header).await
     }
 
-    /// The same for a data model that has its ticket. It may write to its own tables.
+    /// The same for a data model that has its permit. It may write to its own tables.
     pub(crate) async fn call_as_model(
         &self,
-        ticket: Ticket,
+        permit: AdmissionPermit,
         request: (Kind, Bytes),
         timeout: Duration,
     ) -> Result<Frame, Failure> {
-        self.call_with(ticket, request, timeout, Header::as_model_write).await
+        self.call_with(permit, request, timeout, Header::as_model_write).await
     }
 
     async fn call_with(
         &self,
-        ticket: Ticket,
+        permit: AdmissionPermit,
         (kind, body): (Kind, Bytes),
         timeout: Duration,
         map_header: fn(Header) -> Header,
@@ -302,10 +302,10 @@ impl NodeShared {
         let inbox = self.inboxes.get(shard).or(self.inboxes.first()).expect("a node has at least one shard");
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
         let frame = Frame::new(map_header(Header::new(kind, 0, timeout_ms, view.layout.id())), body);
-        let (reply_tx, reply_rx) = oneshot::channel();
-        let (reply_to, arrived) = (ReplyTo::Local(reply_tx, ticket), self.clock.now().instant);
+        let (tx, rx) = oneshot::channel();
+        let (reply_to, arrived) = (ReplyTo::Local(tx, permit), self.clock.now().instant);
         inbox.push(ShardInput::Request { reply_to, frame, arrived });
-        match tokio::time::timeout(timeout + TIMEOUT_SLACK, reply_rx).await {
+        match tokio::time::timeout(timeout + TIMEOUT_SLACK, rx).await {
             Ok(Ok(frame)) => Ok(frame),
             Ok(Err(_)) => Err(Failure::new(FailureCode::Stopping, "this node is stopping; ask another one")),
             Err(_) => Err(Failure::new(

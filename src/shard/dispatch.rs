@@ -139,11 +139,11 @@ impl Dispatcher {
             Some(Kind::Get) => self.requests.handle_get(cx, source, frame),
             Some(Kind::Put) => self.requests.handle_put(cx, source, frame),
             Some(Kind::Range) => self.ranges.handle_range(cx, source, frame),
-            Some(Kind::Stretch) => self.ranges.handle_digest_request(cx, source, frame),
+            Some(Kind::RangeDigest) => self.ranges.handle_digest_request(cx, source, frame),
             Some(Kind::Scan) => self.scans.accept(cx, source, frame),
             Some(Kind::Inspect) => self.replica_reads.accept_inspect(cx, source, frame),
             Some(Kind::Read) => self.replica_reads.accept_read(cx, source, frame),
-            Some(Kind::Consult) => self.replica_reads.accept_pre_read(cx, source, frame),
+            Some(Kind::PreRead) => self.replica_reads.accept_pre_read(cx, source, frame),
             Some(Kind::Merge | Kind::Repeat) => self.replica_writes.accept_merge(cx, source, frame),
             Some(Kind::Hint) => self.replica_writes.accept_hint(cx, source, frame),
             Some(Kind::Compare) => AntiEntropyServer::accept_compare(cx, source, frame),
@@ -152,7 +152,7 @@ impl Dispatcher {
             Some(Kind::Settle) => AntiEntropyServer::accept_settle(cx, source, frame),
             Some(Kind::Confirm) => self.confirms.accept_confirm(cx, source, frame),
             Some(Kind::Reap) => self.confirms.accept_reap(cx, source, frame),
-            Some(Kind::Hold) => self.rebalancer.accept_config(cx, source, frame),
+            Some(Kind::ReplicaConfig) => self.rebalancer.accept_config(cx, source, frame),
             Some(Kind::Log) => Rebalancer::accept_log(cx, source, frame),
             _ => Err(Failure::new(
                 FailureCode::Unsupported,
@@ -164,7 +164,7 @@ impl Dispatcher {
     /// Takes a peer's answer to something that this shard asked.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         cx.env.peers.record_response(peer, cx.now.instant);
-        if frame.kind() == Some(Kind::Held) {
+        if frame.kind() == Some(Kind::ReplicaConfigReply) {
             self.rebalancer.handle_config_reply(cx, peer, &frame);
         }
         match Correlation::decode(frame.header.correlation) {
@@ -249,7 +249,7 @@ impl Dispatcher {
         self.process_events(cx);
     }
 
-    /// Takes the result of a read that was `PendingTransfer`, and lets everything that waited for it go on, in order.
+    /// Takes the result of a read that was `Pending`, and lets everything that waited for it go on, in order.
     pub(crate) fn handle_read(
         &mut self,
         cx: &mut ShardContext<'_>,

@@ -1,13 +1,13 @@
 //! Hints on their way home (Dynamo 4.6): in pages, with a window that grows while the home node keeps up.
 //!
 //! ```text
-//!   page of hints --Merge, fsync wanted--> home node --fsynced--> removed here, and the actor rotated (rule 1)
+//!   page of hints --Merge, fsync wanted--> home node --fsynced--> removed here, and the actor rotated (I1)
 //!        ^                                     |
 //!        +------- window +1 --------- window / 2, back-off --- silence or no link
 //! ```
 //!
 //! A hint that changed after it was read stays, and leaves with a later pass: what was delivered is not all of it. One
-//! that rotted never leaves: see `adoption`.
+//! that rotted never leaves: see `orphan_hints`.
 
 use core::time::Duration;
 
@@ -156,7 +156,7 @@ impl Handoff {
     fn send_hint(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, key: ItemKey, record: &Bytes) {
         let Some((_, partition, item_key)) = key.hint_parts() else { return };
         let Some((_, address)) = item_key.parts() else { return };
-        // Verified before it is sent (rule 5): what rotted here must not spread.
+        // Verified before it is sent (I5): what rotted here must not spread.
         if decode_verified(&address, record).is_err() {
             cx.env.counters.unreadable += 1;
             let changed = cx.local.hints.targets.get(&peer).is_some_and(|target| target.changed.contains(&key));

@@ -1,23 +1,48 @@
-//! The shard: the machines above composed, for one share of a node's partitions.
+//! The replication state machine for a subset of a node's partitions.
 //!
-//! This is the one thing that both the server's driver and the simulator run. A turn is:
+//! A [`Shard`] composes the state machines of `quorate-protocol`. It is deterministic, and both the server and the
+//! simulator run it. The caller drives it in turns:
 //!
 //! ```text
-//!   handle_request / handle_answer / handle_read / handle_tick ..   any number of inputs
-//!   take_turn  -> a Batch, to be committed as one
-//!   handle_committed(sequence)   releases what the turn has to say
-//!   handle_durable(sequence)     releases what had to wait for the fsync (durability `sync`)
-//!   drain      -> Outputs, for the caller to carry out
+//!   handle_request, handle_response, handle_read, handle_tick, ..   any number of inputs
+//!   take_turn                    returns a Batch, which the caller commits atomically
+//!   handle_committed(sequence)   releases the outputs of the turn
+//!   handle_durable(sequence)     releases the outputs that waited for the fsync (durability `sync`)
+//!   drain                        returns the released Outputs, which the caller executes
 //! ```
 //!
-//! Nothing leaves before the commit of the turn that it belongs to: replication, replies and answers to peers alike.
-//! With durability `sync`, confirmations of writes, and reads that show a version which is not fsynced yet, also wait
-//! for [`Shard::handle_durable`]. A failed commit releases nothing, and the node ends.
+//! # Invariants
 //!
-//! Invariants: one item is read from the disk once at a time (a latch queues the operations behind it, in order); a
-//! request is answered exactly once, at its deadline at the latest; every queue has a named bound.
+//! - No output is released before its turn is committed. This applies to replication messages, client replies and
+//!   responses to peers.
+//! - With durability `sync`, write acknowledgments also wait for [`Shard::handle_durable`]. So do reads that return a
+//!   version that is not yet fsynced.
+//! - A failed commit releases nothing, and the node stops.
+//! - At most one disk read per item is in progress. Other operations on the item queue behind it in order.
+//! - Every request gets exactly one response, no later than its deadline.
+//! - Every queue has a named limit.
 //!
-//! *Caveats.* Membership comes from outside as peers going up and down.
+//! # Limitations
+//!
+//! A shard does not run the membership protocol. The caller reports when peers go up or down.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `dispatch` | Routing of inputs and events to the state machines, which do not call each other |
+//! | `requests` | Coordination of client requests |
+//! | `replica` | Handling of peer requests (reads, merges and comparisons), scans and inspection |
+//! | `handoff` | Delivery of hints to their targets (Dynamo 4.6) |
+//! | `orphan_hints` | Recovery of hints that are corrupt or whose target does not own the partition |
+//! | `anti_entropy` | Exchanges with other replicas (Dynamo 4.7) |
+//! | `repair` | Repair of corrupt items from the other owners |
+//! | `expiry` | Replacement of expired values by tombstones |
+//! | `reaping` | Removal of tombstones and pruning of version vectors |
+//! | `rebalance` | Changes of partition ownership |
+//! | `transfer` | Bulk copy of a partition to a node that has none of its data |
+//! | `local` | Local state: items, partition clocks, Merkle trees and hints |
+//! | `env` | The environment: ownership, peer state, outbox, throttling, counters and injected bugs |
 
 mod anti_entropy;
 mod dispatch;
@@ -85,7 +110,7 @@ impl Shard {
         let mut configs = BTreeMap::new();
         let mut malformed = None;
         storage.load_replica_configs(&mut |partition, record| match ReplicaConfig::from_record(record) {
-            Ok(holding) => drop(configs.insert(partition, holding)),
+            Ok(stored) => drop(configs.insert(partition, stored)),
             Err(error) => malformed = Some(ReadError(format!("who owns partition {partition}: {error}"))),
         })?;
         malformed.map_or(Ok(()), Err)?;
@@ -175,7 +200,7 @@ impl Shard {
         self.dispatcher.requests.replicator.in_flight.bytes()
     }
 
-    /// Whether this node's answers count toward R (rule 4).
+    /// Whether this node's answers count toward R (I4).
     pub fn set_unverified(&mut self, unverified: bool) {
         self.env.config.unverified = unverified;
         match unverified {
@@ -274,7 +299,7 @@ impl Shard {
         self.with_context(now, storage, Dispatcher::handle_tick);
     }
 
-    /// Takes the result of a read that was `PendingTransfer`, and lets everything that waited for it go on, in order.
+    /// Takes the result of a read that was `Pending`, and lets everything that waited for it go on, in order.
     pub fn handle_read(
         &mut self,
         now: Now,

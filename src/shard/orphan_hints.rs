@@ -9,14 +9,14 @@
 //! would be one copy less.
 //!
 //! Either kind would block the reaping of its partition for ever: a tombstone goes only when every member has said that
-//! it keeps no hint for it (rule 8).
+//! it keeps no hint for it (I8).
 //!
 //! *Why deletes stay deleted without a damaged hint.* It blocked reaping because it might be delivered one day. What is
 //! kept aside never is. What it held was either replaced by the delete, and is gone for good; or it was not, and then
 //! it is an acknowledged write whose other copies are with owners, who do not confirm a tombstone that lacks it, or in
 //! other hints, which go on blocking. From there it gets home: owners are compared with each other every 10 to 30
 //! seconds (`anti_entropy::Schedule`). The names that this node minted over the hint are gone with it, so its actor
-//! ends (rule 1); an owner that misses one of them has a gap in its clock, and keeps the tombstone.
+//! ends (I1); an owner that misses one of them has a gap in its clock, and keeps the tombstone.
 //!
 //! *Caveats.* This is about records. A damaged *block* of the disk hides all hints in it: they are counted until the
 //! node is started again, which rebuilds the column family from the rest (`storage/rebuild.rs`), and until then their

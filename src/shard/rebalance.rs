@@ -7,9 +7,9 @@
 //! ```
 //!
 //! A frame about a partition names the holding of its sender. Who goes by another one applies nothing and answers
-//! `StoredItem`, so that both sides get to know what the other does. The request that met it waits: it begins again when this
-//! node goes by another holding, or when the other one has caught up. Both happen once for each new holding, not at the
-//! speed of the network.
+//! `ReplicaConfigReply`, so that both sides get to know what the other does. The request that met it waits: it begins
+//! again when this node goes by another holding, or when the other one has caught up. Both happen once for each new
+//! holding, not at the speed of the network.
 //!
 //! At rest, which is nearly always, nothing is kept here and nothing is looked at.
 
@@ -274,7 +274,7 @@ impl Rebalancer {
         let config = cx.env.replica_config(partition).clone();
         let request = ReplicaConfigRequest { partition, from: cx.env.view.me, catch_up: claim, config };
         let pair = ExchangePair { partition, peer: peer.as_u16() };
-        cx.env.send_rpc(cx.now, pair, Kind::Hold, &request);
+        cx.env.send_rpc(cx.now, pair, Kind::ReplicaConfig, &request);
     }
 
     fn wake_by(&mut self, at: Instant) {
@@ -438,7 +438,7 @@ impl Rebalancer {
             cx.local.batch.mutations.push(Mutation { partition, key: replica_config_key(partition), value });
         }
         // Whoever owns a partition has caught up as one that was to own it. This node has not, as far as its disk
-        // knows: that has forgotten it, and what was acknowledged with it (rule 4). The doubt is as lasting as the word
+        // knows: that has forgotten it, and what was acknowledged with it (I4). The doubt is as lasting as the word
         // that brings it: the next process may be believed at once, by its disk.
         let (me, current) = (cx.env.view.me, config.current().owners());
         let is_new_owner = !cx.env.replica_config(partition).owners().contains(&me);

@@ -1,13 +1,13 @@
 //! Rot: a copy whose checksums do not match is restored from the other owners, and kept aside.
 //!
 //! ```text
-//!   any look at the item  -> damaged: the others are asked (`copies::damaged`)
+//!   any look at the item  -> damaged: the others are asked (`shard::local::corrupt`)
 //!   all of them answered  -> looked at once more -> damaged still: replaced by what they have
 //! ```
 //!
 //! Only when *all* other owners gave a readable answer that counts: then what this node knew of the item and nobody
 //! else does was confirmed by no other owner, which is the loss of one disk, and W > 1 is made for that. The
-//! partition's actor is rotated first (rule 1), and its clock forgotten: what they say of the item may be gone with the
+//! partition's actor is rotated first (I1), and its clock forgotten: what they say of the item may be gone with the
 //! record.
 //!
 //! Two damaged copies must not wait for each other. So owners may be unreadable too, as long as they and this one are

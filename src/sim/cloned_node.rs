@@ -2,7 +2,7 @@
 //!
 //! Both have one certificate, one node id and one disk id; only the boot generation differs. The twin runs on an
 //! address of its own, so peers, who dial the roster's address, never dial it; it dials them, and clients may come to
-//! it. A peer lets in one process of a node only, whichever came first (`server::members`):
+//! it. A peer lets in one process of a node only, whichever came first (`server::cluster::authorize`):
 //!
 //! ```text
 //!   n2  ----- connected ----->  n1        n2' --x refused--> n1
@@ -65,7 +65,7 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
 ///
 /// Such a read may show what was reaped (seed 9310020073). Of two disks of a node the other confirmed the delete in the
 /// name of both. This one, if it has heard of nobody since, has had the very inputs of a node that was started again
-/// while all others are off: that one has to serve R = 1 (`protocol::lives`), so no rule can have this one refuse.
+/// while all others are off: that one has to serve R = 1 (`protocol::epoch`), so no rule can have this one refuse.
 ///
 /// So with a node that was given up while it lives (seed 9860005140): nobody asks it before reaping, or tells it.
 pub(crate) fn may_read_reaped(sim: &SimCluster, node_idx: u16) -> bool {

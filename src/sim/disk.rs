@@ -30,7 +30,7 @@ use quorate_protocol::version::{Siblings, Version, checksum, first_expiry, has_n
 
 use crate::boot_record::BootRecord;
 use crate::input::ShardInput;
-use crate::mutation::SimBug as Broken;
+use crate::mutation::SimBug;
 use crate::rng::SimRng;
 
 /// Entries of a change log that are deleted together.
@@ -118,13 +118,13 @@ enum DiskRead {
 
 impl PendingRead {
     /// The answer, now that it is due.
-    pub(crate) fn complete(self, disk: &SimDisk, rng: &mut SimRng, bug: Option<Broken>) -> ShardInput {
+    pub(crate) fn complete(self, disk: &SimDisk, rng: &mut SimRng, bug: Option<SimBug>) -> ShardInput {
         self.early_result.unwrap_or_else(|| self.request.execute(disk, rng, bug))
     }
 }
 
 impl DiskRead {
-    fn execute(&self, disk: &SimDisk, rng: &mut SimRng, bug: Option<Broken>) -> ShardInput {
+    fn execute(&self, disk: &SimDisk, rng: &mut SimRng, bug: Option<SimBug>) -> ShardInput {
         match self {
             Self::Read(id, partition, key) => {
                 ShardInput::Read { id: *id, result: disk.lookup(rng, bug, *partition, key) }
@@ -308,13 +308,13 @@ impl SimDisk {
     pub(crate) fn lookup(
         &self,
         rng: &mut SimRng,
-        bug: Option<Broken>,
+        bug: Option<SimBug>,
         partition: PartitionId,
         key: &ItemKey,
     ) -> Result<Option<Bytes>, ReadError> {
         if rng.chance(self.read_errors) {
             return match bug {
-                Some(Broken::ErrorAsAbsent) => Ok(None),
+                Some(SimBug::ErrorAsAbsent) => Ok(None),
                 _ => Err(ReadError("the simulated disk failed the lookup".to_owned())),
             };
         }
@@ -354,7 +354,7 @@ impl SimDisk {
     }
 
     /// Lists items and their hashes for a shard.
-    pub(crate) fn items(&self, bug: Option<Broken>, range: &ItemRange) -> ItemPage {
+    pub(crate) fn items(&self, bug: Option<SimBug>, range: &ItemRange) -> ItemPage {
         let Some(map) = self.committed.get(&range.partition) else { return ItemPage::default() };
         let end = Bytes::from_static(&[KeyKind::Item as u8 + 1]);
         let until = range.until.clone().map_or(end.clone(), |until| until.min(end));
@@ -363,7 +363,7 @@ impl SimDisk {
             return ItemPage::default();
         }
         // Partition bits do not matter here: any share of the items that is the same on all nodes will do.
-        let skipped = |key: &Bytes| bug == Some(Broken::SkipTreeLeaf) && leaf_of(key, 0).is_multiple_of(4);
+        let skipped = |key: &Bytes| bug == Some(SimBug::SkipTreeLeaf) && leaf_of(key, 0).is_multiple_of(4);
         let rows = map.range(from..until).filter(|(key, _)| **key > range.after && !skipped(key));
         let listed = |(key, record): (&Bytes, &Bytes)| ListedItem {
             key: key.clone(),
@@ -413,7 +413,7 @@ impl SimDisk {
     }
 
     /// Damages one stored item below the checksums' eyes: a value changes, or the record is cut short.
-    pub(crate) fn corrupt_item(&mut self, rng: &mut SimRng, bug: Option<Broken>) -> Option<(PartitionId, Bytes)> {
+    pub(crate) fn corrupt_item(&mut self, rng: &mut SimRng, bug: Option<SimBug>) -> Option<(PartitionId, Bytes)> {
         let (partition, key) = self.random_item(rng)?;
         let record = self.stored(partition, &key)?.clone();
         let corrupt = corrupt_record(rng, &key, &record, bug)?;
@@ -480,10 +480,10 @@ impl SimDisk {
     }
 }
 
-fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<Broken>) -> Option<Bytes> {
+fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<SimBug>) -> Option<Bytes> {
     let item = Siblings::decode(record).ok()?;
     let with_value = item.versions().iter().position(|version| !version.value.is_empty());
-    let Some(at) = with_value.filter(|_| bug == Some(Broken::BlessRot) || rng.chance(700_000)) else {
+    let Some(at) = with_value.filter(|_| bug == Some(SimBug::BlessRot) || rng.chance(700_000)) else {
         return Some(record.slice(..record.len() / 2));
     };
     let mut versions: Vec<Version> = item.versions().to_vec();
@@ -492,7 +492,7 @@ fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<Bro
     let byte = rng.index(value.len());
     value[byte] ^= 1 << rng.below(8);
     version.value = value.into();
-    if bug == Some(Broken::BlessRot) {
+    if bug == Some(SimBug::BlessRot) {
         let (_, address) = ItemKey::from_bytes(key.clone())?.parts()?;
         version.checksum = checksum(&address, version.write_id, false, &version.value);
     }
@@ -528,7 +528,7 @@ pub(crate) struct ShardDisk<'a> {
     pub(crate) reads: &'a mut Vec<PendingRead>,
     /// Chance that a lookup is answered later, in a million.
     pub(crate) async_read_chance: u32,
-    pub(crate) bug: Option<Broken>,
+    pub(crate) bug: Option<SimBug>,
 }
 
 impl ShardDisk<'_> {
@@ -537,9 +537,9 @@ impl ShardDisk<'_> {
         self.reads.push(PendingRead { request, early_result });
     }
 
-    /// The stored tree. Broken, it claims to be of the newest write, whichever it is of.
+    /// The stored tree. With an injected bug, it claims to be of the newest write, whichever it is of.
     fn stored_tree(&self, record: &Bytes, map: &BTreeMap<Bytes, Bytes>) -> Bytes {
-        let stamped = MerkleTree::from_record(record).filter(|_| self.bug == Some(Broken::BelieveStaleTree));
+        let stamped = MerkleTree::from_record(record).filter(|_| self.bug == Some(SimBug::BelieveStaleTree));
         let Some((tree, stamp)) = stamped else { return record.clone() };
         let newest = rows_of_kind(map, KeyKind::Change).next_back().and_then(|(key, _)| change_sequence(key));
         let sequence = newest.unwrap_or(stamp.sequence);

@@ -1,9 +1,9 @@
 //! Lives: whether a node's answers count, decided by the machine that the server runs. The counterpart of
-//! `server::epoch_tracker`.
+//! `server::cluster::epoch`.
 //!
 //! ```text
 //!   a process starts: what the disk and the kernel show of the one before --> protocol::lives --> count, or do not
-//!   control connections: `Vouch` frames, in the turns of the detector ------/
+//!   control connections: `EpochCheck` frames, in the turns of the detector -/
 //!   all shards were compared with all other owners' ----------------------/
 //! ```
 //!
@@ -86,13 +86,13 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16, inputs: Vec<EpochIn
         let Some(epoch_tracker) = &mut sim.nodes[usize::from(node_idx)].epoch_tracker else { return };
         match input {
             EpochInput::Link { up, .. } => epoch_tracker.handle_link(now, from, up),
-            EpochInput::Frame(control_msg, frame) if frame.kind() == Some(Kind::Vouch) => {
+            EpochInput::Frame(control_msg, frame) if frame.kind() == Some(Kind::EpochCheck) => {
                 let Ok(check) = decode_control(&frame.body, "vouch") else { continue };
                 let mut reply = epoch_tracker.handle_check(now, from, &check);
                 if sim.options.bug == Some(SimBug::VouchForAnything) {
                     reply.unknown.clear();
                 }
-                let header = Header { kind: Kind::Vouched.as_u8(), ..frame.header };
+                let header = Header { kind: Kind::EpochCheckReply.as_u8(), ..frame.header };
                 let bytes = Frame::new(header, encode_control(&reply)).to_bytes();
                 responses.push(ControlMessage {
                     from: control_msg.to,
@@ -164,7 +164,7 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
 fn send_epoch_check(sim: &mut SimCluster, node_idx: u16, to: NodeId, body: Bytes) {
     let to = sim.index_of(to);
     let layout = sim.nodes[usize::from(node_idx)].view.layout.id();
-    let bytes = Frame::new(Header::new(Kind::Vouch, 1, 5_000, layout), body).to_bytes();
+    let bytes = Frame::new(Header::new(Kind::EpochCheck, 1, 5_000, layout), body).to_bytes();
     let epoch = sim.network.link(LinkId::control(node_idx, to)).epoch;
     sim.send_control(&ControlMessage { from: node_idx, to, is_response: false, is_datagram: false, epoch, bytes });
 }

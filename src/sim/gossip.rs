@@ -1,4 +1,4 @@
-//! Gossip: the detector of every node, beside its shards. The counterpart of `server::gossip`.
+//! Gossip: the detector of every node, beside its shards. The counterpart of `server::cluster::gossip`.
 //!
 //! ```text
 //!   Membership --Send-----> a datagram on the control connection to that member, or nothing while there is none
@@ -136,7 +136,9 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
                         let from = NodeId::new(u128::from(control_msg.from) + 1);
                         gossip.membership.handle_table(now, from, &frame.body);
                     }
-                    Some(Kind::Vouch | Kind::Vouched) => epoch_inputs.push(EpochInput::Frame(control_msg, frame)),
+                    Some(Kind::EpochCheck | Kind::EpochCheckReply) => {
+                        epoch_inputs.push(EpochInput::Frame(control_msg, frame));
+                    }
                     _ => {}
                 }
             }

@@ -1,37 +1,52 @@
-//! A simulated world that breaks the cluster and checks what users were promised.
+//! A deterministic simulator that injects faults into a cluster and checks the invariants.
 //!
-//! One thread, virtual time, one heap of events. The nodes in it run the same `protocol::shard` and
-//! `protocol::membership` as the server, turned in the same way, and talk in real encoded frames and datagrams;
-//! network, disks, processes and clocks are models that fail as the seed says. A seed and a commit replay a run
-//! exactly, on any machine: draws are integers, and order never comes from a hash table.
+//! The simulator uses one thread, virtual time and one event queue. Its nodes run the same `quorate_shard::Shard` and
+//! `quorate_protocol::membership` code as the server, drive it in the same way, and exchange real encoded frames and
+//! datagrams. The network, disks, processes and clocks are models whose failures are derived from the seed. A seed and
+//! a commit reproduce a run exactly on any machine, because random draws are integers and no ordering depends on a
+//! hash table.
 //!
 //! ```text
-//!   options --drawn from the seed--> world
-//!   crowd   --requests--> node (shards, turns) --frames----> network --> node ..
-//!                           |  (detector)      --datagrams-->
+//!   seed --> options --> cluster
+//!   workload --requests--> node (shards)   --frames-----> network --> other nodes
+//!                           |   (detector) --datagrams-->
 //!                           |  commits, fsyncs, boot generation
-//!                         disk                    nemesis breaks all of them, and mends them before the check
-//!   oracle  <--what clients sent and heard, what disks committed-- finds a promise that was not kept
+//!                          disk          the nemesis injects faults into all of these and heals them before the check
+//!   oracle <-- client requests and responses, committed records; reports violations
 //! ```
 //!
-//! Each part knows those below it only:
+//! The workload includes the object data model, because its garbage collector must allow for writes that become visible
+//! late. `checkers::coverage` lists the invariants that are checked. [`SimBug`] injects bugs on purpose, to prove that
+//! the checkers detect them.
 //!
-//! ```text
-//!   run                               gives each event to its part; the phases
-//!   nemesis, twin, changes            what is done to the cluster
-//!   answers, ranging, objects, talk   what clients do and hear
-//!   process, gossip, lives, links     the counterpart of the server
-//!   convergence, stores, deletes      checkers
-//!   world                             time, and all state: node, disk, network, crowd, oracle
-//! ```
+//! Swarm testing and the two phases (inject faults, then heal and check) follow `FoundationDB` and `TigerBeetle`.
+//! Running the nodes as pure state machines on one event queue follows sled.
 //!
-//! Of the data models, objects are there (`objects`): what collects their chunks must know what may surface late.
+//! # Limitations
 //!
-//! The idea of the swarm and of two phases (break anything, then heal and check) is `FoundationDB`'s and
-//! `TigerBeetle`'s; that the nodes are pure machines on one heap is sled's. `capabilities` says which promises are
-//! checked today, and `bug` breaks the rules on purpose, to prove that the checkers see it.
+//! QUIC and RocksDB are replaced by models. The process tests in `tests/it` cover the real ones.
 //!
-//! *Caveats.* QUIC and RocksDB are models here; the real ones are tested in `tests/it`.
+//! # Modules
+//!
+//! `run` is the top layer. `cluster` holds all state, and the nemesis, the workload, the process model and the checkers
+//! act on it. `cluster` does not call them.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `run` | The phases of a run, and event dispatch |
+//! | `nemesis`, `cloned_node` | Fault injection, including two processes that run on copies of one disk |
+//! | `workload` | Simulated clients and administrators |
+//! | `process`, `gossip`, `epoch`, `links` | Counterparts of the server's shard driver, gossip, disk epochs and links |
+//! | [`checkers`] | The oracle and the other invariant checkers |
+//! | `cluster` | Virtual time and all simulated state |
+//! | `node`, `network` | Models of a node and of the network |
+//! | `disk`, `boot_record` | The disk model, and the record from which a restarted process detects data loss |
+//! | `event`, `event_queue`, `input` | Events, their queue, and the inputs of a shard |
+//! | `options`, `rng` | Options derived from the seed, and independent random streams |
+//! | `mutation`, `scenarios` | Injected bugs, and the settings that expose each of them |
+//! | `report`, `trace` | The result of a run, and its event trace |
+//! | [`detector`] | A separate simulation of failure detectors only, with thousands of nodes |
+//! | [`scale`] | Measurement of the cost of a layout change in a large cluster |
 
 mod boot_record;
 pub mod checkers;

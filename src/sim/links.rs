@@ -334,7 +334,8 @@ fn forge_ack(sim: &mut SimCluster, in_flight: &InFlightFrame, frame: &Frame, kin
     );
 }
 
-/// Whether a peer lets a process in, as `server::members` decides: not while another one of its node is connected.
+/// Whether a peer lets a process in, as `server::cluster::authorize` decides: not while another one of its node is
+/// connected.
 fn admits(sim: &mut SimCluster, route: LinkId) -> bool {
     let Some(original) = sim.cloned_node else { return true };
     let LinkId { requester, responder, .. } = route;

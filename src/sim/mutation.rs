@@ -14,38 +14,38 @@ use quorate_shard::InjectedBug;
 pub enum SimBug {
     /// The shards themselves break it.
     Shard(InjectedBug),
-    /// Rule 1: a process that starts again on an older disk draws the actors that its predecessor drew.
+    /// I1: a process that starts again on an older disk draws the actors that its predecessor drew.
     ReuseActor,
-    /// Rule 3: a retry carries a new write id.
+    /// I3: a retry carries a new write id.
     NewIdOnRetry,
-    /// Rule 4: a lookup that fails says "absent".
+    /// I4: a lookup that fails says "absent".
     ErrorAsAbsent,
-    /// Rule 4: a node that lost its disk counts toward R at once.
+    /// I4: a node that lost its disk counts toward R at once.
     TrustLostDisk,
-    /// Rule 4: a member vouches for a disk that does not know what the member remembers of it.
+    /// I4: a member vouches for a disk that does not know what the member remembers of it.
     VouchForAnything,
-    /// Rule 4: after a power loss the durability counts that the node has from now on.
+    /// I4: after a power loss the durability counts that the node has from now on.
     JudgeByNewDurability,
-    /// Rule 4: a disk that was put back from a copy passes for the one that was there.
+    /// I4: a disk that was put back from a copy passes for the one that was there.
     OverlookCopies,
-    /// Rule 5: a damaged value gets a checksum that fits.
+    /// I5: a damaged value gets a checksum that fits.
     BlessRot,
-    /// Rule 6: a failed fsync is retried, and the retry says "done".
+    /// I6: a failed fsync is retried, and the retry says "done".
     RetrySync,
-    /// Rule 7: a peer confirms what it never got.
+    /// I7: a peer confirms what it never got.
     ConfirmUnstored,
-    /// Rule 7: a shard is told that its turn is committed though the disk dropped it.
+    /// I7: a shard is told that its turn is committed though the disk dropped it.
     DropCommits,
-    /// Rule 7: a shard is told that its turn is committed one turn before it is, so an acknowledgement may leave
+    /// I7: a shard is told that its turn is committed one turn before it is, so an acknowledgement may leave
     /// before the commit.
     AcknowledgeBeforeCommit,
-    /// Rule 7: a shard is told that its turn is fsynced as soon as it asks, so a reply leaves before it is durable.
+    /// I7: a shard is told that its turn is fsynced as soon as it asks, so a reply leaves before it is durable.
     ReleaseBeforeDurable,
-    /// Rule 9: the merge of a read is confirmed by owners that never got it.
+    /// I9: the merge of a read is confirmed by owners that never got it.
     SkipWriteBack,
-    /// Rule 12: a frame that makes no sense ends the process.
+    /// I12: a frame that makes no sense ends the process.
     PanicOnGarbage,
-    /// Rule 3: a replica gives a write that was passed on to it a name of its own.
+    /// I3: a replica gives a write that was passed on to it a name of its own.
     RemintForwarded,
     /// Section 5: a layout with two copies of a partition on one node.
     PlanTwoOnOne,
@@ -57,9 +57,9 @@ pub enum SimBug {
     SwallowAnswers,
     /// A node commits what a peer sent it to a partition of another.
     StoreElsewhere,
-    /// Rule 7: a stand-in confirms a hint and does not keep it.
+    /// I7: a stand-in confirms a hint and does not keep it.
     LoseHint,
-    /// Rule 7: a strict write counts hints.
+    /// I7: a strict write counts hints.
     CountHintsAsOwners,
     /// Some leaves of the hash tree are not listed.
     SkipTreeLeaf,

@@ -1,7 +1,7 @@
 //! The nemesis: breaks something from time to time, and mends it later.
 //!
 //! What costs data is bounded by what the program promises: of each partition's owners at most
-//! `Options::data_loss_owners_max` may lose what they held. Everything else may happen to everybody at once.
+//! `SimOptions::data_loss_owners_max` may lose what they held. Everything else may happen to everybody at once.
 
 use quorate_protocol::epoch::EPOCH_HISTORY_MAX;
 use quorate_protocol::types::Durability;

@@ -1,4 +1,5 @@
-//! A process: how it starts and ends, and how the turns of its shards are run. The counterpart of `server::driver`.
+//! A process: how it starts and ends, and how the turns of its shards are run. The counterpart of
+//! `server::shard::driver`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -256,7 +257,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
                 shard.handle_request(now, source, frame, &mut shard_disk);
             }
             ShardInput::Response { peer, frame } => {
-                shard.handle_response(now, PeerIndex::new(peer), frame, &mut shard_disk)
+                shard.handle_response(now, PeerIndex::new(peer), frame, &mut shard_disk);
             }
             ShardInput::Read { id, result } => shard.handle_read(now, id, result, &mut shard_disk),
             ShardInput::Scan { id, page } => shard.handle_scan(id, Ok(page)),
@@ -401,7 +402,7 @@ pub(crate) fn handle_synced(sim: &mut SimCluster, node_idx: u16, to: u64, fails:
     }
 }
 
-/// The disk failed: the node must end (rule 6). It is started again by its supervisor.
+/// The disk failed: the node must end (I6). It is started again by its supervisor.
 fn handle_disk_failure(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     stop(sim, node_idx, reason);
     let after = sim.nemesis_rng.between(100, 1_000) * 1_000_000;

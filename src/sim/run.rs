@@ -95,7 +95,7 @@ impl Simulation {
                 }
             }
             SimEvent::ReadDone { shard_id, incarnation, read } if is_current(sim, shard_id.node, incarnation) => {
-                process::handle_read_done(sim, shard_id, *read)
+                process::handle_read_done(sim, shard_id, *read);
             }
             SimEvent::Synced { node, incarnation, to, fails } if is_current(sim, node, incarnation) => {
                 process::handle_synced(sim, node, to, fails);
@@ -108,7 +108,7 @@ impl Simulation {
                 sim.events.push(sim.now + after, SimEvent::SyncTick { node, incarnation });
             }
             SimEvent::Gossip { node, incarnation } if is_current(sim, node, incarnation) => {
-                gossip::take_turn(sim, node)
+                gossip::take_turn(sim, node);
             }
             // What was meant for a process that is gone.
             SimEvent::Turn { .. }
@@ -132,7 +132,7 @@ impl Simulation {
                 responses::handle_response(sim, &self.object_workload, operation, attempt, &bytes);
             }
             SimEvent::Timeout { operation, attempt } => {
-                responses::handle_timeout(sim, &self.object_workload, operation, attempt)
+                responses::handle_timeout(sim, &self.object_workload, operation, attempt);
             }
             SimEvent::InjectFault => nemesis::inject_random_fault(sim, &mut self.admins),
             SimEvent::RevertFault(revert) => nemesis::revert_fault(sim, revert),

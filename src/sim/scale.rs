@@ -8,7 +8,8 @@
 //! 100 -> 200    6100     36 K     104 K   38,128 B      74 B    6 s
 //! ```
 //!
-//! (4,096 partitions, 3 copies, 2026-12-25; `cargo test --release --test sim -- --ignored --nocapture large_clusters`.)
+//! (4,096 partitions, 3 copies, 2026-12-25;
+//! `cargo test --release -p quorate-sim -- --ignored --nocapture large_clusters`.)
 //! What a node sends and keeps does not grow with the cluster: partitions are agreed among their own owners, and the
 //! rest is one charter. With a tenth of the nodes each has ten times the partitions, and says ten times as much; so
 //! does each one when half of all copies move.

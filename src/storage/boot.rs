@@ -13,7 +13,7 @@
 //! ```
 //!
 //! What the ended process did before it acknowledged a write is kept beside the kernel's boot id: the configuration of
-//! this one may say something else. What follows from all that, `protocol::lives` decides.
+//! this one may say something else. What follows from all that, `protocol::epoch` decides.
 
 use std::fs;
 use std::path::PathBuf;

@@ -25,7 +25,7 @@ impl fmt::Debug for ShardCallbacks {
     }
 }
 
-/// What became of a read that was `PendingTransfer`, of a scan, or of a place for a partition.
+/// What became of a read that was `Pending`, of a scan, or of a place for a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadCompletion {
     /// There is an empty place for a partition that was asked for.

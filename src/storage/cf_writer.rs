@@ -7,7 +7,7 @@
 //! *Invariant.* The rows of a log follow each other without a hole. Beside the log there are trimmed ones for about
 //! [`LOG_TRIM_INTERVAL_BYTES`] at most, however often the process ends.
 //!
-//! *Caveats.* Iterators leap over what a range tombstone covers, and meet no damage there (`watch`).
+//! *Caveats.* Iterators leap over what a range tombstone covers, and meet no damage there (`corruption_monitor`).
 
 use std::sync::Arc;
 
@@ -22,8 +22,8 @@ use crate::database::Database;
 pub(crate) const LOG_TRIM_INTERVAL_BYTES: usize = LOG_BYTES_MAX / 8;
 
 /// A column family, resolved.
-pub(crate) struct CfWriter<'seat> {
-    pub(crate) handle: Arc<BoundColumnFamily<'seat>>,
+pub(crate) struct CfWriter<'db> {
+    pub(crate) handle: Arc<BoundColumnFamily<'db>>,
     pub(crate) family: Arc<ColumnFamily>,
     /// The change log has no row before this sequence. Tombstones that overlapped would be cut into many.
     log_start: u64,
@@ -34,9 +34,9 @@ pub(crate) struct CfWriter<'seat> {
     trim_threshold: usize,
 }
 
-impl<'seat> CfWriter<'seat> {
+impl<'db> CfWriter<'db> {
     /// None where there is no such family.
-    pub(crate) fn resolve(database: &'seat Database, name: CfName) -> Option<Self> {
+    pub(crate) fn resolve(database: &'db Database, name: CfName) -> Option<Self> {
         let family = database.family(name)?;
         let handle = database.db().cf_handle(family.as_str())?;
         Some(Self { handle, family, log_start: 0, logged_bytes: 0, trim_threshold: 0 })

@@ -53,7 +53,7 @@ impl CorruptionMonitor {
         let Some(handle) = database.cf_handle(name) else { return };
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        // Else the iterator leaps over trimmed entries of a change log (`column`), which a compaction does not.
+        // Else the iterator leaps over trimmed entries of a change log (`cf_writer`), which a compaction does not.
         #[expect(deprecated, reason = "as a means to read faster; there is no other to read every block")]
         options.set_ignore_range_deletions(true);
         let mut iter = database.iter_total_order(&handle, options);

@@ -52,7 +52,7 @@ impl FlusherTask {
         };
         match (self, result) {
             (Self::CreatePartition(partition, callbacks), Ok(())) => {
-                (callbacks.completed)(ReadCompletion::PartitionCreated(partition))
+                (callbacks.completed)(ReadCompletion::PartitionCreated(partition));
             }
             (Self::CreatePartition(_, callbacks) | Self::DropPartition(_, callbacks), Err(DiskFailure(reason))) => {
                 (callbacks.failed)(&reason);
@@ -170,7 +170,8 @@ pub(crate) fn flush(database: &Database, family: &ColumnFamily, wait: bool) {
         return;
     }
     if let Err(error) = database.db().flush_cf_opt(&handle, &options) {
-        // It could not even begin. What fails later is found by `mark_stalled_flushes`; the memtable is kept in both cases.
+        // It could not even begin. What fails later is found by `mark_stalled_flushes`; the memtable is kept in both
+        // cases.
         tracing::warn!(family = family.as_str(), error = %error.into_string(), "a flush failed");
         family.mark_dirty(database.tick());
     }

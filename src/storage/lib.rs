@@ -1,46 +1,74 @@
-//! A node's disk: one RocksDB, a column family for each partition, and a promise about what survives.
+//! A node's storage engine: one RocksDB database with a column family per partition.
 //!
-//! The rules need very little of a disk (`protocol::replica::Storage`): look an item up without blocking, list item
-//! keys, load a partition's clock and change log, and commit a turn as one batch. This module is that, on RocksDB.
+//! A shard needs few operations: look up an item without blocking, list item keys, load a partition's clock and change
+//! log, and commit a turn as one batch. This crate provides them, and implements `quorate_protocol::replica::Storage`.
 //!
-//! ```text
-//!   <path>/                    0700
-//!     lock                     held with flock(2) while a process has the directory; holds its pid
-//!     unsynced                 there when an fsync has failed, until the next process has taken note
-//!     rocksdb/                 ONE database and ONE write-ahead log for the node
-//!       meta                   who we are, boot generation, the cluster's creation
-//!       hints                  writes kept for unreachable owners
-//!       p0000 p0001 ..         one column family for each partition that lives here
-//!     rebuild/                 copies of damaged column families in the making; empty while the node runs
-//!     quarantine/p0007/        damaged table files that a rebuild set aside, for the operator to look at or remove
-//!
-//!   every column family: 00 -> format u16, then the kinds 01.. of `protocol::replica::ItemKey`
-//! ```
-//!
-//! The threads, and what goes between them:
+//! # Data directory
 //!
 //! ```text
-//!   shard thread --read-----> memtable, block cache --------------> Ready
-//!                     \-----> read pool (a few threads) ----------> completed(ReadCompletion)
-//!                --commit---> write-ahead log, memtables ---------> sequence s
-//!                --request_sync(s)-> syncer: one fsync for all ---> durable(s)   or   failed(why), once, for ever
-//!   flusher: flushes column families whose oldest unflushed write is a minute old, so that no idle one pins a log
+//!   <path>/                    mode 0700
+//!     lock                     locked with flock(2) by the process that uses the directory; contains its PID
+//!     unsynced                 exists after a failed fsync, until the next process has recorded the failure
+//!     rocksdb/                 one database and one write-ahead log for the whole node
+//!       meta                   node identity, boot generation, cluster metadata
+//!       hints                  writes held for unreachable owners
+//!       p0000 p0001 ..         one column family per local partition
+//!     rebuild/                 staging area for rebuilds of corrupt column families; empty while the node runs
+//!     quarantine/p0007/        corrupt table files that a rebuild set aside; the operator may inspect or remove them
 //! ```
 //!
-//! Invariants:
-//! - A value that cannot be read is an error, never "absent" (rule 4 of the design).
-//! - When the syncer says that `s` is durable, every commit of every shard up to `s` is on the disk.
-//! - After an fsync or a commit failed nothing more is committed and nothing more becomes durable (rule 6).
-//! - A damaged table file makes reads of what is in it fail, and nothing else; the next open rebuilds its family.
-//! - The clean marker is in the database only between a clean close and the next open.
+//! In every column family, key `00` holds the format version as a `u16`. The key kinds from `01` are defined by
+//! `quorate_protocol::replica::ItemKey`.
 //!
-//! # Caveats
-//! A column family handle borrows its database, and we keep no `unsafe` and no leaked database. So a shard gets its
-//! disk in two steps: [`Store::shard_handle`] gives a [`ShardHandle`] that can be sent to the shard's thread, and there
-//! [`ShardHandle::storage`] gives the [`ShardStorage`] that borrows it and has its handles resolved. The compiler then
-//! proves that no handle outlives the database, and [`Store::close`] can tell whether a shard is still running.
+//! # Threads
 //!
-//! RocksDB may stall a commit when compaction falls behind; a shard then waits inside `commit`.
+//! ```text
+//!   shard thread --read-------------> item cache, memtable, block cache --> Ready
+//!                     \-------------> read pool (a few threads) ----------> completed(ReadCompletion)
+//!                --commit-----------> write-ahead log, memtables ---------> sequence s
+//!                --request_sync(s)--> syncer (one fsync for all shards) --> durable(s) or failed(reason)
+//! ```
+//!
+//! `failed` is called once, and the failure is permanent. A flusher thread flushes each column family whose oldest
+//! unflushed write is a minute old, so that an idle column family cannot prevent the deletion of log files.
+//!
+//! A column family handle borrows its database, and this crate neither uses `unsafe` nor leaks the database. A shard
+//! therefore gets its storage in two steps. [`Store::shard_handle`] returns a [`ShardHandle`], which can be sent to the
+//! shard's thread. There, [`ShardHandle::storage`] returns a [`ShardStorage`], which borrows the `ShardHandle` and has
+//! the column family handles resolved. The compiler proves that no handle outlives the database, and [`Store::close`]
+//! can detect a shard that is still running.
+//!
+//! # Invariants
+//!
+//! - An unreadable value is reported as an error, never as absent: I4 (unknown is not absent).
+//! - When the syncer reports `s` as durable, all commits of all shards up to `s` are on disk.
+//! - After a failed fsync or commit, nothing more is committed or becomes durable: I6 (fsync errors are fatal).
+//! - A corrupt table file fails only the reads of its own contents. The next open rebuilds its column family.
+//! - The clean-shutdown marker exists only between a clean close and the next open.
+//!
+//! # Limitations
+//!
+//! RocksDB may stall writes when compaction falls behind. The shard then blocks in [`ShardStorage::commit`].
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `store`, `options` | [`Store`], an open data directory with its threads, and [`StoreOptions`] |
+//! | `directory`, `dir_identity` | The directory and its lock, and detection of a copied directory |
+//! | `open`, `boot` | Opening and validation of the database, and the boot generation |
+//! | `database` | State shared by all threads: the commit sequence, the fsync and the failure state |
+//! | `tuning`, `column_family` | RocksDB options, and the names and format versions of column families |
+//! | `meta`, `hints` | The `meta` and `hints` column families |
+//! | `shard`, `callbacks` | A shard's access to storage, and its completion callbacks |
+//! | `cf_writer` | Writes to one column family, and trimming of change logs |
+//! | `item_cache` | The per-shard cache of recently used items |
+//! | `read_pool` | Threads for reads that may block on the disk |
+//! | `range`, `scan` | Reads of the items of one key, and incremental listing of item keys |
+//! | `syncer`, `sync_queue` | The fsync thread, and its queue of sync requests and failure reports |
+//! | `flusher` | Background flushes, and creation and removal of column families |
+//! | `corruption_monitor`, `rebuild` | Detection and containment of corruption, and rebuilds of column families |
+//! | `sampling`, `stats` | Background sampling of RocksDB and disk stats |
 
 mod boot;
 mod callbacks;

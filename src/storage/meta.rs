@@ -9,10 +9,10 @@
 //!   clean         empty; there after a clean close until the next open
 //!   damaged       names of column families that need a rebuild, one a line
 //!   rebuilt       those that had one which nobody has taken note of: name, items kept, gaps
-//!   verification, lives, members-lives, reset-secret    the control thread's own: `server::node`, `protocol::lives`
+//!   verification, lives, members-lives, reset-secret    the control thread's own: `server::node`, `protocol::epoch`
 //!   access-keys   opaque: who may use the S3 door
 //!   creation      opaque: how the cluster was created
-//!   charter       opaque: who is a member, and who is to own what, `server::founding`
+//!   charter       opaque: who is a member, and who is to own what, `server::node::bootstrap`
 //! ```
 //!
 //! Every write is on the disk when it returns, whatever durability the node has: these records are few, and each one

@@ -1,12 +1,12 @@
 //! Rot: a column family some of whose blocks cannot be read is rebuilt from those that can.
 //!
 //! **While the node runs**, a block whose checksum is wrong is an error of each read that needs it, and nothing else:
-//! the item is "unreadable", never "absent" (rule 4). Whoever meets it notes the family (`Database::record_corruption`); the
-//! flusher writes that down, durably, and stops the family's compactions, which would fail on the block for ever. The
-//! others go on: see `tuning` for why a failed compaction does not stop the writes of all.
+//! the item is "unreadable", never "absent" (I4). Whoever meets it notes the family (`Database::record_corruption`);
+//! the flusher writes that down, durably, and stops the family's compactions, which would fail on the block for ever.
+//! The others go on: see `tuning` for why a failed compaction does not stop the writes of all.
 //!
 //! **When the store is opened next**, before anything is served, each family that was noted is rebuilt, and each in
-//! which something cannot be read without which its shard would not start (see `opening`):
+//! which something cannot be read without which its shard would not start (see `open`):
 //!
 //! ```text
 //!   1 find     the stretches of keys that can be read
@@ -34,7 +34,7 @@
 //!
 //! **What is not taken over** when there are gaps: a partition's clock, change log and hash tree. The clock says "I
 //! have stored this dot, or know it to be obsolete". After a loss it would have exchanges refused what they bring back
-//! (rule 8). Without it the partition starts as a new replica with some items, which the exchanges complete.
+//! (I8). Without it the partition starts as a new replica with some items, which the exchanges complete.
 //!
 //! *Caveats.* `meta` is not rebuilt: it is who the node is, and without it the directory is lost. Hints are taken over
 //! as they are, and those that are missing are gone; their writes have other copies, as many as were acknowledged.
@@ -233,30 +233,30 @@ impl<'a> Rebuilder<'a> {
 
     /// Step 1: the stretches of keys that can be read.
     pub(crate) fn find_readable(&self, name: CfName) -> Result<ProbeResult, RebuildError> {
-        let mut probed = ProbeResult::default();
+        let mut result = ProbeResult::default();
         // All but the format record, which is written anew.
         let all = Gap { from: vec![1], to: KEY_MAX.to_vec() };
         let mut gaps = VecDeque::from([all]);
         let mut probes = 0;
         while let Some(gap) = gaps.pop_front() {
             probes += 1;
-            let Some(rest) = self.probe(name, gap, &mut probed)? else { continue };
+            let Some(rest) = self.probe(name, gap, &mut result)? else { continue };
             match rest.bisect().filter(|_| probes < PROBES_MAX) {
                 Some(halves) => gaps.extend(halves),
-                None => probed.gaps.push(rest),
+                None => result.gaps.push(rest),
             }
         }
-        probed.readable.sort_by(|a, b| a.first.cmp(&b.first));
-        probed.gaps.sort_by(|a, b| a.from.cmp(&b.from));
+        result.readable.sort_by(|a, b| a.first.cmp(&b.first));
+        result.gaps.sort_by(|a, b| a.from.cmp(&b.from));
         // Halves that were given up meet where nothing was ever found.
-        probed.gaps.dedup_by(|next, gap| {
+        result.gaps.dedup_by(|next, gap| {
             let adjacent = gap.to == next.from;
             if adjacent {
                 gap.to.clone_from(&next.to);
             }
             adjacent
         });
-        Ok(probed)
+        Ok(result)
     }
 
     /// Walks into a gap from both ends; what is left of it, unless nothing is.

@@ -70,18 +70,18 @@ pub struct ShardHandle {
 }
 
 /// The disk, as one shard sees it. Commits and reads on the shard's own thread.
-pub struct ShardStorage<'seat> {
-    database: &'seat Database,
-    queue: &'seat ReadQueue,
-    tasks: &'seat Sender<FlusherTask>,
-    callbacks: &'seat Arc<ShardCallbacks>,
+pub struct ShardStorage<'db> {
+    database: &'db Database,
+    queue: &'db ReadQueue,
+    tasks: &'db Sender<FlusherTask>,
+    callbacks: &'db Arc<ShardCallbacks>,
     /// By partition. `None` until the partition is used for the first time.
-    writers: Vec<Option<CfWriter<'seat>>>,
+    writers: Vec<Option<CfWriter<'db>>>,
     /// Partitions whose place was given back, or is being made. Until there is a new one a handle would be the old
     /// one's, and whatever is written there ends the node.
     unavailable: BTreeSet<PartitionId>,
     /// What is kept for other nodes, of all partitions.
-    hints: Option<CfWriter<'seat>>,
+    hints: Option<CfWriter<'db>>,
     /// What was read or written last. Nobody else writes to these partitions, so it is never behind.
     item_cache: ItemCache,
     /// Reads memtables and block cache, and gives up instead of going to the disk.
@@ -127,22 +127,22 @@ impl ShardHandle {
     }
 }
 
-impl<'seat> ShardStorage<'seat> {
+impl<'db> ShardStorage<'db> {
     /// Commits a turn, as one: its sequence number, which is above that of every commit that a shard finished before.
     /// With the operating system when it returns; on the disk when `durable` has said so.
     pub fn commit(&mut self, batch: &Batch) -> Result<u64, CommitError> {
         if batch.mutations.is_empty() {
             return Ok(self.database.committed());
         }
-        let mut writes = WriteBatch::with_capacity_bytes(encoded_bytes(batch));
+        let mut write_batch = WriteBatch::with_capacity_bytes(encoded_bytes(batch));
         // What goes to one column family stands together: its memtable is in the processor's cache the second time.
         let mut mutations: Vec<&Mutation> = batch.mutations.iter().collect();
         mutations.sort_by_key(|mutation| mutation.partition);
         for mutation in mutations {
             let writer = self.writer_for(mutation).ok_or(CommitError::PartitionMissing(mutation.partition))?;
-            writer.write(mutation, &mut writes);
+            writer.write(mutation, &mut write_batch);
         }
-        let written = self.database.write(writes, &self.write_options);
+        let written = self.database.write(write_batch, &self.write_options);
         let sequence = written.map_err(|DiskFailure(message)| CommitError::Failed { message })?;
         let tick = self.database.tick();
         for (at, mutation) in batch.mutations.iter().enumerate() {
@@ -164,7 +164,8 @@ impl<'seat> ShardStorage<'seat> {
         self.database.sync_queue().request(sequence);
     }
 
-    /// Has a place made for a partition: [`ReadCompletion::PartitionCreated`] says when, and goes to [`ShardStorage::activate_partition`].
+    /// Has a place made for a partition: [`ReadCompletion::PartitionCreated`] says when, and goes to
+    /// [`ShardStorage::activate_partition`].
     pub fn create_partition(&mut self, partition: PartitionId) {
         self.unavailable.insert(partition);
         self.send_task(FlusherTask::CreatePartition(partition, Arc::clone(self.callbacks)));
@@ -199,7 +200,7 @@ impl<'seat> ShardStorage<'seat> {
     }
 
     /// Where a mutation goes.
-    fn writer_for(&mut self, mutation: &Mutation) -> Option<&mut CfWriter<'seat>> {
+    fn writer_for(&mut self, mutation: &Mutation) -> Option<&mut CfWriter<'db>> {
         match is_in_hints_family(&mutation.key) {
             true => self.hints.as_mut(),
             false => self.writer(mutation.partition),
@@ -207,7 +208,7 @@ impl<'seat> ShardStorage<'seat> {
     }
 
     /// A partition's column family. Resolved at the first use for a partition that was created meanwhile.
-    fn writer(&mut self, partition: PartitionId) -> Option<&mut CfWriter<'seat>> {
+    fn writer(&mut self, partition: PartitionId) -> Option<&mut CfWriter<'db>> {
         let index = partition.as_index();
         if self.writers.get(index).is_none_or(Option::is_none) && !self.unavailable.contains(&partition) {
             self.resolve(partition);

@@ -137,8 +137,8 @@ impl Tuning {
 /// processor has when 64 memtables share it: two thirds of the time of a commit. A bucket is one or two such places,
 /// and one that grows (a key with many sort keys) becomes a skip list by itself. The price is paid by who wants keys in
 /// order: an iterator copies and sorts the memtable first. So a listing has a large memtable flushed (`scan`), and all
-/// iterators come through [`crate::database::Database::iter_total_order`]: one that does not ask for the total order would see one
-/// bucket only, in silence.
+/// iterators come through [`crate::database::Database::iter_total_order`]: one that does not ask for the total order
+/// would see one bucket only, in silence.
 fn hash_memtable_options(memtable_bytes: usize) -> Options {
     // As text, for only so it can be told not to make a histogram of its buckets and write that to the text log, for
     // every iterator: a quarter of all CPU while owners were made equal after a cut.
@@ -169,8 +169,8 @@ fn set_files(options: &mut Options, table_files_max: Option<usize>) {
     // With them, a compaction that meets a damaged block stops the writes of all column families, until the process
     // ends and again after each start (error_handler.cc: kCompaction, kCorruption, paranoid -> kUnrecoverableError).
     // Without them it fails alone, its inputs stay, and blocks are verified all the same wherever they are read; a
-    // damaged one is never copied. What else they do is done elsewhere: the log is replayed with them (`db_options`), and
-    // a failed write of the log ends the node by our own record of it, before anything is written behind it.
+    // damaged one is never copied. What else they do is done elsewhere: the log is replayed with them (`db_options`),
+    // and a failed write of the log ends the node by our own record of it, before anything is written behind it.
     options.set_paranoid_checks(false);
     // -1 is all of them, for good. Running out of descriptors is an I/O error, and one of those ends a node.
     options.set_max_open_files(table_files_max.map_or(-1, |limit| i32::try_from(limit).unwrap_or(i32::MAX)));

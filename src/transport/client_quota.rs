@@ -53,7 +53,8 @@ impl<A: Default, N: Ord + Clone> ClientUsage<A, N> {
     }
 }
 
-/// Whether a name that holds `client_used` of what all together hold `all` of may take more. What it takes may go beyond.
+/// Whether a name that holds `client_used` of what all together hold `all` of may take more. What it takes may go
+/// beyond.
 #[must_use]
 pub const fn within_fair_share(client_used: usize, total_used: usize, limit: usize) -> bool {
     client_used < limit.saturating_sub(total_used)

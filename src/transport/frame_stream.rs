@@ -14,10 +14,10 @@
 //! honest answer, and it keeps a slow peer from becoming everybody's memory.
 //!
 //! The answering side's lanes stop reading questions while half of their queue is answers that nobody reads. What the
-//! lanes of clients hold, answers and frames that are not whole, is paid for ([`purse`](crate::memory_budget)).
+//! lanes of clients hold, answers and frames that are not whole, is paid for ([`memory_budget`](crate::memory_budget)).
 //!
-//! *Invariant.* The bytes that a lane holds never exceed [`SEND_QUEUE_BYTES_MAX`], except for a single frame that is larger
-//! and was accepted by an empty lane.
+//! *Invariant.* The bytes that a lane holds never exceed [`SEND_QUEUE_BYTES_MAX`], except for a single frame that is
+//! larger and was accepted by an empty lane.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

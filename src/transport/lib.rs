@@ -1,47 +1,51 @@
-//! Frames between processes: QUIC endpoints, mutual TLS, lanes.
+//! Transport of frames between processes over QUIC with mutual TLS.
 //!
-//! A QUIC stream for each request would cost 17-26 us of CPU a round trip; frames that follow each other on a stream
-//! that stays open cost 5 us, because many of them share a packet, a system call and an encryption. So everything here
-//! is about long-lived streams, called lanes, and about letting frames gather on them without a timer:
+//! A QUIC stream per request would cost 17-26 us of CPU per round trip. Consecutive frames on a long-lived stream cost
+//! 5 us, because many of them share one packet, one system call and one encryption. This crate therefore uses
+//! long-lived streams, and batches frames without a timer: the writer sends everything that is queued in one write.
 //!
 //! ```text
-//!   shard, control thread, client
-//!      |  try_send: never waits, a full lane fails at once            ^  on_frame: a plain call
-//!      v                                                             |
-//!   queue of a lane --- writer: all that waits, one write ---> QUIC ---> reader: chunks, cut into frames
-//!    (4 MiB)                                                           (stands still while its gate is shut)
+//!   shard, control thread or client
+//!      |  try_send: never blocks, fails if the queue is full       ^  on_frame: a direct call
+//!      v                                                           |
+//!   send queue (4 MiB) --> writer: one write --> QUIC --> reader: splits chunks into frames;
+//!                                                         pauses while its ReadGate is closed
 //! ```
 //!
-//! The connecting side opens the lanes and asks; the accepting side answers each frame on the lane that it came by. Two
-//! nodes that both ask each other have two connections. The first frame of each direction, on the first lane, is a
-//! hello.
+//! The connecting side opens the streams and sends requests. The accepting side responds on the stream that carried the
+//! request. Two nodes that send requests to each other therefore have two connections. In each direction, the first
+//! frame on the first stream is a hello message.
 //!
-//! | module | noun |
+//! This crate spawns no tasks. Each component is returned as one future, and the caller chooses its thread. The futures
+//! are `Send` if the callbacks are. A session is one task regardless of its number of streams.
+//!
+//! # Limitations
+//!
+//! - This crate knows neither the roster nor any keys. Decisions that need them are left to the [`AuthPolicy`] and the
+//!   receiver of a frame.
+//! - A queued frame may never arrive. When a connection closes, the outcome of the requests in flight is unknown, and
+//!   the requester is notified of that.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | [`settings`] | numbers of QUIC, each with its reason |
-//! | [`endpoint`], `port` | how a UDP port is opened; how it is read and written |
-//! | [`closing`] | why a connection ended, in words for an operator |
-//! | [`gate`] | back-pressure on readers |
-//! | [`lane`] | a queue, its writer, its reader |
-//! | `intake` | a client's frame that is not whole yet |
-//! | [`accounts`] | what each name holds of what all share |
-//! | [`purse`] | what many lanes may hold together |
-//! | [`greeting`] | TLS, belief and hello: what makes a connection a session |
-//! | [`session`], `session_error` | a connection whose peer is known; why there is none |
-//! | [`service`] | the answering side of a session |
-//! | [`conversation`] | the asking side of a session |
-//! | [`link`] | an asking side that comes back by itself |
-//! | `call` | requests in flight, and their answers |
-//! | `caller` | calls over one session |
-//! | [`tally`] | counts for metrics |
-//! | [`tenure`] | how long a session may last |
-//!
-//! Nothing here spawns a task: every part is returned as one future, and whoever calls decides on which thread it
-//! lives. The futures are `Send` when the callbacks are. One session is one task, whatever it has of lanes (`bundle`
-//! polls only those of its parts that were awakened).
-//!
-//! *Caveats.* Nothing here knows the roster or any key: a policy and the frame's receiver do. A frame that was accepted
-//! by a lane may never arrive: when the connection ends, what was on its way is unknown, and the asker is told so.
+//! | [`settings`] | QUIC parameters, with the reason for each value |
+//! | [`endpoint`], `udp_socket` | Binding of UDP ports, and socket I/O |
+//! | [`handshake`] | TLS, authorization and the hello exchange, which turn a connection into a session |
+//! | [`session`], `session_error` | A connection with an authenticated peer, and its errors |
+//! | [`server_session`], [`client_session`] | The responding and the requesting side of a session |
+//! | [`session_lifetime`] | Limits on the duration of a session |
+//! | [`close_code`] | Connection close codes, with descriptions for operators |
+//! | [`link`], `backoff` | A client session that reconnects automatically, and its retry delays |
+//! | `rpc`, `rpc_client` | The table of requests in flight, and calls over one session |
+//! | [`frame_stream`] | A stream of frames: send queue, writer and reader |
+//! | `partial_frame` | Memory and time limits for partially received client frames |
+//! | [`backpressure`] | [`ReadGate`], which pauses readers |
+//! | [`memory_budget`] | The memory budget shared by the streams of all clients |
+//! | [`client_quota`] | Per-client accounting of shared resources |
+//! | `bundle` | A set of futures in one task, each polled only when it was woken |
+//! | [`stats`] | Counters for metrics |
 
 mod backoff;
 pub mod backpressure;

@@ -16,8 +16,9 @@
 //! there and needs no timer to learn that a node is gone. Between the death of a connection and `on_down`, frames may
 //! still be taken; they are lost, and `on_down` is what says so.
 //!
-//! A session ends with its tenure (`tenure`). Before that, and soon after this process's credentials were renewed, the
-//! link greets a successor: new frames take it, and the old session is seen out, so the owner notices nothing.
+//! A session ends with its tenure (`session_lifetime`). Before that, and soon after this process's credentials were
+//! renewed, the link greets a successor: new frames take it, and the old session is seen out, so the owner notices
+//! nothing.
 //!
 //! A link retries for ever: that a node is unreachable is no reason to forget it. To end it say `stop`.
 
@@ -379,7 +380,8 @@ impl<O: LinkOwner> LinkDriver<O> {
                         let old = std::mem::replace(&mut current, Box::pin(run(client_session)));
                         let old_peer = std::mem::replace(&mut peer, new_peer);
                         let deadline = Instant::now() + DRAIN_TIMEOUT;
-                        draining = Some(DrainingSession { session: old, peer: old_peer, _senders: old_senders, deadline });
+                        draining =
+                            Some(DrainingSession { session: old, peer: old_peer, _senders: old_senders, deadline });
                     }
                     // What was on its way to the old process is lost: as if the old session had ended first.
                     Ok((_, client_session)) => {

@@ -150,6 +150,7 @@ impl CallTable {
 
 impl PendingCall {
     /// What the request carries and the answer brings back.
+    #[must_use]
     pub const fn correlation(&self) -> u64 {
         self.correlation
     }

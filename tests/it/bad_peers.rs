@@ -139,7 +139,7 @@ fn client_that_asks_for_what_nodes_do_is_refused() {
             let credentials = target.issue(role.clone());
             let mut conn =
                 RawConnection::connect(&credentials, shard).await.expect("anybody with a certificate is greeted");
-            for kind in [Kind::Read, Kind::Merge, Kind::Vouch] {
+            for kind in [Kind::Read, Kind::Merge, Kind::EpochCheck] {
                 let failure = conn.expect_failure(&frame(kind, 7, get_request("0"))).await;
                 assert_eq!(failure.code, FailureCode::NotAllowed, "{kind:?} by {role}: {failure}");
                 assert_contains(&failure.message, &["may not send", "its certificate is of"]);
@@ -154,7 +154,10 @@ fn client_that_asks_for_what_nodes_do_is_refused() {
             assert_eq!(GetReply::decode(response.body).expect("a reply").versions.len(), 1);
             let mut conn =
                 RawConnection::connect(&credentials, control).await.expect("anybody with a certificate is greeted");
-            assert_eq!(conn.expect_failure(&frame(Kind::Vouch, 1, Bytes::new())).await.code, FailureCode::NotAllowed);
+            assert_eq!(
+                conn.expect_failure(&frame(Kind::EpochCheck, 1, Bytes::new())).await.code,
+                FailureCode::NotAllowed
+            );
         }
     });
     assert!(target.cluster.http(0).metric("quorate_frames_not_allowed_total") >= 8.0);
@@ -268,7 +271,7 @@ fn frames_that_a_member_mangles_end_its_session_and_nothing_else() {
                 conn.send(&request).await;
                 let response = conn.next().await.expect("an answer");
                 // It names nobody's owners, so that it is told them.
-                let is_refused = matches!(response.kind(), Some(Kind::Error | Kind::Held));
+                let is_refused = matches!(response.kind(), Some(Kind::Error | Kind::ReplicaConfigReply));
                 let is_read = kind == Kind::Read && response.kind() == Some(Kind::ReadReply);
                 assert!(is_refused || is_read, "{kind:?} {body:?}: {response:?}");
             }

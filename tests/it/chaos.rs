@@ -1,7 +1,7 @@
 //! Five real processes behind the fault proxy, under load, through what happens to clusters: a sudden end, a process
 //! that stands still, a cut, a cut in one direction, a restart of all.
 //!
-//! Clients are on two sides, west with n1 n2 n3 and east with n4 n5 (`load`). After each fault:
+//! Clients are on two sides, west with n1 n2 n3 and east with n4 n5 (`workload`). After each fault:
 //!
 //! - within 30 s of its end all owners of an item hold the same copy, compared one by one (`audit`), and no node keeps
 //!   a hint;
@@ -259,9 +259,9 @@ fn cluster_is_whole_after_a_cut_and_both_sides_are_served() {
 fn cluster_is_whole_after_a_cut_in_one_direction_and_all_are_served() {
     let mut cluster = ProxiedCluster::start();
     run_fault(&mut cluster, "short one-way cut", ExpectedService::Available, |cluster| {
-        cut_one_way(cluster, SHORT_FAULT)
+        cut_one_way(cluster, SHORT_FAULT);
     });
     run_fault(&mut cluster, "one-way cut", ExpectedService::Available, |cluster| {
-        cut_one_way(cluster, PARTITION_DURATION)
+        cut_one_way(cluster, PARTITION_DURATION);
     });
 }

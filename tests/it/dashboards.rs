@@ -1,7 +1,7 @@
 //! The files under `grafana/`, as they are: every panel can be read by a person in trouble, and shows something that
 //! exists; every metric is on a dashboard; every alert says what to type.
 //!
-//! Whether their expressions are right is for `observing`, which asks the real Prometheus.
+//! Whether their expressions are right is for `prometheus`, which asks the real Prometheus.
 
 use std::collections::BTreeSet;
 use std::fs;

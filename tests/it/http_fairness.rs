@@ -199,11 +199,11 @@ struct ConnectionFlood {
 }
 
 impl ConnectionFlood {
-    /// `step` takes a connection one step further, and says whether that one was answered.
+    /// `action` takes a connection one action further, and says whether that one was answered.
     fn start(
         size: usize,
         pause: Duration,
-        mut step: impl FnMut(&mut Option<TcpStream>) -> bool + Send + 'static,
+        mut action: impl FnMut(&mut Option<TcpStream>) -> bool + Send + 'static,
     ) -> Self {
         raise_open_files_limit();
         let (stop, responses) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
@@ -212,7 +212,7 @@ impl ConnectionFlood {
             let mut connections: Vec<Option<TcpStream>> = (0..size).map(|_| None).collect();
             while !shared.load(Ordering::Relaxed) {
                 let started = Instant::now();
-                let answered = connections.iter_mut().map(|connection| usize::from(step(connection))).sum();
+                let answered = connections.iter_mut().map(|connection| usize::from(action(connection))).sum();
                 count.fetch_add(answered, Ordering::Relaxed);
                 // A pace, not a wait.
                 std::thread::sleep(pause.saturating_sub(started.elapsed()));

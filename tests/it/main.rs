@@ -1,49 +1,51 @@
-//! Tests of the real program: processes, sockets and files, wired as an operator wires them. ONE binary.
+//! Process tests: the real `quorate` binary with real sockets and files, set up as an operator would do it.
 //!
-//! | module | noun |
+//! All modules are compiled into one test binary. A test may start a cluster on this machine. Tests do not sleep for
+//! synchronization: they wait for a condition with a deadline, and a failure prints the logs of all processes. See
+//! `src/docs/testing.md` for the test tiers.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `cluster` | three processes with certificates, configurations and profiles of their own |
-//! | `process` | one process: started, signalled, never left behind |
-//! | `door`, `command` | what a user types: HTTP requests, command lines |
-//! | `wire` | what nobody should send: frames by hand |
-//! | `proxy`, `fleet` | five processes behind a fault proxy for UDP |
-//! | `audit` | what each replica really holds |
-//! | `load` | writers that remember what they tried and were told |
-//! | `chaos` | kills, stops and cuts under load: nothing is lost, and all becomes equal again |
-//! | `storing` | the three interfaces agree |
-//! | `ranging` | the items of one key, page by page |
-//! | `modelling` | records and rows |
-//! | `objects` | buckets and objects, while nodes die |
-//! | `s3` | the S3 door, under boto3, aws, rclone and restic |
-//! | `failing` | processes die and come back |
-//! | `renewing` | certificates end, are renewed, revoked, or turn bad |
-//! | `clocks` | wrong clocks |
-//! | `rotting` | table files rot |
-//! | `disks` | a disk is put back as it once was, or cloned |
-//! | `growing` | nodes come and go under load, and die meanwhile |
-//! | `pace` | what that costs |
-//! | `changing` | changes of a cluster that do not go as somebody thought |
-//! | `tabling` | tables are made, changed and dropped, and nodes are away meanwhile |
-//! | `flooding` | more requests and unread answers than a node can hold |
-//! | `crowding` | one certificate, or none, against everybody else |
-//! | `doorstep` | strangers and stopped uploads at the HTTP door |
-//! | `full_disk` | a small disk fills up |
-//! | `slow_peer` | one that neither dies nor answers |
-//! | `refusals`, `strangers`, `input` | bad files, bad peers, bad requests |
-//! | `guarding` | whose files are believed, who may read ours, and what a terminal is shown |
-//! | `importing`, `expiring` | real data in and out, and values that are over some time |
-//! | `benching`, `judging` | `quorate bench`: what it measures, and what it says of that |
-//! | `describing` | the HTTP API, by what it says of itself |
-//! | `developing` | `quorate dev` |
-//! | `seeing`, `terminal` | `status`, `top`, `key inspect` and the log, also on a terminal |
-//! | `dashboards`, `observing` | what is under `grafana/`, as files and under the real Prometheus |
-//! | `configuring` | `quorate config`, the environment, man pages and completions |
-//! | `supervising`, `units` | what systemd hears, and what it says of our units |
-//! | `upgrading` | a store and nodes of version 0.1 |
-//! | `production` | the package, and the README's commands on machines of their own |
-//!
-//! They take turns (`.config/nextest.toml`), for each may start a cluster of three on this machine. Nothing waits for a
-//! time to pass: it waits for a condition with a deadline, and a failure prints what every process has logged.
+//! | `support` | Fixtures: clusters, processes, clients, workloads and a fault proxy |
+//! | `kv` | Agreement between the command line, the HTTP API and the Rust client |
+//! | `batch` | Batch requests while some nodes are down |
+//! | `range` | Paginated reads of the items of one key |
+//! | `sets` | Iteration over a large set while nodes restart |
+//! | `records_rows` | Records and rows |
+//! | `objects` | Buckets and objects while nodes crash |
+//! | `s3` | The S3 API with boto3, aws, rclone and restic |
+//! | `openapi` | Conformance of the HTTP API to its `OpenAPI` description |
+//! | `import_export` | Import and export of real data |
+//! | `ttl` | Expiry of values |
+//! | `tables` | Creating, changing and dropping tables while a node is down |
+//! | `chaos` | Crashes, pauses and network partitions under load: no data is lost, and replicas converge |
+//! | `crash_recovery` | Crashes and restarts |
+//! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
+//! | `merkle_restart` | Reuse of Merkle trees after a clean stop, and their rebuild after a crash |
+//! | `slow_peer` | A node that is paused but keeps its sockets open |
+//! | `clock_skew` | Incorrect wall clocks |
+//! | `corruption` | Corrupt table files |
+//! | `disk_restore` | Data directories that were rolled back or cloned |
+//! | `full_disk` | A disk that fills up |
+//! | `rebalance` | Adding and removing nodes under load and with crashes |
+//! | `rebalance_speed` | Speed of a rebalance, and its effect on requests |
+//! | `layout_errors` | Cluster changes that fail or are rejected |
+//! | `overload` | More requests and unread responses than a node can hold |
+//! | `quic_fairness` | Isolation from a greedy client or unauthenticated peers over QUIC |
+//! | `http_fairness` | Isolation from idle connections and stalled uploads over HTTP |
+//! | `startup_errors`, `bad_peers`, `bad_requests` | Invalid files, misbehaving peers and invalid HTTP requests |
+//! | `cert_rotation` | Expired, renewed, revoked and invalid certificates |
+//! | `file_permissions` | Ownership and modes of files, and escaping of terminal output |
+//! | `config` | `quorate config`, environment variables, man pages and shell completions |
+//! | `dev_command` | `quorate dev` |
+//! | `status_output` | `status`, `top`, `key inspect` and the log, also on a terminal |
+//! | `bench_run`, `bench_report` | Measurements and reports of `quorate bench` |
+//! | `dashboards`, `prometheus` | The files in `grafana/`, checked statically and with a real Prometheus |
+//! | `sd_notify`, `systemd_units` | Notifications to systemd, and validation of the unit files |
+//! | `upgrading` | Compatibility with the data and the nodes of version 0.1 |
+//! | `production` | The Debian package, and the commands of the README on separate machines |
 
 #![expect(clippy::panic, reason = "a test's way to fail; clippy exempts only functions marked #[test]")]
 

@@ -10,8 +10,8 @@
 //! | `scp` | copies into their files; there is no ssh between them |
 //! | `cluster change` | typed twice, the second time with the `--commit` that the first one has printed |
 //!
-//! Everything else is what the commands say: apt, systemctl, quorate. How the machines are made is in `containers.sh`. They
-//! are made by root (or `sudo -n`), because only root may mount, and they end with their process space.
+//! Everything else is what the commands say: apt, systemctl, quorate. How the machines are made is in `containers.sh`.
+//! They are made by root (or `sudo -n`), because only root may mount, and they end with their process space.
 
 use std::fs;
 use std::path::{Path, PathBuf};

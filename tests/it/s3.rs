@@ -152,7 +152,7 @@ fn file_with_its_trailer_goes_in_and_out_over_tls_and_plain_http_is_told_what_is
 
 /// More connections than a door has places.
 const IDLE_CONNECTIONS: usize = 1_200;
-/// Places of a door, as `src/docs/architecture.md` says.
+/// Places of a door, as `src/docs/limits.md` says.
 const CONNECTION_LIMIT: usize = 1_024;
 
 #[test]

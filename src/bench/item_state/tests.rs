@@ -37,10 +37,10 @@ fn a_key_is_taken_once_until_it_is_released() {
     let mut state = ItemState::new(&settings(50), WorkerShare::ALL).unwrap();
     let (sampler, mut rng) = (KeySampler::new(KeyDistribution::Zipfian(0.99), 50), WorkloadRng::new(1, 1));
     let mut taken: Vec<SampledKey> = (0..50).map(|_| state.sample_free(&sampler, &mut rng, false)).collect();
-    assert!(taken.iter().any(|sampled| sampled.is_redrawn));
+    assert!(taken.iter().any(|picked| picked.is_redrawn));
     let last = taken[49].key;
-    taken.sort_by_key(|sampled| sampled.key);
-    assert_eq!(taken.iter().map(|sampled| sampled.key).collect::<Vec<_>>(), (0..50).collect::<Vec<_>>());
+    taken.sort_by_key(|picked| picked.key);
+    assert_eq!(taken.iter().map(|picked| picked.key).collect::<Vec<_>>(), (0..50).collect::<Vec<_>>());
     state.release(last);
     assert_eq!(state.sample_free(&sampler, &mut rng, false).key, last);
 }
@@ -59,8 +59,8 @@ fn processes_write_keys_of_their_own_and_leave_none_out() {
             let (sampler, mut rng) =
                 (KeySampler::new(KeyDistribution::Uniform, state.readable_count()), WorkloadRng::new(1, 1));
             for _ in 0..owned.len() {
-                let sampled = state.sample_free(&sampler, &mut rng, false);
-                assert!(owned.contains(&sampled.key), "{sampled:?} of {owned:?}, {share:?}");
+                let picked = state.sample_free(&sampler, &mut rng, false);
+                assert!(owned.contains(&picked.key), "{picked:?} of {owned:?}, {share:?}");
             }
             for key in owned {
                 assert!(all.insert(key), "{key} has two owners");
@@ -80,9 +80,9 @@ fn writes_of_several_processes_obey_the_law_together() {
         let mut state = ItemState::new(&settings(loaded), WorkerShare { index, count }).unwrap();
         let mut rng = WorkloadRng::new(1, index.into());
         for _ in 0..100_000 {
-            let sampled = state.sample_free(&sampler, &mut rng, false);
-            found[usize::try_from(sampled.key).unwrap()] += 1;
-            state.release(sampled.key);
+            let picked = state.sample_free(&sampler, &mut rng, false);
+            found[usize::try_from(picked.key).unwrap()] += 1;
+            state.release(picked.key);
         }
     }
     found.sort_unstable_by(|a, b| b.cmp(a));

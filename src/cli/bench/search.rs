@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_bench::max_rate::{RateSearch, SearchPlan, Slo, SloOutcome as Step};
+use quorate_bench::max_rate::{RateSearch, SearchPlan, Slo, SloOutcome};
 use quorate_bench::report::{ClusterInfo, Report, RunReport};
 use quorate_bench::run::Preparation;
 use quorate_bench::settings::{Pacing, RunSettings};
@@ -127,8 +127,8 @@ impl SearchArgs {
             let outcome = slo.evaluate(&run);
             search.record(rate, &outcome);
             let status = match &outcome {
-                Step::Met => "met".to_owned(),
-                Step::Failed(reason) => format!("not met: {reason}"),
+                SloOutcome::Met => "met".to_owned(),
+                SloOutcome::Failed(reason) => format!("not met: {reason}"),
             };
             output::print_stderr(&format!("{rate:.0}/s: {status}"));
             runs.push(run);

@@ -1,7 +1,7 @@
 //! `quorate cluster rotate-tokens`: other keys for the context tokens of all members, while clients write.
 //!
-//! The order of the steps is [`KeyRotation`]'s. Every member has to answer before the first change, and to have taken the
-//! first step before the second begins: so a member that is away stops the rotation, and never refuses a client.
+//! The order of the steps is [`KeyRotation`]'s. Every member has to answer before the first change, and to have taken
+//! the first step before the second begins: so a member that is away stops the rotation, and never refuses a client.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;

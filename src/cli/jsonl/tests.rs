@@ -1,4 +1,4 @@
-//! Tests of `cli::line`.
+//! Tests of `cli::jsonl`.
 
 use quorate_client::{Context, Value};
 use quorate_protocol::types::{ActorId, Hlc, WallTime, WriteId};

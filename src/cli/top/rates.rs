@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use quorate_protocol::wire::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply};
 
-/// An account may be this much older than the moment at which it was asked for (`server/shard/status.rs`), and one of a shard
-/// that did nothing much older still.
+/// An account may be this much older than the moment at which it was asked for (`server/shard/status.rs`), and one of a
+/// shard that did nothing much older still.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_millis(250);
 
 /// What a node did.

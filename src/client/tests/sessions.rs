@@ -14,10 +14,10 @@ use crate::*;
 async fn first_node_that_answers_is_enough() {
     let cluster = FakeCluster::start().await;
     // A port where nobody answers, and a node that is down.
-    let nobody = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     cluster.nodes[0].stop();
     let mut options = cluster.options();
-    options.nodes.insert(0, nobody.local_addr().unwrap());
+    options.nodes.insert(0, silent.local_addr().unwrap());
     let client = within("a view", Client::connect(options)).await.unwrap();
     for n in 0..20 {
         client.put(address(&format!("key {n}")), "x").send().await.unwrap();

@@ -7,7 +7,7 @@
 //! ```text
 //!   its visitor has room          it is read
 //!   it has none                   it waits, once; of one visitor's, who needs least is next
-//!   still none, MEMORY_WITHIN     429, and nothing of it was read
+//!   still none, ADMISSION_TIMEOUT     429, and nothing of it was read
 //!
 //!   while it is read it owes bytes: each puts off when the next is due, and never further than SLACK
 //!     after due, others wait      it goes, the furthest behind first: of the same visitor, or of one that holds more;

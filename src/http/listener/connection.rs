@@ -6,8 +6,8 @@
 //!   stop: listeners close, idle connections close, requests under way finish within Deadlines::stop, the rest is cut
 //! ```
 //!
-//! At the bound the longest idle connection goes and the new one is served ([`super::connection_limit`]): whoever connects and
-//! says nothing keeps nobody out.
+//! At the bound the longest idle connection goes and the new one is served ([`super::connection_limit`]): whoever
+//! connects and says nothing keeps nobody out.
 //!
 //! *Linger.* A request may be refused before its body is read (413, 401). Closing a socket with unread bytes in it
 //! makes the system send a reset, which can overtake the refusal and rob the client of its text. So a connection's
@@ -290,7 +290,7 @@ impl ListenerContext {
                         (ClientIdentity::UnixUser(peer.uid()), activity),
                         ConnectionLifetime::Unbounded,
                     )
-                    .await
+                    .await;
                 }
                 Err(error) => tracing::debug!(%error, "whoever connected to the unix socket is gone"),
             },
@@ -303,7 +303,7 @@ impl ListenerContext {
                             (ClientIdentity::from_ip(remote), activity),
                             ConnectionLifetime::Unbounded,
                         )
-                        .await
+                        .await;
                     }
                     failed => tracing::debug!(in_time = failed.is_ok(), "a TLS handshake at the S3 door failed"),
                 }

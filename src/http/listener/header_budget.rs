@@ -5,7 +5,7 @@
 //! more is paid for:
 //!
 //! ```text
-//!   up to FREE_BYTES    free: connections are bounded
+//!   up to UNCHARGED_BYTES    free: connections are bounded
 //!   more                charged as the largest there is, until the connection ends; it ends with the answer
 //!   not to be had       429, and the connection ends
 //! ```

@@ -4,8 +4,8 @@
 //! base64, is more than most machines have. So bytes are charged before they are there, and given back when the last
 //! reference to them is gone: for an answer that is when the socket has taken it.
 //!
-//! A visitor may hold no more than it leaves free ([`accounts`](quorate_transport::client_quota)). What it takes last may go
-//! beyond, so that one value is never too large for an empty purse.
+//! A visitor may hold no more than it leaves free ([`accounts`](quorate_transport::client_quota)). What it takes last
+//! may go beyond, so that one value is never too large for an empty purse.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -18,7 +18,7 @@ use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 use crate::error::ApiError;
 use crate::identity::ClientIdentity;
 
-/// Bytes of request bodies at once (see `uploads`): 64 values of the default limit, 8 of the highest. Each is
+/// Bytes of request bodies at once (see `body_budget`): 64 values of the default limit, 8 of the highest. Each is
 /// copied once more into the message to the shard.
 pub const VALUE_BYTES_TOTAL_MAX: usize = 64 * 1024 * 1024;
 /// Bytes of answers at once: the largest frame, in base64, fits beside several items at their limit.
@@ -63,6 +63,7 @@ impl HttpMemoryBudget {
     }
 
     /// The same for somebody who tries again.
+    #[must_use]
     pub fn try_charge(&self, client: &ClientIdentity, bytes: usize) -> Option<MemoryCharge> {
         let client_used = self.0.clients.get_or_create(client);
         let limit = if bytes <= SMALL_BYTES { self.0.total + self.0.total / MARGIN_DIVISOR } else { self.0.total };
@@ -77,6 +78,7 @@ impl HttpMemoryBudget {
     }
 
     /// What all visitors hold.
+    #[must_use]
     pub fn used(&self) -> usize {
         self.0.used.load(Ordering::Relaxed)
     }
@@ -91,8 +93,8 @@ impl HttpMemoryBudget {
         self.record_rejected();
         let (client_used, used) = (self.used_by(client), self.0.used.load(Ordering::Relaxed));
         let text = format!(
-            "{used} of {} bytes for values in flight at this door are taken, {client_used} of them by {client}, and nobody may \
-             have more than is left; ask again, with fewer or smaller requests at once",
+            "{used} of {} bytes for values in flight at this door are taken, {client_used} of them by {client}, and \
+             nobody may have more than is left; ask again, with fewer or smaller requests at once",
             self.0.total
         );
         ApiError::failed(FailureCode::Overloaded, text)

@@ -6,8 +6,8 @@
 //!  "next": "ATIwMjYtMTEtMjU"}
 //! ```
 //!
-//! What a range may be asked for is listed in [`crate::parameter_names`]. A page may be empty and not the end: only a `next` of
-//! null is. A sort key that is not UTF-8 comes as `sort_base64`.
+//! What a range may be asked for is listed in [`crate::parameter_names`]. A page may be empty and not the end: only a
+//! `next` of null is. A sort key that is not UTF-8 comes as `sort_base64`.
 
 use std::sync::Arc;
 use std::time::Duration;

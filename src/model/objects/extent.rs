@@ -105,7 +105,11 @@ mod tests {
         #[test]
         fn slices_are_the_range(
             sizes in prop::collection::vec(
-                prop_oneof![0..3_u64, CHUNK_BYTES_U64 - 1..=CHUNK_BYTES_U64 + 1, 2 * CHUNK_BYTES_U64..=2 * CHUNK_BYTES_U64 + 1],
+                prop_oneof![
+                0..3_u64,
+                CHUNK_BYTES_U64 - 1..=CHUNK_BYTES_U64 + 1,
+                2 * CHUNK_BYTES_U64..=2 * CHUNK_BYTES_U64 + 1,
+            ],
                 0..5,
             ),
             bounds in any::<(prop::sample::Index, prop::sample::Index)>(),
@@ -120,7 +124,8 @@ mod tests {
                 let index = usize::try_from(slice.extent).unwrap();
                 let start: u64 = sizes[..index].iter().sum::<u64>() + u64::from(slice.number) * CHUNK_BYTES_U64;
                 prop_assert_eq!(start + slice.bytes.start as u64, next);
-                prop_assert!(!slice.bytes.is_empty() && slice.bytes.end <= slice.chunk_len && slice.chunk_len <= CHUNK_BYTES);
+                prop_assert!(!slice.bytes.is_empty() && slice.bytes.end <= slice.chunk_len);
+                prop_assert!(slice.chunk_len <= CHUNK_BYTES);
                 prop_assert!(slice.number < extents[index].chunks());
                 next = start + slice.bytes.end as u64;
             }

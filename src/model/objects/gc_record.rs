@@ -8,7 +8,7 @@
 //!
 //! - **Replaced.** Whoever puts a manifest in the place of another, or deletes it, notes the other's upload first. That
 //!   manifest was read by a quorum. Once a quorum does not show it any more it was replaced, and a write that was
-//!   replaced never returns (rule 8). Its chunks stay an hour longer, for readers under way. As long as it is shown,
+//!   replaced never returns (I8). Its chunks stay an hour longer, for readers under way. As long as it is shown,
 //!   the write that was to replace it may still surface, and the note stays.
 //! - **Abandoned.** A writer is gone, and nobody knows whether its manifest was written. It may lie as a hint on some
 //!   node, and would replace a good object by one without chunks. So first the upload's record is deleted. It lies in

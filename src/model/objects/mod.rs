@@ -11,7 +11,7 @@
 //! ```
 //!
 //! A reader sees the old object or the new one, never a mixture. Chunks that nobody names go, and an acknowledged
-//! object keeps its own ([`garbage`]).
+//! object keeps its own ([`gc_record`]).
 //!
 //! *Caveats.* All names of a bucket lie in one partition: a bucket is as fast as three nodes are, its bytes as all. Of
 //! two objects that are put under one name at the same moment the later one is shown, by the clocks of the nodes; the

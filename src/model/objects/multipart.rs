@@ -44,8 +44,8 @@ pub struct PartSelection {
 }
 
 impl<I: ItemStore> ObjectStore<I> {
-    /// Begins an object that comes in parts. Returns the number by which the upload is known; `resume_key` is for who wants
-    /// to find it again.
+    /// Begins an object that comes in parts. Returns the number by which the upload is known; `resume_key` is for who
+    /// wants to find it again.
     pub async fn create_upload(
         &self,
         (bucket, name): (&BucketName, &ObjectName),
@@ -197,8 +197,8 @@ impl<I: ItemStore> ObjectStore<I> {
         Err(ObjectError::NoSuchUpload)
     }
 
-    /// Whether somebody else has named an upload, too, and may have ended its record. `own_write` is the write that named it
-    /// here, unless another one had done so before.
+    /// Whether somebody else has named an upload, too, and may have ended its record. `own_write` is the write that
+    /// named it here, unless another one had done so before.
     async fn is_committed_by_another(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),

@@ -8,7 +8,7 @@
 //!
 //! A record says how many chunks may exist before the first of them is written, so whoever cleans up behind a writer
 //! that is gone knows which. It lies beside the manifests, in their partition, and has to: see
-//! [`garbage`](super::gc_record).
+//! [`gc_record`](super::gc_record).
 
 use std::collections::BTreeMap;
 

@@ -21,8 +21,8 @@ fn read_timeout(timeout: Duration, strictness: Strictness) -> Duration {
 }
 
 impl RecordUpdate {
-    /// Carries the changes out, within `timeout`. The record lives for `ttl` from its writing on, or as its table says. A
-    /// change that was not acknowledged may still surface; to make it anew does no harm.
+    /// Carries the changes out, within `timeout`. The record lives for `ttl` from its writing on, or as its table says.
+    /// A change that was not acknowledged may still surface; to make it anew does no harm.
     pub async fn write<I: TimedItemStore<Error: From<RecordError> + From<ExpiryError>>>(
         &self,
         items: &I,

@@ -62,7 +62,7 @@ proptest! {
         wanted in 1..3_u16,
         columns_max in 1..5_usize,
     ) {
-        let families = [ColumnFamily::new("a", 1).unwrap(), ColumnFamily::new("a-", 2).unwrap(), ColumnFamily::new("b", 3).unwrap()];
+        let families = [("a", 1), ("a-", 2), ("b", 3)].map(|(name, kept)| ColumnFamily::new(name, kept).unwrap());
         let (mut items, mut model) = (FakeRow::default(), BTreeMap::<(String, Vec<u8>), BTreeMap<u64, Bytes>>::new());
         for (at, (family, name, time, value)) in puts.into_iter().enumerate() {
             let (family, now, value) = (&families[family], 10 + at as u64, Bytes::from(value));

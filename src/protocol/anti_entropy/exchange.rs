@@ -82,7 +82,7 @@ pub enum SyncResult {
     Synced,
     /// One side's copy is damaged, or its disk has no room for it: the two do not agree, and others may be moved.
     Unreadable,
-    /// One side knows that it is obsolete, the other has yet to reap it (rule 8).
+    /// One side knows that it is obsolete, the other has yet to reap it (I8).
     Obsolete,
     /// It was not sent, or not confirmed.
     Failed,
@@ -181,7 +181,7 @@ impl Exchange {
         }
         match self.stage {
             ExchangeStage::Inner if theirs.is_empty() => {
-                self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 })
+                self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 });
             }
             ExchangeStage::Inner if theirs.len() == FANOUT => {
                 let differs = |(at, (ours, theirs)): (u8, (&u64, &u64))| (ours != theirs).then_some(at);

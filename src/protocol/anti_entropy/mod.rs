@@ -7,8 +7,9 @@
 //!     -> whole items, both ways
 //! ```
 //!
-//! [`Exchange`] is one such round as seen by the replica that began it; the other one only answers. [`ExchangeSchedule`] says
-//! with whom to compare which partition next: every pair in turn, those that were disturbed at once.
+//! [`Exchange`] is one such round as seen by the replica that began it; the other one only answers.
+//! [`ExchangeSchedule`] says with whom to compare which partition next: every pair in turn, those that were disturbed
+//! at once.
 //!
 //! *Caveats.* Nothing is remembered between two rounds: one that was broken off begins anew, and what it moved is equal
 //! by then.

@@ -108,7 +108,9 @@ proptest! {
         let all: BTreeSet<&Bytes> = ours.keys().chain(theirs.keys()).collect();
         let expected: Vec<Bytes> = all.into_iter().filter(|key| ours.get(*key) != theirs.get(*key)).cloned().collect();
         synced.sort();
-        prop_assert_eq!(outcome, ExchangeOutcome::Completed { synced: expected.len() as u64, unreadable: 0, obsolete: 0 });
+        prop_assert_eq!(
+            outcome, ExchangeOutcome::Completed { synced: expected.len() as u64, unreadable: 0, obsolete: 0 }
+        );
         prop_assert_eq!(synced, expected);
         prop_assert_eq!(a, b);
     }

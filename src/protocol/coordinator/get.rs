@@ -24,7 +24,7 @@ pub enum ReplicaRead {
     Full {
         /// What it holds.
         item: Siblings,
-        /// It may have lost acknowledged writes: it adds data but does not count toward R (rule 4).
+        /// It may have lost acknowledged writes: it adds data but does not count toward R (I4).
         unverified: bool,
     },
     /// The head of its copy: a promise that it has these versions, and that their values were verified.
@@ -33,10 +33,10 @@ pub enum ReplicaRead {
         item: Siblings,
         /// The versions that have a value which is not here.
         missing_values: Vec<Dot>,
-        /// The replica may lack acknowledged writes (rule 4).
+        /// The replica may lack acknowledged writes (I4).
         unverified: bool,
     },
-    /// It did not answer, or cannot read its copy. Unknown is not absent (rule 4).
+    /// It did not answer, or cannot read its copy. Unknown is not absent (I4).
     Unknown,
 }
 
@@ -46,7 +46,7 @@ pub enum GetResponse {
     /// All answers agree, or one was asked for: tell the client.
     Reply,
     /// The answers differ: W owners must hold the merge before the client is told, or a later read could go back
-    /// behind this one (rule 9). These hold it already.
+    /// behind this one (I9). These hold it already.
     Store {
         /// Slots whose own copy equals the merge.
         holders: Vec<Slot>,
@@ -268,7 +268,7 @@ impl ReadQuorum {
         self.fallbacks_expected = expected;
     }
 
-    /// Takes what a stand-in keeps for an owner that could not answer usefully. An empty answer is none (rule 4): a
+    /// Takes what a stand-in keeps for an owner that could not answer usefully. An empty answer is none (I4): a
     /// stand-in knows nothing of what it was not told.
     pub fn add_fallback(&mut self, item: &Siblings) {
         if item.is_empty() {
@@ -301,7 +301,7 @@ impl ReadQuorum {
         copies.chain([&mut self.fallback_merged, &mut self.merged])
     }
 
-    /// Takes versions that are known to be obsolete out of all that was heard (rule 8).
+    /// Takes versions that are known to be obsolete out of all that was heard (I8).
     pub fn retire(&mut self, obsolete: impl Fn(Dot) -> bool) {
         self.items_mut().for_each(|item| item.retire_reaped(&obsolete));
     }

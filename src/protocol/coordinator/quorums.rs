@@ -1,7 +1,7 @@
 //! Where an operation needs its quorum.
 //!
-//! Mostly that is the one crew that owns the partition. While it moves, others are taking over (`ring::ReplicaConfig`), and
-//! an operation needs its quorum in each of them. Owners that two crews have in common count in both:
+//! Mostly that is the one crew that owns the partition. While it moves, others are taking over (`ring::ReplicaConfig`),
+//! and an operation needs its quorum in each of them. Owners that two crews have in common count in both:
 //!
 //! ```text
 //!   slot    0  1  2  3       W = 2

@@ -234,7 +234,8 @@ proptest! {
         sloppy in any::<bool>(),
     ) {
         let slots = |replica_set: &Vec<usize>| replica_set.iter().copied().map(slot).collect::<SlotSet>();
-        let quorums = JointQuorum::joint(required, slots(&replica_sets[0]), replica_sets[1..].iter().map(slots).collect());
+        let quorums =
+            JointQuorum::joint(required, slots(&replica_sets[0]), replica_sets[1..].iter().map(slots).collect());
         let strictness = if sloppy { Strictness::Sloppy } else { Strictness::Strict };
         let mut put = WriteQuorum::joint(quorums.clone(), strictness);
         let mut get = ReadQuorum::joint(quorums, ConflictPolicy::Siblings);
@@ -280,10 +281,14 @@ proptest! {
                 }
             };
             let is_stored = |outcome| outcome == SlotOutcome::Stored || sloppy && outcome == SlotOutcome::OnFallback;
-            let is_lost = |outcome| outcome == SlotOutcome::Exhausted || !sloppy && matches!(outcome, SlotOutcome::Unknown | SlotOutcome::OnFallback);
+            let is_lost = |outcome| match outcome {
+                SlotOutcome::Unknown | SlotOutcome::OnFallback => !sloppy,
+                other => other == SlotOutcome::Exhausted,
+            };
             prop_assert_eq!(put.status(), expected(&is_stored, &is_lost, sloppy));
             if let PutResponse::Reply { copies } = put.response() {
-                let owners_suffice = expected(&|outcome| outcome == SlotOutcome::Stored, &|_| false, false) == QuorumStatus::Met;
+                let owners_suffice =
+                    expected(&|outcome| outcome == SlotOutcome::Stored, &|_| false, false) == QuorumStatus::Met;
                 prop_assert!(owners_suffice || copies.iter().any(|copy| copy.holder != CopyHolder::Owner));
             }
             let has_answered = |outcome| outcome == SlotOutcome::Stored;

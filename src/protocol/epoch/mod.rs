@@ -1,9 +1,9 @@
-//! Lives of data directories: whether what a node finds on its disk is all that it has acknowledged (rule 4).
+//! Lives of data directories: whether what a node finds on its disk is all that it has acknowledged (I4).
 //!
 //! A directory that comes back as it once was looks whole: it has forgotten writes, and nothing in it says so. Two
 //! things can tell. The process itself sees whether the directory still lies where the last one left it, and how that
-//! one ended ([`DiskStatus`]). And the other members remember: each process on a directory is a *life* of it, with a number
-//! drawn at random and a count that goes up while it writes.
+//! one ended ([`DiskStatus`]). And the other members remember: each process on a directory is a *life* of it, with a
+//! number drawn at random and a count that goes up while it writes.
 //!
 //! ```text
 //!   X --Vouch {now: c:0, past: a:7 b:3}--> Y, who remembers of X   b:3   known: Y vouches, and remembers c:0
@@ -25,10 +25,11 @@
 //! number of them makes a directory look newer than it is. A member forgets a life only for a directory that knows it.
 //! So neither an answer that gets lost nor a sudden end in between makes an old directory pass for a whole one.
 //!
-//! *Caveats.* The count is renewed every few seconds (`RENEW_INTERVAL`). That a directory was moved is seen by files that
-//! a copy has anew; a *snapshot of the volume* that is put back has them all. Then only the members can tell, and when
-//! the one that remembers more is away they cannot either: a power cut after which one machine stays dark looks the
-//! same to those that come back, and they must serve. Whoever puts such a snapshot back removes the file `lock` in it.
+//! *Caveats.* The count is renewed every few seconds (`RENEW_INTERVAL`). That a directory was moved is seen by files
+//! that a copy has anew; a *snapshot of the volume* that is put back has them all. Then only the members can tell, and
+//! when the one that remembers more is away they cannot either: a power cut after which one machine stays dark looks
+//! the same to those that come back, and they must serve. Whoever puts such a snapshot back removes the file `lock` in
+//! it.
 
 mod history;
 mod verification;
@@ -308,7 +309,7 @@ impl EpochTracker {
         let mut peers = self.peers.values();
         match self.verification {
             Verification::Fresh if peers.all(|peer| peer.confirmed) => {
-                self.set_verification(Verification::Verified, None)
+                self.set_verification(Verification::Verified, None);
             }
             Verification::Resumed => {
                 let down =

@@ -1,4 +1,4 @@
-//! Tests of `protocol::trackers`: directories that are lost, copied and put back, among members that come and go.
+//! Tests of `protocol::epoch`: directories that are lost, copied and put back, among members that come and go.
 
 use super::*;
 use crate::types::Durability;

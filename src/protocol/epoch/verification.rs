@@ -1,4 +1,4 @@
-//! How a node stands toward its own disk (rule 4), and what a process can tell of it alone, at its start.
+//! How a node stands toward its own disk (I4), and what a process can tell of it alone, at its start.
 
 use core::fmt;
 

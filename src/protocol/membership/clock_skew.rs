@@ -35,8 +35,8 @@ pub struct ClockBounds {
 }
 
 impl ClockSkew {
-    /// A member that was asked at `sent_at` has answered `now` with the time on its wall. An answer that was long on its
-    /// way, or lay unread while this process slept, says too little.
+    /// A member that was asked at `sent_at` has answered `now` with the time on its wall. An answer that was long on
+    /// its way, or lay unread while this process slept, says too little.
     pub fn record_sample(&mut self, member: NodeId, wall_time: WallTime, sent_at: Instant, now: Instant) {
         if now.since(sent_at) > ROUND_TRIP_MAX {
             return;

@@ -132,7 +132,7 @@ impl BroadcastQueue {
         if self.by_member.len() <= member {
             self.by_member.resize(member + 1, NONE);
         }
-        let slot = u32::try_from(self.entries.insert(broadcast)).expect("at most RUMOURS_MAX");
+        let slot = u32::try_from(self.entries.insert(broadcast)).expect("at most BROADCASTS_MAX");
         self.by_member[member] = slot;
         slot
     }
@@ -141,13 +141,13 @@ impl BroadcastQueue {
     fn append(&mut self, slot: u32) {
         let transmits = self.get(slot).transmits;
         let list = self.list_mut(transmits);
-        let last = std::mem::replace(&mut list.tail, slot);
-        match last {
+        let old_tail = std::mem::replace(&mut list.tail, slot);
+        match old_tail {
             NONE => list.head = slot,
-            _ => self.get_mut(last).next = slot,
+            _ => self.get_mut(old_tail).next = slot,
         }
         let broadcast = self.get_mut(slot);
-        broadcast.prev = last;
+        broadcast.prev = old_tail;
         broadcast.next = NONE;
     }
 

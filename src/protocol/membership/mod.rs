@@ -1,48 +1,74 @@
-//! SWIM with Lifeguard (Dynamo 4.8.3 names the need): which members answer.
+//! Failure detection by SWIM with the Lifeguard extensions (Dynamo 4.8.3 describes the need).
 //!
-//! Das, Gupta and Motivala, "SWIM", DSN 2002; Dadgar, Phillips and Currey, "Lifeguard", DSN 2018; figures and formulas
-//! as `HashiCorp`'s memberlist has them. Every interval a member, the next of a shuffled round, is pinged; who does not
-//! answer is pinged through three helpers; who does not answer them either is suspected, which is told to all, and
-//! who does not refute in time is unreachable. News rides on the pings and on rounds of gossip.
+//! The protocol follows Das, Gupta and Motivala, "SWIM", DSN 2002, and Dadgar, Phillips and Currey, "Lifeguard",
+//! DSN 2018. Parameters and formulas follow `HashiCorp`'s memberlist.
+//!
+//! In each interval, a node pings the next member of a shuffled round. If the member does not respond, the node pings
+//! it indirectly through three other members. If that also fails, the member becomes suspect, and the suspicion is
+//! broadcast. A suspect that does not refute in time becomes unreachable. Updates are piggybacked on pings and sent in
+//! gossip rounds.
 //!
 //! ```text
-//!            no answer, directly or by helpers           not refuted in time
+//!            no direct or indirect response              not refuted in time
 //!     Alive ----------------------------------> Suspect ---------------------> Unreachable
 //!       ^                                          |                                |
-//!       +------- news of itself in a newer edition-+--------------------------------+
-//!
-//!     edition = (boot generation, incarnation): a restart is newer than all that was said of the life before, and a
-//!     node that hears itself accused in its present edition takes the next one.
+//!       +---- update with a newer MemberVersion ---+--------------------------------+
 //! ```
 //!
-//! What is ours: **the roster decides who is a member**; this machine says only who answers, and tries the unreachable
-//! for ever. Every message carries its sender's edition and the digests of roster, layout and table, so that what
-//! rumours leave out is found and fetched over a stream. Any message to a member that is accused here carries the
-//! accusation, so it can refute at once. A link that is not up yet is not a failed probe. A tick that comes late
-//! gives the lateness back to every suspect: the sleeper was this node. The table of a member that finds most of the
-//! cluster unreachable is that of a node that was cut off: its accusations are not taken over.
+//! A [`MemberVersion`] is a pair of boot generation and incarnation. A restart therefore supersedes all updates about
+//! the previous process. A node that learns of an accusation against its current version increments its incarnation.
 //!
-//! Rooms: `config` (figures), `table` (beliefs and their digest), `message` (bytes), `rumour` (what is told),
-//! `suspicion` (time to refute), `health` (trust in oneself), `probe` and `retry` (whom to ask), `probe_order` (what time
-//! brings), `hearing` (what others bring), `counters`; and, for themselves, `walls` (whose clock is wrong).
+//! # Differences from SWIM
 //!
-//! Measured in virtual time, where one datagram in a hundred is lost; `quorate sim --detector` measures ours, `cargo
-//! bench --bench detector` holds the crate foca (2.0.0, with its LAN figures) beside it, and `src/sim/tests/main.rs` asserts
-//! both. These are of the scenarios in `src/sim/tests/main.rs`, 2026-11-25; they depend on the seeds, not on the machine.
+//! - The roster defines membership. This state machine only reports which members respond, and it retries unreachable
+//!   members indefinitely.
+//! - Every message carries the sender's version and digests of the roster, the layout and the member table. A node
+//!   uses them to detect updates that gossip missed, and fetches those over a stream.
+//! - Every message to an accused member carries the accusation, so that the member can refute it immediately.
+//! - A link that is not yet established does not count as a failed probe.
+//! - A late tick extends every suspicion by the delay, because it was this node that stalled.
+//! - A member whose table marks most of the cluster unreachable is assumed to have been cut off. The accusations in
+//!   that table are not adopted.
+//!
+//! # Measurements
+//!
+//! These results use virtual time and 1% datagram loss. `quorate sim --detector` measures this implementation, and
+//! `cargo bench -p quorate-sim --bench detector` compares it with the foca crate (2.0.0, LAN settings). The results are
+//! from the scenarios that `src/sim/tests/detector.rs` asserts, on 2026-11-25. They depend on the seeds, not on the
+//! machine.
 //!
 //! ```text
-//!   goal                                                                    ours                      foca
-//!   100 nodes, 4 overloaded, healthy members held unreachable by healthy
-//!     ones, seeds 1, 2, 3: none in 600 s (foca: in 300 s)                   0, 0, 0                   920, 502, 1060
-//!   100 nodes, a death is known to all, median of 30                        9.4 s                     10.0 s
-//!   1,000 nodes, a death is known to all within 20 s                        13.9, 15.3, 13.2 s
-//!   1,000 nodes, an update reaches 99 % in under 2 s                        0.4, 0.4, 0.4 s
-//!   bytes a node and second, 10 / 30 / 100 / 300 / 1,000 nodes              96, 100, 100, 99, 99
+//!   goal                                                                    Quorate                   foca
+//!   100 nodes, 4 overloaded: no healthy member marks another healthy
+//!     one unreachable in 600 s (foca: 300 s); seeds 1, 2, 3                 0, 0, 0                   920, 502, 1060
+//!   100 nodes: time until all know of a crash, median of 30                 9.4 s                     10.0 s
+//!   1,000 nodes: all know of a crash within 20 s                            13.9, 15.3, 13.2 s
+//!   1,000 nodes: an update reaches 99% in under 2 s                         0.4, 0.4, 0.4 s
+//!   bytes per node and second, 10 / 30 / 100 / 300 / 1,000 nodes            96, 100, 100, 99, 99
 //!   5,000 nodes for 300 s, on one core in under 10 minutes                  not measured yet
 //! ```
 //!
-//! *Caveats.* A standing is advice for routing, never for ownership. Who holds a member's certificate is believed:
-//! it can accuse others, which costs them one refutation a time, and cannot speak in another's name to them.
+//! # Limitations
+//!
+//! A [`MemberState`] is advice for routing and never affects ownership. Any holder of a member's certificate is
+//! trusted. It can accuse other members, which costs them one refutation per accusation, but it cannot impersonate
+//! another member.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `config` | Intervals and limits |
+//! | `table` | The record of each member, and the digest of all records |
+//! | `message` | Encoding of datagrams and of the table |
+//! | `dissemination` | The queue of updates to broadcast |
+//! | `suspicion` | The time that a suspect has to refute |
+//! | `health` | Lifeguard's local health score |
+//! | `probe`, `retry` | Selection and tracking of probes, and retries of unreachable members |
+//! | `tick` | Timer-driven work: probes, gossip rounds and timeouts |
+//! | `inbound` | Handling of received datagrams and tables |
+//! | `counters` | Counters for metrics and tests |
+//! | `clock_skew` | Comparison of this node's wall clock with the majority, independent of SWIM |
 
 mod clock_skew;
 mod config;

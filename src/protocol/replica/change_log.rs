@@ -7,13 +7,16 @@
 //!          | with format 3: heard u32 | (dot u128 | write id u128 | mark u64 | hash of the key u64)*
 //! ```
 //!
-//! Entries of format 1 have no marks ([`RequestFingerprint`]); they are read until they are trimmed. What was *heard* are writes that
-//! other owners stored before this replica became one, or replaced before it got them: their retries may come to it.
+//! Entries of format 1 have no marks ([`RequestFingerprint`]); they are read until they are trimmed. What was *heard*
+//! are writes that other owners stored before this replica became one, or replaced before it got them: their retries
+//! may come to it.
 //!
 //! One entry per turn and partition, in the batch of the items that it describes. Three read it: the partition clock,
 //! rebuilt from the entries after its last record; retries, which find a write id that is in no version any more
 //! because the version was replaced; and merges, which find a write's other dots. It is trimmed from its old end by age
 //! (the retry window) and by bytes; a consumer that comes later than that has the hash tree.
+
+#![expect(clippy::disallowed_types, reason = "the hash table is unseeded, and lookup results are sorted")]
 
 use std::collections::VecDeque;
 

@@ -20,7 +20,7 @@ const CLOCK_WRITE_INTERVAL: u64 = 64;
 const TRIM_PER_TURN: usize = 4;
 
 /// The one that mints dots here. It lives no longer than this process: a new one is drawn at the first coordinated
-/// write after every start, so neither a crash nor a copied or restored disk can repeat a dot (rule 1).
+/// write after every start, so neither a crash nor a copied or restored disk can repeat a dot (I1).
 #[derive(Debug, Clone, Copy)]
 struct Actor {
     id: ActorId,
@@ -96,7 +96,7 @@ impl Partition {
         self.log.set_bytes_max(bytes_max);
     }
 
-    /// Breaks rule 8, so that the simulated world can prove that it would notice.
+    /// Breaks I8, so that the simulated world can prove that it would notice.
     #[cfg(feature = "fault-injection")]
     pub fn neglect_clock(&mut self) {
         self.clock_neglected = true;

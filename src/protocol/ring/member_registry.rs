@@ -156,8 +156,8 @@ impl MemberRegistry {
         postcard::to_allocvec(&(FORMAT, self)).expect("postcard can write every type of a register")
     }
 
-    /// Reads [`MemberRegistry::to_record`]. The number of nodes has no bound but the record's length: nobody is ever taken
-    /// out.
+    /// Reads [`MemberRegistry::to_record`]. The number of nodes has no bound but the record's length: nobody is ever
+    /// taken out.
     pub fn from_record(record: &[u8]) -> Result<Self, RegistryError> {
         match record.first() {
             Some(&FORMAT) => {}

@@ -17,10 +17,10 @@
 //! the holding has another name, for a frame may be lost. What is agreed under one name proves nothing under the next,
 //! so that each [`Ownership::adopt`] begins anew.
 //!
-//! Why nothing is lost: an answer counts under exactly one name ([`ReplicaConfig::id`]), and needs a quorum of every live
-//! crew. A crew settles when its newcomers were compared with so many owners of each live crew that those who are left
-//! make no quorum under an earlier name. The checker in `tests/model.rs` runs these very values through every order of
-//! events, of small clusters.
+//! Why nothing is lost: an answer counts under exactly one name ([`ReplicaConfig::id`]), and needs a quorum of every
+//! live crew. A crew settles when its newcomers were compared with so many owners of each live crew that those who are
+//! left make no quorum under an earlier name. The checker in `tests/model.rs` runs these very values through every
+//! order of events, of small clusters.
 //!
 //! A crew without a new owner, such as the same ones in another order, waits until one of them was compared in this
 //! way. H6 as it was designed let it settle at once. But only those comparisons prove that the holding is not an old

@@ -9,7 +9,8 @@ use super::balance::{Balancer, PlacementRule};
 use super::share::{FairShare, shares, zones_of};
 use super::{LayoutNode, RingParameters};
 
-/// The owners of every partition, from those that it had `before` and that still have a seat: all as places in `layout_nodes`.
+/// The owners of every partition, from those that it had `before` and that still have a seat: all as places in
+/// `layout_nodes`.
 pub(super) fn rearrange(before: &[Vec<u16>], layout_nodes: &[LayoutNode], parameters: RingParameters) -> Vec<u16> {
     let zones = zones_of(layout_nodes);
     let size = usize::from(parameters.replicas).min(layout_nodes.len());

@@ -10,9 +10,9 @@
 //! ```
 //!
 //! Replicas tell each other their holdings and join them, so those who hear the same, in whatever order and how often,
-//! end with the same. Answers count only under exactly the [`id`](ReplicaConfig::id) of the question. A holding names its
-//! owners itself: nobody needs the layouts of before. Whoever held a partition once never forgets its holding: an old
-//! owner would come back as one.
+//! end with the same. Answers count only under exactly the [`id`](ReplicaConfig::id) of the question. A holding names
+//! its owners itself: nobody needs the layouts of before. Whoever held a partition once never forgets its holding: an
+//! old owner would come back as one.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
@@ -192,8 +192,8 @@ impl ReplicaConfig {
         postcard::to_allocvec(&(FORMAT, self)).expect("postcard can write every type of a holding")
     }
 
-    /// Reads [`ReplicaConfig::to_record`]. The number of crews has no bound but the record's length: joins never cut, and
-    /// what was joined has to be read again.
+    /// Reads [`ReplicaConfig::to_record`]. The number of crews has no bound but the record's length: joins never cut,
+    /// and what was joined has to be read again.
     pub fn from_record(record: &[u8]) -> Result<Self, ReplicaConfigError> {
         match record.first() {
             Some(&FORMAT) => {}

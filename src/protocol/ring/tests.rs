@@ -1,5 +1,7 @@
 //! Laws of placement.
 
+#![expect(clippy::disallowed_types, reason = "the tests compare shares as fractions")]
+
 use core::net::SocketAddr;
 use std::collections::BTreeSet;
 

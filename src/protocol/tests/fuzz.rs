@@ -8,6 +8,7 @@
 //!   QUORATE_FUZZ_ROUNDS=50000000 cargo nextest run --release --test fuzz
 //! ```
 
+#![expect(clippy::disallowed_methods, reason = "the environment selects seed and rounds")]
 #![allow(clippy::unwrap_used, reason = "tests say with a panic what is wrong")]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -247,7 +248,7 @@ fn replication() {
         ReadReply { result: ReadResult::Header(ItemHeader::extract(&item().to_record()).unwrap()), unverified: false };
     let partial = ReadReply { result: ReadResult::Partial(item().to_record()), unverified: false };
     let pre_read = PreReadRequest { write_id: WriteId::new(7), read: some.clone() };
-    let header = Header::new(Kind::Consulted, 1, 0, LayoutId::default());
+    let header = Header::new(Kind::PreReadReply, 1, 0, LayoutId::default());
     let uses = [(dot(1, 4), RequestFingerprint::new(7, 1)), (dot(3, 9), RequestFingerprint::UNKNOWN)];
     let pre_read_reply = PreReadReply::encode_frame(header, &uses, &found).slice(HEADER_BYTES..).to_vec();
     let corpus = [body!(merge), body!(read), body!(some), body!(found), body!(item_header), body!(partial), vec![1]];

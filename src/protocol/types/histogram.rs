@@ -10,6 +10,8 @@
 //!
 //! *Caveats.* The bounds are fixed when compiling: a quantile is known to within its bucket, a factor of 2 or 2.5.
 
+#![expect(clippy::disallowed_types, reason = "counts are integers; floating point is only for display")]
+
 use core::fmt;
 use core::marker::PhantomData;
 use core::time::Duration;

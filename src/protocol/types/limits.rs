@@ -20,7 +20,7 @@ pub const VERSIONS_WARN: usize = 16;
 pub const VECTOR_ENTRIES_WARN: usize = 64;
 /// Vectors up to this many entries are left as they are: stripping one costs every owner a write.
 pub const VECTOR_ENTRIES_KEPT: usize = 6;
-/// Sanity bound of a vector that a peer or a disk presents. Never reached by rule 13's stripping; a hostile peer only.
+/// Sanity bound of a vector that a peer or a disk presents. Never reached by I13's stripping; a hostile peer only.
 pub const VECTOR_ENTRIES_MAX: usize = 4096;
 /// Sanity bound of the versions of an item that a peer or a disk presents: merges of siblings may pass `VERSIONS_MAX`.
 pub const MERGED_VERSIONS_MAX: usize = 4096;

@@ -1,4 +1,4 @@
-//! What a client has seen of an item, as a plain value. How it comes about and travels is in `context`.
+//! What a client has seen of an item, as a plain value. How it comes about and travels is in `context_token`.
 
 use xxhash_rust::xxh3::Xxh3Default;
 

@@ -59,8 +59,8 @@ impl Version {
             && self.policy_flipped == other.policy_flipped
     }
 
-    /// The policy by which it was written, in a table that began with `initial_policy`. It is the version's own for ever: nodes
-    /// that know of different policies, or of none, make the same of it.
+    /// The policy by which it was written, in a table that began with `initial_policy`. It is the version's own for
+    /// ever: nodes that know of different policies, or of none, make the same of it.
     #[must_use]
     pub const fn policy(&self, initial_policy: ConflictPolicy) -> ConflictPolicy {
         if self.policy_flipped { initial_policy.other() } else { initial_policy }
@@ -308,8 +308,8 @@ impl Siblings {
         self.replace_seen(context, version, initial_policy);
     }
 
-    /// Injected bug: like [`put`](Self::put), but keeps the other dots of a write that `seen` covers, which violates
-    /// I3 (retries are idempotent).
+    /// Injected bug: like [`put`](Self::put), but keeps the other dots of a write that `causal_context` covers, which
+    /// violates I3 (retries are idempotent).
     #[cfg(feature = "fault-injection")]
     pub fn put_keeping_duplicates(
         &mut self,
@@ -320,7 +320,7 @@ impl Siblings {
         self.replace_seen(context, version, initial_policy);
     }
 
-    /// Adds `version` and drops the versions that `seen` covers.
+    /// Adds `version` and drops the versions that `causal_context` covers.
     fn replace_seen(&mut self, context: &CausalContext, version: Version, initial_policy: ConflictPolicy) {
         assert!(!self.knows(version.dot), "a dot is minted once");
         self.versions.retain(|stored| !context.covers(stored.dot));
@@ -345,9 +345,9 @@ impl Siblings {
 
     /// Joins what another replica holds. Returns whether anything here changed.
     ///
-    /// `initial_policy` is the policy that the table began with, which all nodes know. What it does now is not asked: that may
-    /// have changed, and not everybody hears of it at once. Each version is judged by the policy under which it was
-    /// written, so all nodes make the same of the same copies:
+    /// `initial_policy` is the policy that the table began with, which all nodes know. What it does now is not asked:
+    /// that may have changed, and not everybody hears of it at once. Each version is judged by the policy under which
+    /// it was written, so all nodes make the same of the same copies:
     ///
     /// ```text
     ///   a version that is in the other's past, and not held there   is replaced

@@ -218,7 +218,9 @@ proptest! {
             let mut filled = item_header.item().clone();
             filled.fill_values(&item);
             prop_assert_eq!(&filled, &item);
-            prop_assert_eq!(ItemHeader::decode(&record).is_ok(), item.value_bytes() == 0, "a record with values is no head");
+            prop_assert_eq!(
+                ItemHeader::decode(&record).is_ok(), item.value_bytes() == 0, "a record with values is no head"
+            );
         }
     }
 
@@ -265,7 +267,7 @@ fn last_writer_wins_join_is_associative_on_the_triple_y_z_x() {
     }
 }
 
-/// The design's section 4 rule 3 collapses at merge. Then this triple gives two outcomes, by order of merging:
+/// The design's section 4 I3 collapses at merge. Then this triple gives two outcomes, by order of merging:
 /// d1 and d2 are one write, c replaced d1. Joined first, d1 stands for both and c replaces it; joined last, d2 stays.
 #[test]
 fn collapse_in_the_join_would_not_be_associative() {

@@ -183,7 +183,7 @@ pub struct ViewReply {
 }
 
 /// How far a data directory has come under one process. Members remember each other's, and so find out when one is a
-/// new disk or an older copy (`protocol::epochs`).
+/// new disk or an older copy (`protocol::epoch`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct DiskEpoch {
     /// Drawn by the process at its start.
@@ -334,8 +334,8 @@ pub fn decode_control<T: DeserializeOwned>(body: &[u8], what: &'static str) -> R
     if rest.is_empty() { Ok(message) } else { Err(WireError::Trailing(rest.len())) }
 }
 
-/// Reads a message that a layout's record may follow. The record is for [`Layout::resolve`]; it is empty when the sender
-/// has shown none.
+/// Reads a message that a layout's record may follow. The record is for [`Layout::resolve`]; it is empty when the
+/// sender has shown none.
 pub fn decode_with_layout<'a, T: DeserializeOwned>(
     body: &'a [u8],
     what: &'static str,

@@ -46,9 +46,9 @@ kinds! {
     /// Answers a `Ping`.
     Pong = 4,
     /// Asks a peer which disk of the asker's it remembers: a fresh one may be a lost one.
-    Vouch = 5,
+    EpochCheck = 5,
     /// The disk, or none.
-    Vouched = 6,
+    EpochCheckReply = 6,
     /// Asks a member what it believes of all members.
     Members = 8,
     /// What it does.
@@ -90,9 +90,9 @@ kinds! {
     /// Makes a node a member of a cluster that there is. Answered like `Create`.
     Join = 28,
     /// Who is a member, and who is to own what?
-    Charter = 29,
+    Metadata = 29,
     /// The cluster's charter.
-    CharterReply = 30,
+    MetadataReply = 30,
     /// Reads an item.
     Get = 32,
     /// Its versions and context.
@@ -130,9 +130,9 @@ kinds! {
     /// It is kept.
     HintReply = 53,
     /// Asks a replica whether it has the same items in a stretch of one key.
-    Stretch = 54,
+    RangeDigest = 54,
     /// It has, or what it has.
-    StretchReply = 55,
+    RangeDigestReply = 55,
     /// Asks a replica for sums of its hash tree.
     Compare = 56,
     /// The sums.
@@ -146,9 +146,9 @@ kinds! {
     /// It covers that too now.
     Settled = 61,
     /// Asks a replica for its copy of an item, and what it knows of a write that is to replace it.
-    Consult = 62,
+    PreRead = 62,
     /// The copy, and what it knows.
-    Consulted = 63,
+    PreReadReply = 63,
     /// Asks an owner whether items may be reaped, and a member what it keeps for their partition.
     Confirm = 64,
     /// What it has, and what it keeps.
@@ -158,10 +158,10 @@ kinds! {
     /// Those that had not changed are reaped.
     Reaped = 67,
     /// Tells a member who owns a partition, as far as the sender knows.
-    Hold = 68,
+    ReplicaConfig = 68,
     /// Who owns it as far as the answerer knows. The answer, too, to whatever names another holding: then nothing was
     /// applied.
-    Held = 69,
+    ReplicaConfigReply = 69,
     /// Asks for a page of a partition's items, whole.
     Page = 70,
     /// A page of whole items.
@@ -201,10 +201,10 @@ impl Kind {
             Self::Create | Self::State | Self::Rekey | Self::Change | Self::ChangeTable | Self::Join => {
                 matches!(sender, SenderRole::Admin)
             }
-            Self::Charter | Self::AccessKeys => matches!(sender, SenderRole::Node | SenderRole::Admin),
+            Self::Metadata | Self::AccessKeys => matches!(sender, SenderRole::Node | SenderRole::Admin),
             Self::Read
-            | Self::Consult
-            | Self::Stretch
+            | Self::PreRead
+            | Self::RangeDigest
             | Self::Merge
             | Self::Repeat
             | Self::Hint
@@ -213,16 +213,16 @@ impl Kind {
             | Self::Settle
             | Self::Confirm
             | Self::Reap
-            | Self::Hold
+            | Self::ReplicaConfig
             | Self::Page
             | Self::Log
-            | Self::Vouch
+            | Self::EpochCheck
             | Self::Members => {
                 matches!(sender, SenderRole::Node)
             }
             Self::Error
             | Self::Pong
-            | Self::Vouched
+            | Self::EpochCheckReply
             | Self::MembersReply
             | Self::Created
             | Self::StateReply
@@ -232,15 +232,15 @@ impl Kind {
             | Self::MovesReply
             | Self::TablesReply
             | Self::AccessKeysReply
-            | Self::CharterReply
+            | Self::MetadataReply
             | Self::GetReply
             | Self::PutReply
             | Self::ScanReply
             | Self::InspectReply
             | Self::ReadReply
-            | Self::Consulted
+            | Self::PreReadReply
             | Self::RangeReply
-            | Self::StretchReply
+            | Self::RangeDigestReply
             | Self::MergeReply
             | Self::HintReply
             | Self::CompareReply
@@ -248,7 +248,7 @@ impl Kind {
             | Self::Settled
             | Self::ConfirmReply
             | Self::Reaped
-            | Self::Held
+            | Self::ReplicaConfigReply
             | Self::PageReply
             | Self::LogReply => false,
         }
@@ -261,7 +261,7 @@ impl Kind {
             self,
             Self::Error
                 | Self::Pong
-                | Self::Vouched
+                | Self::EpochCheckReply
                 | Self::MembersReply
                 | Self::Created
                 | Self::StateReply
@@ -271,15 +271,15 @@ impl Kind {
                 | Self::MovesReply
                 | Self::TablesReply
                 | Self::AccessKeysReply
-                | Self::CharterReply
+                | Self::MetadataReply
                 | Self::GetReply
                 | Self::PutReply
                 | Self::ScanReply
                 | Self::InspectReply
                 | Self::ReadReply
-                | Self::Consulted
+                | Self::PreReadReply
                 | Self::RangeReply
-                | Self::StretchReply
+                | Self::RangeDigestReply
                 | Self::MergeReply
                 | Self::HintReply
                 | Self::CompareReply
@@ -287,7 +287,7 @@ impl Kind {
                 | Self::Settled
                 | Self::ConfirmReply
                 | Self::Reaped
-                | Self::Held
+                | Self::ReplicaConfigReply
                 | Self::PageReply
                 | Self::LogReply
         )

@@ -10,11 +10,11 @@
 //! ```
 //!
 //! An item that is *settled* is as good as one that was read by itself. One to *ask* for may differ between replicas,
-//! or is not safe yet: whoever asked for the range reads it with a `ReadQuorum`, which knows how to do all that. It may turn
+//! or is not safe yet: whoever asked for the range reads it with a `Get`, which knows how to do all that. It may turn
 //! out to be nothing.
 //!
-//! The state of a range is its `last_sort_key`, the sort key that was looked at last, and nowhere else: the next page begins
-//! behind it, at any node, whatever happened since.
+//! The state of a range is its `last_sort_key`, the sort key that was looked at last, and nowhere else: the next page
+//! begins behind it, at any node, whatever happened since.
 
 use std::fmt;
 use std::str::FromStr;

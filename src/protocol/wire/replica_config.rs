@@ -7,8 +7,8 @@
 //!   LogReply   count u32 | (write id u128 | dot u128 | mark u64 | hash of the key u64)*
 //! ```
 //!
-//! `Held` is also the answer to any question about a partition that names another holding than the answerer's: then
-//! nothing was applied.
+//! `ReplicaConfigReply` is also the answer to any question about a partition that names another holding than the
+//! answerer's: then nothing was applied.
 
 use bytes::Bytes;
 

@@ -92,7 +92,7 @@ pub struct HintRequest {
 pub struct MergeReply {
     /// It survives a power loss.
     pub fsynced: bool,
-    /// What of it was not joined, because the replica knows that it was replaced or deleted long ago (rule 8).
+    /// What of it was not joined, because the replica knows that it was replaced or deleted long ago (I8).
     pub refused: Refused,
 }
 
@@ -168,7 +168,7 @@ impl Body for ReadReply {
         out.put_u8(u8::from(self.unverified) * FLAG_UNVERIFIED);
         match &self.result {
             ReadResult::Found(record) | ReadResult::Header(record) | ReadResult::Partial(record) => {
-                out.put_slice(record)
+                out.put_slice(record);
             }
             ReadResult::Absent | ReadResult::Unreadable => {}
         }

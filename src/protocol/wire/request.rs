@@ -13,7 +13,7 @@
 //! ```
 //!
 //! An expiry is in wall milliseconds. Programs of version 0.1 know none: what has none reads there as it always did, a
-//! put with one is refused, and a `ReadQuorum` says in its header whether its asker reads them.
+//! put with one is refused, and a `Get` says in its header whether its asker reads them.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

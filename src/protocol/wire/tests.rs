@@ -109,8 +109,8 @@ proptest! {
         for wanted in [Vec::new(), vec![Dot::new(ActorId::new(7), 5)], vec![Dot::new(ActorId::new(7), 5); 4096]] {
             let read = ReadRequest { address: get_address.clone(), dots: wanted };
             prop_assert_eq!(ReadRequest::decode(read.to_body()).unwrap(), read.clone());
-            let consult = PreReadRequest { write_id: put.write_id, read };
-            prop_assert_eq!(PreReadRequest::decode(consult.to_body()).unwrap(), consult);
+            let pre_read = PreReadRequest { write_id: put.write_id, read };
+            prop_assert_eq!(PreReadRequest::decode(pre_read.to_body()).unwrap(), pre_read);
         }
         for result in [
             ReadResult::Found(record.clone()),
@@ -120,8 +120,9 @@ proptest! {
             ReadResult::Partial(record.clone()),
         ] {
             let found = ReadReply { result, unverified };
-            let uses = vec![(Dot::new(ActorId::new(7), 5), RequestFingerprint::from_bits(put.checksum)); usize::from(r) % USES_MAX];
-            let header = Header::new(Kind::Consulted, 1, 0, LayoutId::default());
+            let fingerprint = RequestFingerprint::from_bits(put.checksum);
+            let uses = vec![(Dot::new(ActorId::new(7), 5), fingerprint); usize::from(r) % USES_MAX];
+            let header = Header::new(Kind::PreReadReply, 1, 0, LayoutId::default());
             let reply_body = PreReadReply::encode_frame(header, &uses, &found).slice(HEADER_BYTES..);
             prop_assert_eq!(PreReadReply::decode(reply_body).unwrap(), PreReadReply { uses, read: found.to_body() });
             prop_assert_eq!(ReadReply::decode(found.to_body()).unwrap(), found);
@@ -389,7 +390,7 @@ fn clients_may_not_send_what_replicas_send_each_other() {
         let people_only = matches!(kind, Kind::Inspect);
         assert!(!(people_only && kind.is_allowed_from(SenderRole::Node)));
         let replica_only =
-            matches!(kind, Kind::Read | Kind::Consult | Kind::Merge | Kind::Repeat | Kind::Confirm | Kind::Reap);
+            matches!(kind, Kind::Read | Kind::PreRead | Kind::Merge | Kind::Repeat | Kind::Confirm | Kind::Reap);
         assert!(!(replica_only && kind.is_allowed_from(SenderRole::Client)));
         assert!(!(replica_only && kind.is_allowed_from(SenderRole::Admin)));
         assert!(

@@ -72,8 +72,14 @@ impl<T: Clone> TtlCache<T> {
 
 impl NodeBackend {
     pub(crate) fn new(shared: Arc<NodeShared>, stats: Arc<TransportStats>, credentials: ReloadableCredentials) -> Self {
-        let (status, page, last_scrape) = (Arc::default(), Arc::default(), Arc::default());
-        Self { shared, stats, credentials, status, metrics_page: page, last_scrape }
+        Self {
+            shared,
+            stats,
+            credentials,
+            status: Arc::default(),
+            metrics_page: Arc::default(),
+            last_scrape: Arc::default(),
+        }
     }
 
     /// Looks at the process again and again, for the numbers.

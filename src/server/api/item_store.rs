@@ -56,16 +56,16 @@ impl NodeItemStore {
     ) -> Result<T, Failure> {
         let admission = self.shared.admission.for_http_client(&self.client);
         // However many are before it, it has all its time from then on.
-        let mut ticket = match body.len() {
+        let mut permit = match body.len() {
             ..=SMALL_REQUEST_BYTES => None,
             large => Some(admission.admit_queued(large).await?),
         };
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let reply = match ticket.take().map_or_else(|| admission.admit(body.len()), Ok) {
-                Ok(ticket) => {
-                    self.shared.call_as_model(ticket, (kind, body.clone()), remaining.min(ATTEMPT_TIMEOUT)).await
+            let reply = match permit.take().map_or_else(|| admission.admit(body.len()), Ok) {
+                Ok(permit) => {
+                    self.shared.call_as_model(permit, (kind, body.clone()), remaining.min(ATTEMPT_TIMEOUT)).await
                 }
                 Err(failure) => Err(failure),
             };

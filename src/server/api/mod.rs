@@ -1,4 +1,11 @@
 //! The node as the backend of the HTTP and S3 APIs, and the thread that runs them.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `backend` | The node's implementation of `quorate_http::Backend` |
+//! | `item_store` | The node's implementation of `ItemStore`, for its APIs and background tasks |
+//! | `object_gc` | Periodic garbage collection of unreferenced object chunks |
+//! | `thread` | The HTTP thread, which keeps API load off the control thread |
 
 pub(crate) mod backend;
 pub(crate) mod item_store;

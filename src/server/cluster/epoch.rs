@@ -1,4 +1,4 @@
-//! The shell of `protocol::epochs`: its records on the disk, its questions on the control links, its verdict for the
+//! The shell of `protocol::epoch`: its records on the disk, its questions on the control links, its verdict for the
 //! shards and for the log.
 
 use std::sync::atomic::Ordering;
@@ -121,7 +121,7 @@ fn log_verification(verification: Verification, reason: Option<&UnverifiedReason
 /// Asks a member what it remembers of this node's disk. It is asked again when it does not answer.
 fn send_epoch_check(shared: &NodeShared, node: NodeId, check: &EpochCheck) {
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
-    let frame = Frame::new(Header::new(Kind::Vouch, 1, 5_000, layout), encode_control(check)).to_bytes();
+    let frame = Frame::new(Header::new(Kind::EpochCheck, 1, 5_000, layout), encode_control(check)).to_bytes();
     let link = shared.links().get(&node).cloned();
     if let Some(Err(error)) = link.map(|link| link.send(StreamClass::Normal, frame)) {
         tracing::debug!(member = %node, %error, "not asked what it remembers of this disk");

@@ -39,7 +39,7 @@ fn handle_output(shared: &NodeShared, output: GossipOutput) {
         }
         GossipOutput::Changed { node, state } => handle_state_change(shared, node, state),
         GossipOutput::Fetch { from, topic: SyncTopic::Table } => {
-            send_request(shared, from, (Kind::Members, 2), Bytes::new())
+            send_request(shared, from, (Kind::Members, 2), Bytes::new());
         }
         // Both are in the charter, and both sides have all of it then. A member that does not answer is told of in the
         // status and by a metric.
@@ -50,7 +50,7 @@ fn handle_output(shared: &NodeShared, output: GossipOutput) {
 /// Tells a member this node's charter, and asks for its own.
 pub(crate) fn send_metadata(shared: &NodeShared, member: NodeId) {
     let record = shared.metadata().map(|metadata| metadata.to_record().into()).unwrap_or_default();
-    send_request(shared, member, (Kind::Charter, 4), record);
+    send_request(shared, member, (Kind::Metadata, 4), record);
 }
 
 /// Asks a member for a record of its own. It is asked again when it does not answer.

@@ -1,4 +1,15 @@
 //! Communication between members: control RPCs, gossip, authorization, disk epochs, clock skew and access keys.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `rpc` | The control endpoint, and the control links between members |
+//! | `authorize` | Authorization of members by the roster, and of clients and administrators by certificate |
+//! | `membership` | The membership state machine behind a lock |
+//! | `gossip` | The driver of that state machine, which sends its datagrams over the control links |
+//! | `epoch` | Persistence and exchange of disk epochs, which detect a replaced, rolled-back or cloned disk |
+//! | `clock_skew` | Polling of the members' wall clocks, to check this node's clock against the majority |
+//! | `peer_clocks` | The wall clock readings that members reported |
+//! | [`key_sync`] | Replication of S3 access keys between members |
 
 pub(crate) mod authorize;
 pub(crate) mod clock_skew;

@@ -123,22 +123,22 @@ impl ControlHandler {
             Some(Kind::Status) => Ok(Some((Kind::StatusReply, encode_control(&shared.status())))),
             Some(Kind::Counts) => Ok(Some((Kind::CountsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
-            Some(Kind::Charter) if peer.node().is_some() && !frame.body.is_empty() => {
+            Some(Kind::Metadata) if peer.node().is_some() && !frame.body.is_empty() => {
                 let metadata = ClusterMetadata::from_record(&frame.body).map_err(|error| bad_input(&error))?;
                 let command = |reply_tx| ControlCommand::Metadata(Box::new(metadata), Some(reply_tx));
-                self.submit(sender, correlation, command, |metadata| Ok((Kind::CharterReply, metadata)));
+                self.submit(sender, correlation, command, |metadata| Ok((Kind::MetadataReply, metadata)));
                 Ok(None)
             }
-            Some(Kind::Charter) => {
+            Some(Kind::Metadata) => {
                 let metadata = shared.metadata().ok_or_else(uninitialized)?;
-                Ok(Some((Kind::CharterReply, metadata.to_record().into())))
+                Ok(Some((Kind::MetadataReply, metadata.to_record().into())))
             }
             Some(Kind::Change) => {
                 let (expected, record) =
                     decode_with_layout(&frame.body, "change").map_err(|error| bad_input(&error))?;
                 let metadata = ClusterMetadata::from_record(record).map_err(|error| bad_input(&error))?;
                 let command = |reply_tx| ControlCommand::ChangeLayout(expected, Box::new(metadata), reply_tx);
-                self.submit(sender, correlation, command, |metadata| Ok((Kind::CharterReply, metadata?)));
+                self.submit(sender, correlation, command, |metadata| Ok((Kind::MetadataReply, metadata?)));
                 Ok(None)
             }
             Some(Kind::Tables) => {
@@ -201,12 +201,12 @@ impl ControlHandler {
                 let gossip = shared.gossip().ok_or_else(uninitialized)?;
                 Ok(Some((Kind::MembersReply, gossip.table_record())))
             }
-            Some(Kind::Vouch) => {
+            Some(Kind::EpochCheck) => {
                 let node = peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes have disks"))?;
                 let request: EpochCheck = decode_control(&frame.body, "vouch").map_err(|error| bad_input(&error))?;
                 let command = |reply_tx| ControlCommand::EpochCheck(node, request, reply_tx);
                 self.submit(sender, correlation, command, |check_reply| {
-                    Ok((Kind::Vouched, encode_control(&check_reply)))
+                    Ok((Kind::EpochCheckReply, encode_control(&check_reply)))
                 });
                 Ok(None)
             }
@@ -322,7 +322,7 @@ impl LinkOwner for ControlLink {
         {
             gossip.handle_table(self.node, &frame.body);
         }
-        if frame.kind() == Some(Kind::CharterReply) {
+        if frame.kind() == Some(Kind::MetadataReply) {
             match ClusterMetadata::from_record(&frame.body) {
                 // A full queue loses nothing for good: gossip finds the difference again.
                 Ok(metadata) => drop(self.cx.commands.try_send(ControlCommand::Metadata(Box::new(metadata), None))),
@@ -339,7 +339,7 @@ impl LinkOwner for ControlLink {
         if frame.kind() == Some(Kind::Pong) {
             super::clock_skew::handle_pong(&self.cx.shared, self.node, &frame);
         }
-        if frame.kind() == Some(Kind::Vouched)
+        if frame.kind() == Some(Kind::EpochCheckReply)
             && let Ok(check_reply) = decode_control::<EpochCheckReply>(&frame.body, "vouched")
         {
             // The node ends first, or the order is carried out; there is nobody to tell.

@@ -1,14 +1,14 @@
 //! Admission: how many requests, and bytes of them, a node takes in before it says "slower".
 //!
 //! ```text
-//!   frame --ticket--> inbox, other shards, machine, fsync --answer handed to its lane--> ticket torn
-//!      \-- no ticket: answered "overloaded", with when to ask again; the frame is dropped, nothing was begun
+//!   frame --permit--> inbox, other shards, machine, fsync --answer handed to its lane--> permit freed
+//!      \-- no permit: answered "overloaded", with when to ask again; the frame is dropped, nothing was begun
 //! ```
 //!
-//! A ticket counts a request, and the bytes of its frame, against its asker's name and against the node, from the
+//! A permit counts a request, and the bytes of its frame, against its asker's name and against the node, from the
 //! moment that it was read until its answer was handed over or nobody is there to take it. A client's name has no more
-//! under way than it leaves free, however many sessions it has ([`accounts`](quorate_transport::client_quota)). Clients are
-//! refused first: members may have twice as much under way, so that writes which were admitted elsewhere still find
+//! under way than it leaves free, however many sessions it has ([`accounts`](quorate_transport::client_quota)). Clients
+//! are refused first: members may have twice as much under way, so that writes which were admitted elsewhere still find
 //! their replicas here.
 //!
 //! Whoever stores large objects has more chunks than there is room for. They wait for their turn: were they refused,
@@ -30,7 +30,7 @@ pub(crate) const NODE_REQUESTS_MAX: usize = 16_384;
 pub(crate) const NODE_REQUEST_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Members may have so many times as much.
 const MEMBER_LIMIT_FACTOR: usize = 2;
-/// Bytes of answers that all clients of a node leave unread together (`transport::purse`).
+/// Bytes of answers that all clients of a node leave unread together (`transport::memory_budget`).
 pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Bytes of frames that they have begun to send and not finished: as many as of those that are whole.
 pub(crate) const PARTIAL_FRAME_BYTES_MAX: usize = NODE_REQUEST_BYTES_MAX;
@@ -81,7 +81,7 @@ pub(crate) struct RequesterAdmission {
 
 /// A request that was admitted, until its answer is handed over.
 #[derive(Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct AdmissionPermit {
     node: Arc<InFlightUsage>,
     own: Arc<InFlightUsage>,
     bytes: usize,
@@ -121,11 +121,11 @@ impl Admission {
 }
 
 impl RequesterAdmission {
-    /// A ticket for a request of so many bytes.
+    /// A permit for a request of so many bytes.
     ///
     /// # Errors
     /// What there is too much of, and when to ask again.
-    pub(crate) fn admit(&self, bytes: usize) -> Result<Ticket, Failure> {
+    pub(crate) fn admit(&self, bytes: usize) -> Result<AdmissionPermit, Failure> {
         let (own, total) = (self.own.load(), self.admission.node.load());
         let is_admitted = match self.requester {
             Requester::Client(_) | Requester::HttpClient(_) => {
@@ -143,7 +143,7 @@ impl RequesterAdmission {
         }
         self.own.add(bytes);
         self.admission.node.add(bytes);
-        Ok(Ticket { node: self.admission.node.clone(), own: self.own.clone(), bytes })
+        Ok(AdmissionPermit { node: self.admission.node.clone(), own: self.own.clone(), bytes })
     }
 
     /// The same for a large request, which waits until there is room for all of it. Those of one asker come in the
@@ -151,16 +151,16 @@ impl RequesterAdmission {
     ///
     /// # Errors
     /// There was none for a long time.
-    pub(crate) async fn admit_queued(&self, bytes: usize) -> Result<Ticket, Failure> {
+    pub(crate) async fn admit_queued(&self, bytes: usize) -> Result<AdmissionPermit, Failure> {
         let enqueued = Instant::now();
         let mut last = self.own.queue.lock().await;
         let deadline = last.map_or(enqueued, |last| last.max(enqueued)) + QUEUE_TIMEOUT;
         while !self.has_capacity_for(bytes) && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
-        let ticket = self.admit(bytes)?;
+        let permit = self.admit(bytes)?;
         *last = Some(Instant::now());
-        Ok(ticket)
+        Ok(permit)
     }
 
     /// Whether a large write leaves room to the next request: here, and in its shard, which has it as value and as
@@ -212,7 +212,7 @@ impl InFlightUsage {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for AdmissionPermit {
     fn drop(&mut self) {
         self.own.remove(self.bytes);
         self.node.remove(self.bytes);
@@ -235,13 +235,13 @@ mod tests {
         Role::client(name).unwrap()
     }
 
-    /// Takes tickets for requests of so many bytes until there is none, and says why there is none.
-    fn fill(requester: &RequesterAdmission, bytes: usize) -> (Vec<Ticket>, Failure) {
-        let mut tickets = Vec::new();
+    /// Takes permits for requests of so many bytes until there is none, and says why there is none.
+    fn fill(requester: &RequesterAdmission, bytes: usize) -> (Vec<AdmissionPermit>, Failure) {
+        let mut permits = Vec::new();
         loop {
             match requester.admit(bytes) {
-                Ok(ticket) => tickets.push(ticket),
-                Err(failure) => return (tickets, failure),
+                Ok(permit) => permits.push(permit),
+                Err(failure) => return (permits, failure),
             }
         }
     }
@@ -249,12 +249,12 @@ mod tests {
     #[test]
     fn client_is_bounded_by_its_name_however_many_sessions_it_has() {
         let admission = Admission::default();
-        let mut tickets = Vec::new();
+        let mut permits = Vec::new();
         for _ in 0..5 {
             // A session that has ended leaves its requests behind.
-            tickets.extend(fill(&admission.for_role(&client("app")), 100).0);
+            permits.extend(fill(&admission.for_role(&client("app")), 100).0);
         }
-        assert_eq!(tickets.len(), NODE_REQUESTS_MAX / 2);
+        assert_eq!(permits.len(), NODE_REQUESTS_MAX / 2);
         let failure = admission.for_role(&client("app")).admit(100).unwrap_err();
         assert_eq!((failure.code, failure.retry_after_ms), (FailureCode::Overloaded, 100));
         assert!(failure.message.contains("8192 with 819200 bytes of client app"), "{failure}");
@@ -264,11 +264,11 @@ mod tests {
             admission.for_http_client(&ClientIdentity::Certificate(client("app"))).admit(100).is_err(),
             "the same name over HTTP"
         );
-        drop(tickets);
-        let (tickets, _) = fill(&admission.for_role(&client("app")), MIB);
-        assert_eq!(tickets.len(), NODE_REQUEST_BYTES_MAX / MIB / 2);
+        drop(permits);
+        let (permits, _) = fill(&admission.for_role(&client("app")), MIB);
+        assert_eq!(permits.len(), NODE_REQUEST_BYTES_MAX / MIB / 2);
         assert!(admission.for_http_client(&ClientIdentity::UnixUser(1)).admit(MIB).is_ok());
-        drop(tickets);
+        drop(permits);
         assert_eq!((admission.bytes(), admission.rejected()), (0, 8));
     }
 
@@ -276,13 +276,14 @@ mod tests {
     fn clients_are_refused_before_members() {
         let admission = Admission::default();
         let member = admission.for_role(&Role::Node(NodeId::new(1)));
-        let mut tickets: Vec<Ticket> = (0..NODE_REQUEST_BYTES_MAX / MIB).map(|_| member.admit(MIB).unwrap()).collect();
+        let mut permits: Vec<AdmissionPermit> =
+            (0..NODE_REQUEST_BYTES_MAX / MIB).map(|_| member.admit(MIB).unwrap()).collect();
         let failure = admission.for_role(&client("app")).admit(1).unwrap_err();
         assert!(failure.message.contains("0 with 0 bytes of client app"), "{failure}");
         let (more, failure) = fill(&member, MIB);
-        assert_eq!(more.len(), tickets.len());
+        assert_eq!(more.len(), permits.len());
         assert!(failure.message.contains("the limits for members"), "{failure}");
-        tickets.extend(more);
+        permits.extend(more);
     }
 
     /// More than 16 uploads at a time, of four chunks each, had some that got nothing for 30 s and failed.
@@ -292,11 +293,11 @@ mod tests {
         let (requester, admitted) = (admission.for_http_client(&ClientIdentity::UnixUser(1)), Mutex::new(Vec::new()));
         let count = 3 * NODE_REQUEST_BYTES_MAX / MIB;
         join_all((0..count).map(async |number| {
-            let ticket = requester.admit_queued(MIB).await.unwrap();
+            let permit = requester.admit_queued(MIB).await.unwrap();
             admitted.lock().unwrap().push(number);
             assert!(requester.admit(100).is_ok(), "a small one");
             sleep(POLL_INTERVAL).await;
-            drop(ticket);
+            drop(permit);
         }))
         .await;
         assert_eq!(admitted.into_inner().unwrap(), (0..count).collect::<Vec<_>>());

@@ -1,21 +1,37 @@
-//! A node's numbers, as Prometheus reads them.
+//! A node's Prometheus metrics.
 //!
 //! ```text
-//!   shard threads   plain integers --copied a few times a second--+
-//!   fsync thread    a histogram behind a lock of its own -----------+--> NodeNumbers --> page
-//!   flusher         RocksDB and the disk, sampled every 2 s --------+      catalogue
-//!   control thread  gossip, links -----------------------------------+
-//!   HTTP thread     requests over HTTP, the process -----------------+
+//!   shard threads   plain integers, copied a few times per second --+
+//!   fsync thread    a histogram behind its own lock ----------------+
+//!   flusher         RocksDB and disk stats, sampled every 2 s ------+--> NodeStats --catalog--> exposition
+//!   control thread  gossip and link stats --------------------------+
+//!   HTTP thread     HTTP request and process stats -----------------+
 //! ```
 //!
-//! `catalog` is the ONE table of all metrics: name, type, labels, help, and where the value is. A new number is one
-//! row there, and a panel on a dashboard under `grafana/`: a test finds a row that no dashboard shows.
+//! `catalog` is the single table of all metrics, with the name, type, labels, help text and source of each. To add a
+//! metric, add a row there and a panel to a dashboard in `grafana/`. A test fails if no dashboard shows a metric.
 //!
-//! Invariants: the request path has no atomic, no lock, no allocation and no label lookup for the sake of a dashboard.
-//! A scrape waits for nobody and reads no disk: it lays out copies. The values of every label are bounded: by the
-//! roster, the partitions, a list in the code, or `TABLES_MAX`.
+//! # Invariants
 //!
-//! *Caveats.* What a shard says is up to a quarter of a second old, what RocksDB says two seconds.
+//! - Metrics add no atomic operation, lock, allocation or label lookup to the request path.
+//! - A scrape formats copies of the stats. It does not wait for another thread or read the disk.
+//! - The values of every label are bounded by the roster, the partitions, a list in the code, or `TABLES_MAX`.
+//!
+//! # Limitations
+//!
+//! Shard stats are up to 250 ms old, and RocksDB stats are up to 2 s old.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `catalog` | The table of all metrics |
+//! | `families` | Catalog rows that have several samples or aggregate all shards |
+//! | `samples` | The samples of one row, in the types of the `prometheus` crate |
+//! | `snapshot` | `NodeStats`, the copy of all stats that a scrape reads |
+//! | `exposition` | Rendering in the Prometheus text format |
+//! | `objects` | Counters of the S3 API and of object garbage collection |
+//! | `process` | Process stats from `/proc` |
 
 mod catalog;
 mod exposition;

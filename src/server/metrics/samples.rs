@@ -31,12 +31,12 @@ impl MetricKind {
 pub struct Samples {
     kind: MetricKind,
     labels: &'static [&'static str],
-    samples: Vec<Sample>,
+    series: Vec<Sample>,
 }
 
 impl Samples {
     pub(super) fn new(kind: MetricKind, labels: &'static [&'static str]) -> Self {
-        Self { kind, labels, samples: Vec::new() }
+        Self { kind, labels, series: Vec::new() }
     }
 
     /// A value, with the values of the row's labels in their order.
@@ -58,7 +58,7 @@ impl Samples {
             }
             MetricKind::Histogram => unreachable!("a histogram is put as one"),
         }
-        self.samples.push(sample);
+        self.series.push(sample);
     }
 
     /// A distribution, with the values of the row's labels in their order.
@@ -79,7 +79,7 @@ impl Samples {
         distribution.set_sample_sum(histogram.sum());
         let mut sample = self.labeled(labels);
         sample.set_histogram(distribution);
-        self.samples.push(sample);
+        self.series.push(sample);
     }
 
     fn labeled(&self, values: &[&str]) -> Sample {
@@ -93,10 +93,10 @@ impl Samples {
         Sample::from_label(self.labels.iter().zip(values).map(pair).collect())
     }
     pub(super) fn is_empty(&self) -> bool {
-        self.samples.is_empty()
+        self.series.is_empty()
     }
 
     pub(super) fn into_vec(self) -> Vec<Sample> {
-        self.samples
+        self.series
     }
 }

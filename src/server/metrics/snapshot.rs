@@ -1,6 +1,6 @@
 //! What a scrape is laid out from: copies of what the threads of a node have counted, and nothing that can wait.
 //!
-//! What a number means is said once, in the help of its row in the `catalogue`; here stands only what that leaves open.
+//! What a number means is said once, in the help of its row in the `catalog`; here stands only what that leaves open.
 
 #![expect(missing_docs, reason = "the catalogue says what they are")]
 

@@ -220,7 +220,7 @@ impl ControlPlane {
     }
 
     /// A node that may lack acknowledged writes is believed again once all its partitions were compared with all their
-    /// other owners (rule 4).
+    /// other owners (I4).
     pub(super) async fn poll_verification(&mut self) -> Result<(), NodeError> {
         if self.shared.verification() == Verification::Verified || self.shared.view().is_none() {
             return Ok(());

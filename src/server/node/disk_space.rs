@@ -1,7 +1,7 @@
 //! The watch over the disk's free space.
 //!
 //! A full disk is met long before the disk is full: at the reserve new values and hints are refused, at half of it
-//! copies that would make items larger (`protocol::shard::DiskLevel`). What is left is for deletes, for the files that a
+//! copies that would make items larger (`shard::DiskLevel`). What is left is for deletes, for the files that a
 //! flush or a compaction writes before it may remove others, and for a restart, which has to write its log out.
 
 use std::path::{Path, PathBuf};

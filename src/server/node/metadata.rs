@@ -5,8 +5,8 @@
 //!   another member's charter, by gossip -------+-> joined with this node's -> on the disk -> shards, links, gossip
 //! ```
 //!
-//! Nobody leads: whoever knows more tells it, and all end with the same charter (`ring::ClusterMetadata`). The shards then move
-//! their partitions by themselves (`shard::moving`).
+//! Nobody leads: whoever knows more tells it, and all end with the same charter (`ring::ClusterMetadata`). The shards
+//! then move their partitions by themselves (`shard::rebalance`).
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ impl ControlPlane {
             if current.id() != expected || wanted.parent() != expected {
                 let last_author = if current.author().is_empty() { "its creation" } else { current.author() };
                 let text = format!(
-                    "the plan changes layout {expected}, but the cluster has layout {} by now, by {last_author}; plan again",
+                    "the plan changes layout {expected}, but the cluster has layout {} by now, by {last_author}; plan \
+                     again",
                     current.id()
                 );
                 return Err(Failure::new(FailureCode::Conflict, text));

@@ -256,14 +256,14 @@ impl ControlPlane {
                 self.flush_epoch_outputs().await?;
             }
             ControlCommand::ChangeLayout(expected, metadata, reply_tx) => {
-                drop(reply_tx.send(self.change_layout(expected, *metadata).await))
+                drop(reply_tx.send(self.change_layout(expected, *metadata).await));
             }
             ControlCommand::ChangeTable(author, change, reply_tx) => {
-                drop(reply_tx.send(self.change_table(&author, &change).await))
+                drop(reply_tx.send(self.change_table(&author, &change).await));
             }
             ControlCommand::Metadata(metadata, reply_tx) => self.handle_peer_metadata(*metadata, reply_tx).await?,
             ControlCommand::AccessKeys(new_keys, reply_tx) => {
-                access_keys::handle_keys(&self.shared, self.store.as_ref(), new_keys, reply_tx)
+                access_keys::handle_keys(&self.shared, self.store.as_ref(), new_keys, reply_tx);
             }
             ControlCommand::LinksChanged => {
                 self.poll_links();

@@ -1,17 +1,36 @@
-//! The S3 door: buckets and objects for every tool that speaks Amazon's S3.
+//! The S3 API: buckets and objects for tools that use the Amazon S3 protocol.
 //!
 //! ```text
-//!   socket -> http::connection -> desk: memory, bounds -> s3s: signature, XML -> gate: who may, what is there
-//!                                                             -> buckets | objects | parts | lists -> model::objects
+//!   HTTP listener -> service (memory and size limits) -> s3s (signature, XML) -> auth (permissions, features)
+//!                 -> operations -> buckets | objects | multipart | lists -> quorate_model::objects
 //! ```
 //!
-//! The crate `s3s` reads requests and checks signatures; everything that this door does not have is answered with 501
-//! by name, by it or by [`gate`]. What an object is, is in `model::objects`, the same for the Rust client.
+//! The `s3s` crate parses requests and verifies signatures. Either `s3s` or `auth` rejects an unsupported feature with
+//! status 501 and names the feature. The object model is in `quorate_model::objects` and is shared with the Rust
+//! client.
 //!
-//! `s3s` logs every refusal as an error, and with it signatures that are right: its lines never reach the log.
+//! `s3s` logs every rejected request as an error, and those lines can contain valid signatures. Its log output is
+//! therefore always discarded.
 //!
-//! *Caveats.* Paths name buckets, host names do not. There are no versions, no rights on single objects, and no
-//! conditions on writes: a node that answered them would have to agree with all others first.
+//! # Limitations
+//!
+//! Buckets are addressed by path, not by host name. Versioning, per-object permissions and conditional writes are not
+//! supported, because a node would first have to reach agreement with all other nodes.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `service` | The adapter between HTTP and `s3s`, with memory limits |
+//! | `tls` | TLS without client certificates, because requests are signed |
+//! | `auth` | Authorization, and rejection of unsupported features |
+//! | `signature`, `presigned_v2` | Additional signature checks, and presigned URLs with signature version 2 |
+//! | `operations`, `handler` | The supported operations, and their common setup and name validation |
+//! | `buckets`, `objects`, `lists` | Bucket operations, single-object operations and object listings |
+//! | `multipart`, `complete_multipart` | Multipart uploads, and validation of size and checksums on completion |
+//! | `ranges` | Byte range requests |
+//! | `aws_chunked`, `checksum` | Limits on chunked bodies, and verification of body checksums |
+//! | `error`, `error_xml` | Conversion to S3 errors, and their XML bodies |
 
 mod auth;
 mod aws_chunked;

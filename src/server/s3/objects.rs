@@ -258,6 +258,7 @@ impl S3Handler {
 
 /// What a read asks of the object.
 #[derive(Clone, Copy)]
+#[expect(clippy::struct_field_names, reason = "named after the HTTP headers")]
 pub(super) struct Preconditions<'a> {
     pub(super) if_match: Option<&'a ETagCondition>,
     pub(super) if_none_match: Option<&'a ETagCondition>,

@@ -44,14 +44,14 @@ const TURN_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub(crate) enum ShardExit {
     /// It was told to, and finished what was under way.
     Stopped,
-    /// The disk failed: the node must end too (rule 6).
+    /// The disk failed: the node must end too (I6).
     DiskFailed(String),
 }
 
 /// One shard, its disk and its lanes.
-pub(crate) struct ShardDriver<'seat> {
+pub(crate) struct ShardDriver<'db> {
     shard: Shard,
-    storage: ShardStorage<'seat>,
+    storage: ShardStorage<'db>,
     inbox: Arc<Inbox>,
     /// The inboxes of all shards of this node, for requests that belong to another.
     inboxes: Vec<Arc<Inbox>>,
@@ -79,10 +79,10 @@ struct PendingReply {
     accepts_batched_acks: bool,
 }
 
-impl<'seat> ShardDriver<'seat> {
+impl<'db> ShardDriver<'db> {
     pub(crate) fn new(
         shard: Shard,
-        storage: ShardStorage<'seat>,
+        storage: ShardStorage<'db>,
         number: usize,
         inboxes: Vec<Arc<Inbox>>,
         links: ShardLinks,

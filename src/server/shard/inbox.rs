@@ -13,7 +13,7 @@ use quorate_transport::{FrameSender, ReadGate};
 use tokio::sync::{Notify, oneshot};
 
 use super::status::{ShardReport, StatusCache};
-use crate::limits::admission::Ticket;
+use crate::limits::admission::AdmissionPermit;
 
 /// Bytes that may wait before the readers of lanes stand still. Eight times what one lane may queue.
 const INBOX_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -25,9 +25,9 @@ const INPUT_OVERHEAD_BYTES: usize = 256;
 #[derive(Debug)]
 pub(crate) enum ReplyTo {
     /// The lane that the request came by.
-    Stream(FrameSender, Ticket),
+    Stream(FrameSender, AdmissionPermit),
     /// The HTTP door, which waits.
-    Local(oneshot::Sender<Frame>, Ticket),
+    Local(oneshot::Sender<Frame>, AdmissionPermit),
 }
 
 /// One thing for a shard to take in.

@@ -1,4 +1,16 @@
 //! Shard threads: the driver that runs a `Shard` state machine, its inbox, and its links to other nodes.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `thread` | The thread of a shard, with its runtime and UDP port |
+//! | `driver` | The turn loop: handles inputs, commits the batch and sends the outputs |
+//! | `inbox` | The queue of inputs from other tasks and threads, drained once per turn |
+//! | `links` | Links to the shards of peers |
+//! | `ack_batch` | Batching of a turn's merge acknowledgments into one frame per peer and outcome |
+//! | `reachability` | The members that the shards can reach, for status and readiness |
+//! | `status` | The status of a shard, on request or from a cache |
+//! | `slow_log` | Logging of slow requests |
+//! | `orphan_log` | Logging of hints that cannot be delivered to their target |
 
 pub(crate) mod ack_batch;
 pub(crate) mod driver;

@@ -211,8 +211,8 @@ impl SessionHandler for ShardSessionHandler {
         let Self { inbox, stats, clock, credentials, .. } = self;
         let gate = Some(inbox.gate());
         let on_frame = move |_: &Peer, sender: &FrameSender, frame: Frame| match admission.admit(frame.body.len()) {
-            Ok(ticket) => {
-                let (reply_to, arrived) = (ReplyTo::Stream(sender.clone(), ticket), clock.instant());
+            Ok(permit) => {
+                let (reply_to, arrived) = (ReplyTo::Stream(sender.clone(), permit), clock.instant());
                 inbox.push(ShardInput::Request { reply_to, frame, arrived });
             }
             // Who leaves no room for the answer reads none.

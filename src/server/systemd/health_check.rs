@@ -81,7 +81,7 @@ impl HealthCheck {
 /// A thread that may wait for the disk, in everybody's place.
 ///
 /// It writes a few bytes over themselves and has them fsynced. What the disk says is another matter: an error is an
-/// answer, and the storage meets the same one and knows what follows from it (rule 6); a full disk still serves reads.
+/// answer, and the storage meets the same one and knows what follows from it (I6); a full disk still serves reads.
 #[derive(Debug)]
 struct DiskProbe {
     requests: SyncSender<()>,

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A part that has not answered is not asked again, so a stalled one does not gather questions; its late answer makes
-//! the round good in which it comes. No clock, no thread: `pulse` has those.
+//! the round good in which it comes. No clock, no thread: `health_check` has those.
 
 use std::collections::BTreeMap;
 use std::fmt;

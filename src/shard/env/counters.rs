@@ -1,5 +1,5 @@
 //! What a shard counts. A count with a name is a metric as it stands, and its sentence is that metric's help; those
-//! without one are put under labels by `metrics::catalogue`, or are for tests.
+//! without one are put under labels by `server::metrics::catalog`, or are for tests.
 
 use std::collections::BTreeMap;
 

@@ -40,7 +40,7 @@ pub(crate) const fn kind_label(kind: Kind) -> &'static str {
         Kind::Get => "get",
         Kind::Put => "put",
         Kind::Scan | Kind::Range => "scan",
-        Kind::Read | Kind::Consult | Kind::Stretch => "read",
+        Kind::Read | Kind::PreRead | Kind::RangeDigest => "read",
         Kind::Merge | Kind::Repeat => "merge",
         Kind::Hint => "hint",
         Kind::Compare | Kind::Keys | Kind::Settle => "exchange",

@@ -1,69 +1,70 @@
 //! Bugs that tests inject on purpose, to show that a checker detects each of them.
 //!
-//! They can be switched on only with the feature `fault-injection`. Without it, every check for one is constant `false`.
+//! They can be switched on only with the feature `fault-injection`. Without it, every check for one is constant
+//! `false`.
 
 /// A deliberate violation of one invariant (`src/docs/invariants.md`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedBug {
     /// What there is of an item is joined as its table would have it now, as far as the joining node has heard.
     JoinByNewPolicy,
-    /// Rule 1: a stand-in goes on minting with an actor whose hint was delivered and removed.
+    /// I1: a stand-in goes on minting with an actor whose hint was delivered and removed.
     KeepStandInActor,
-    /// Rule 1: an actor goes on minting after a record of its partition was lost.
+    /// I1: an actor goes on minting after a record of its partition was lost.
     KeepActorOfLostRecord,
-    /// Rule 3: a write that two owners coordinated is replaced under one of its dots only.
+    /// I3: a write that two owners coordinated is replaced under one of its dots only.
     KeepTwins,
     /// A write without a context replaces what its coordinator's own copy shows.
     ReplaceOwnCopy,
-    /// Rule 3: replicas that are consulted do not say what they know of a write.
+    /// I3: replicas that are consulted do not say what they know of a write.
     ForgetWrites,
-    /// Rule 3: what they said is believed though the item has been written over since.
+    /// I3: what they said is believed though the item has been written over since.
     ConsultOnce,
-    /// Rule 3: a replica confirms a write that is replaced, or loses to a later one, and does not note its id.
+    /// I3: a replica confirms a write that is replaced, or loses to a later one, and does not note its id.
     ConfirmNameless,
     /// A range shows what its coordinator holds, and asks nobody else.
     TrustOwnPage,
     /// A scan lists what the first owner has who tells.
     ListByOneOwner,
-    /// Rules 4 and 5: the head of an item is taken for the item.
+    /// I4 and I5: the head of an item is taken for the item.
     TrustHead,
-    /// Rule 5: a write goes by the head of this node's copy though it keeps a value of that.
+    /// I5: a write goes by the head of this node's copy though it keeps a value of that.
     WriteBesideHead,
-    /// Rule 4: an exchange counts before what it brought is fsynced.
+    /// I4: an exchange counts before what it brought is fsynced.
     CompareBeforeFsync,
-    /// Rule 7: a copy counts though its holder's connection broke before the quorum was met.
+    /// I7: a copy counts though its holder's connection broke before the quorum was met.
     CountGoneCopies,
-    /// Rule 4: clocks are joined though one side lost a record since it was compared.
+    /// I4: clocks are joined though one side lost a record since it was compared.
     SettleOtherLife,
     /// Operations that waited for a lookup go on while the item is being looked up again.
     PassLatch,
-    /// Rule 8: one of the other owners is not asked before an item is reaped.
+    /// I8: one of the other owners is not asked before an item is reaped.
     ReapTooEarly,
-    /// Rule 8: members are not asked about hints.
+    /// I8: members are not asked about hints.
     ReapDespiteHints,
-    /// Rule 8: what the clock covers is joined all the same.
+    /// I8: what the clock covers is joined all the same.
     TakeObsoleteBack,
-    /// Rule 8: a dot is obsolete though earlier ones of its actor were never seen.
+    /// I8: a dot is obsolete though earlier ones of its actor were never seen.
     ObsoleteOverGaps,
-    /// Rule 8: an owner that may have lost something confirms what is to be reaped.
+    /// I8: an owner that may have lost something confirms what is to be reaped.
     ConfirmUnverified,
-    /// Rule 8: a read believes copies that it heard before others were reaped.
+    /// I8: a read believes copies that it heard before others were reaped.
     TrustEarlyCopies,
-    /// Rule 8: a coordinator whose clock does not count shows what an owner in doubt has.
+    /// I8: a coordinator whose clock does not count shows what an owner in doubt has.
     ShowUnjudged,
-    /// Rule 8: a coordinator that cannot read its own copy shows what its clock may call obsolete.
+    /// I8: a coordinator that cannot read its own copy shows what its clock may call obsolete.
     ShowBesideUnreadable,
-    /// Rule 8: a tombstone is refused as obsolete though the last write that it deleted is still here.
+    /// I8: a tombstone is refused as obsolete though the last write that it deleted is still here.
     KeepLastWrite,
-    /// Rule 8: what was refused stays until the clocks cover all that has entered its past since it was reaped.
+    /// I8: what was refused stays until the clocks cover all that has entered its past since it was reaped.
     AskByWholePast,
-    /// Rule 8: with one damaged record a replica forgets what is obsolete of all other items.
+    /// I8: with one damaged record a replica forgets what is obsolete of all other items.
     ForgetWholeClock,
-    /// Rule 8: the clock's record does not keep up with the end of the change log.
+    /// I8: the clock's record does not keep up with the end of the change log.
     TrimNeededLog,
     /// An owner drops what is over by itself, and tells nobody.
     ExpireLocally,
-    /// Rule 13: entries are stripped without asking anybody.
+    /// I13: entries are stripped without asking anybody.
     StripUnproven,
     /// H1: a replica answers whoever goes by another holding.
     AnswerUnderAnyName,

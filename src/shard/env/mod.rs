@@ -1,6 +1,6 @@
 //! The ground that everything in a shard stands on: who owns what, who can be reached, what is to be said, and counts.
 //!
-//! Nothing here knows an item. What a node holds is in `copies`, which stands on this.
+//! Nothing here knows an item. What a node holds is in `local`, which stands on this.
 
 mod correlation;
 mod counters;
@@ -58,7 +58,7 @@ pub struct ShardConfig {
     pub durability: Durability,
     /// Largest value that a client may put, bytes.
     pub value_bytes_max: usize,
-    /// The node may have lost acknowledged writes: its answers do not count toward R (rule 4).
+    /// The node may have lost acknowledged writes: its answers do not count toward R (I4).
     pub unverified: bool,
     /// The operator has said that what nobody can give back may be lost.
     pub accept_loss: bool,
@@ -206,7 +206,7 @@ impl ShardEnv {
     pub(crate) fn reply_with_config(&mut self, source: Source, correlation: u64, partition: PartitionId) {
         self.counters.replica_configs_sent += 1;
         let reply = ReplicaConfigReply { partition, config: self.partition_table.replica_config(partition).clone() };
-        let bytes = Frame::encode(self.response_header(Kind::Held, correlation), &reply);
+        let bytes = Frame::encode(self.response_header(Kind::ReplicaConfigReply, correlation), &reply);
         self.reply(source, bytes);
     }
 

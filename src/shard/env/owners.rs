@@ -1,7 +1,7 @@
 //! Who owns the partitions of this shard now: by what requests, exchanges and reaping go.
 //!
-//! That is a partition's [`ReplicaConfig`], not the layout: the layout says what is wanted, and ownership follows it, one
-//! partition after the other. An operation knows owners by *slots*. Each owner of a live crew has one, however many
+//! That is a partition's [`ReplicaConfig`], not the layout: the layout says what is wanted, and ownership follows it,
+//! one partition after the other. An operation knows owners by *slots*. Each owner of a live crew has one, however many
 //! crews it is in:
 //!
 //! ```text
@@ -240,11 +240,11 @@ mod tests {
     #[test]
     fn owners_of_every_open_crew_are_compared_with_however_many_there_are() {
         let mut view = TestCluster::new(3, 3, Durability::Os).views[1].as_ref().clone();
-        let seat = |id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 };
+        let layout_node = |id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 };
         let partition = PartitionId::new(0);
         let mut config = ReplicaConfig::new(ReplicaSet::of(&view.layout, partition));
         for new_node in 50..54 {
-            let nodes = [1, 2, new_node].map(seat).to_vec();
+            let nodes = [1, 2, new_node].map(layout_node).to_vec();
             let next = view.layout.next(nodes, Vec::new(), "ann").unwrap();
             view = view.with_new_layout(next);
             let replica_set = ReplicaSet::of(&view.layout, partition);

@@ -132,9 +132,9 @@ impl Peers {
         }
     }
 
-    /// After how long from now somebody else is asked to stand in for this peer. `round_trips` as long is waited for what
-    /// takes it more than one round trip. What it has been silent for counts: behind a cut every request would wait
-    /// anew for a peer that has not answered any of them.
+    /// After how long from now somebody else is asked to stand in for this peer. `round_trips` as long is waited for
+    /// what takes it more than one round trip. What it has been silent for counts: behind a cut every request would
+    /// wait anew for a peer that has not answered any of them.
     pub(crate) fn fallback_delay(&self, peer: PeerIndex, round_trips: u32, now: Instant) -> Duration {
         let state = self.states.get(peer.as_index()).copied().unwrap_or_default();
         let base = Duration::from_nanos(state.p99_rtt.saturating_mul(FALLBACK_DELAY_FACTOR))

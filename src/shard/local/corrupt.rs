@@ -1,5 +1,5 @@
 //! Copies whose checksums do not match. The other owners are asked for the item as soon as one is met, whoever looks;
-//! `restoring` hears them.
+//! `repair` hears them.
 //!
 //! Until all of them have said what they have, the damaged copy stays where it is and answers "unreadable": nothing is
 //! joined to it, it coordinates nothing, and it repairs nobody. An owner that is gone for ever is not waited for: the

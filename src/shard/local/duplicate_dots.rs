@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Nobody's past covers `a:1`, so where it meets `c:1` it would stand beside it as a sibling that no client wanted; and
-//! beside a tombstone it would bring a deleted value back. A write is one write (rule 3), so it is replaced under all
+//! beside a tombstone it would bring a deleted value back. A write is one write (I3), so it is replaced under all
 //! its dots when it is replaced under one. Within an item that a put replaces, `Siblings::put` sees to that. What is
 //! here is for dots that meet later: the change log of an owner that stored the one which was replaced still knows
 //! whose it was, and so that the other one is its twin. A twin is retired, so that its dot enters the past: whoever

@@ -2,12 +2,12 @@
 //! values that it turns out to lack.
 //!
 //! A read of a large item that R replicas hold then moves the item once, from the coordinator's own disk. A replica
-//! that sends a head has verified the values behind it when it stored or read them last (rule 4). Once it has met
+//! that sends a head has verified the values behind it when it stored or read them last (I4). Once it has met
 //! damage it says "unreadable" here too; and asked for values that have rotted since, it takes its head back.
 //!
-//! A node's own copy may be a head as well, which the storage has in memory (`Storage::cached_header`). That is all that a write
-//! needs which replaces every value, and all that a peer needs who asked for a head. Whatever keeps or shows a value
-//! reads the copy.
+//! A node's own copy may be a head as well, which the storage has in memory (`Storage::cached_header`). That is all
+//! that a write needs which replaces every value, and all that a peer needs who asked for a head. Whatever keeps or
+//! shows a value reads the copy.
 //!
 //! The hash of the trees stays one of the whole record, and is kept beside the head. One of the head alone would be
 //! another hash than older programs have, so that their trees would never agree with ours; and it would not tell a
@@ -53,7 +53,7 @@ impl ReadDetail {
     }
 }
 
-/// Takes a head. One that does not decode, or whose empty values do not match their checksums, is no answer (rule 5).
+/// Takes a head. One that does not decode, or whose empty values do not match their checksums, is no answer (I5).
 pub(crate) fn decode_header_reply(
     address: &Address,
     item_header: &bytes::Bytes,

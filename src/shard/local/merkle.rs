@@ -2,7 +2,7 @@
 //!
 //! A tree is kept in step by writes, so it says what *should* be on the disk. Verifying builds a second one from what
 //! *is* there. Where the two differ, bytes changed without a write: the second takes the first one's place, the next
-//! exchange finds the leaf, and the damaged copy is restored (`restoring`).
+//! exchange finds the leaf, and the damaged copy is restored (`repair`).
 //!
 //! ```text
 //!   clean stop    after the last commit, every ready tree is stored in its partition's column family

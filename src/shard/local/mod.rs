@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Everything that meets a copy goes through here, so that the rules about copies are in one place: what is obsolete is
-//! not joined (rule 8), what is damaged stays as it is, a write has its room, and nobody is told of what is not safe
+//! not joined (I8), what is damaged stays as it is, a write has its room, and nobody is told of what is not safe
 //! yet.
 //!
 //! The [`ShardEvent`]s that machines have for each other wait here until the input ends.
@@ -128,7 +128,7 @@ impl ShardContext<'_> {
         }
     }
 
-    /// The head of this node's copy, if the storage has it in memory and it is enough for the asker (`heads`).
+    /// The head of this node's copy, if the storage has it in memory and it is enough for the asker (`headers`).
     pub(crate) fn read_cached_header(
         &mut self,
         (partition, key): (PartitionId, &ItemKey),
@@ -275,7 +275,7 @@ impl ShardContext<'_> {
         }
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
         self.local.items.record_removal(key);
-        // The dots that were minted over this hint leave with it (rule 1): also by a node that has something of the
+        // The dots that were minted over this hint leave with it (I1): also by a node that has something of the
         // partition, and does not own it.
         if !self.env.has_bug(InjectedBug::KeepStandInActor) {
             self.local.rotate_actors(partition);
@@ -303,7 +303,7 @@ impl ShardContext<'_> {
         self.remove_hint(key, corrupt.len());
     }
 
-    /// Rule 8, in the one place where something foreign meets this node's copy: a version that the partition clock
+    /// I8, in the one place where something foreign meets this node's copy: a version that the partition clock
     /// covers, with all earlier ones of its actor, and that the copy does not know, was replaced or deleted and then
     /// forgotten everywhere. It is dropped, and its dot enters the past, so that whoever still has it learns of it.
     /// What is obsolete as a whole, and of which nothing is stored here, becomes nothing.
@@ -409,8 +409,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Drops the versions of an item whose write was replaced under another dot, as far as this replica knows; `context`
-    /// is what is about to be replaced besides. Returns whether there were any.
+    /// Drops the versions of an item whose write was replaced under another dot, as far as this replica knows;
+    /// `context` is what is about to be replaced besides. Returns whether there were any.
     pub(crate) fn retire_duplicate_dots(
         &self,
         (partition, key): (PartitionId, &ItemKey),
@@ -427,7 +427,7 @@ impl ShardContext<'_> {
         !duplicates.is_empty() && item.retire(|dot| duplicates.contains(&dot)).versions > 0
     }
 
-    /// Mints a dot. Its actor is drawn at the partition's first coordinated write in this process (rule 1).
+    /// Mints a dot. Its actor is drawn at the partition's first coordinated write in this process (I1).
     pub(crate) fn mint(&mut self, partition: PartitionId, item: &Siblings) -> Dot {
         let state = match self.local.partitions.get_mut(&partition) {
             Some(state) => state,
@@ -549,13 +549,13 @@ impl ShardContext<'_> {
         }
         let name = self.env.view.roster.name_of(target);
         let message = format!(
-            "this shard keeps {used_bytes} bytes of hints for {name}; the limit is {limit} (hint_bytes_max): bring {name} \
-             back, or raise the limit"
+            "this shard keeps {used_bytes} bytes of hints for {name}; the limit is {limit} (hint_bytes_max): bring \
+             {name} back, or raise the limit"
         );
         Err(Failure::overloaded(message, HINTS_FULL_RETRY_AFTER))
     }
 
-    /// Whether this node's copies of a partition may lack acknowledged writes (rule 4).
+    /// Whether this node's copies of a partition may lack acknowledged writes (I4).
     pub(crate) fn is_unverified(&self, partition: PartitionId) -> bool {
         self.local.unverified.contains_key(&partition)
     }
@@ -594,7 +594,7 @@ impl ShardContext<'_> {
         self.env.counters.clocks_reset += 1;
         self.local.epochs.renew(partition);
         if let Some(state) = self.local.partitions.get_mut(&partition) {
-            // What the actor minted for the item may be gone with the record (rule 1).
+            // What the actor minted for the item may be gone with the record (I1).
             if !self.env.has_bug(InjectedBug::KeepActorOfLostRecord) {
                 state.rotate_actor();
             }
@@ -707,7 +707,7 @@ impl ShardContext<'_> {
     }
 
     /// Whether another owner had better coordinate a read. Copies that may be out of date add data but do not count
-    /// (rule 4), and among them may be what was deleted and reaped since: only the clock of an owner that counts knows.
+    /// (I4), and among them may be what was deleted and reaped since: only the clock of an owner that counts knows.
     pub(crate) fn should_forward_read(&self, partition: PartitionId, header: &Header) -> bool {
         let is_up = |peer: &u16| self.env.peers.is_up(PeerIndex::new(*peer));
         self.is_unverified(partition) && !header.forwarded() && self.env.other_owners(partition).iter().any(is_up)

@@ -1,5 +1,7 @@
 //! Items in the hands of a shard: what this turn wrote, and who waits for a read.
 
+#![expect(clippy::disallowed_types, reason = "the keys of the hash map are collected into ordered sets")]
+
 use core::hash::{BuildHasherDefault, Hasher};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,4 +1,4 @@
-//! Reaping (rules 8 and 13): a tombstone, or an entry of a past, goes once nothing old can bring its item back.
+//! Reaping (I8 and I13): a tombstone, or an entry of a past, goes once nothing old can bring its item back.
 //!
 //! ```text
 //!   queue -> own copies read, fsynced
@@ -13,10 +13,10 @@
 //! *Why nothing comes back.* An owner answers `Same` only when its record is fsynced and its clock covers *every* dot
 //! of each of the item's actors up to the item's entry, with no gap. So afterwards an old version of the item, from
 //! a late frame, a hint or a backup, meets a clock at each owner that covers it and a copy that does not know it: that
-//! is what obsolete means (`ShardContext::without_obsolete`), and it is refused. Without the demand for no gap a dot that no
-//! owner ever saw, because its successor overtook it, could arrive later and pass for new. An item with such a gap
-//! stays as it is, for ever if the write below it was lost with its coordinator: a tombstone too many is no harm. The
-//! one exception follows.
+//! is what obsolete means (`ShardContext::without_obsolete`), and it is refused. Without the demand for no gap a dot
+//! that no owner ever saw, because its successor overtook it, could arrive later and pass for new. An item with such a
+//! gap stays as it is, for ever if the write below it was lost with its coordinator: a tombstone too many is no harm.
+//! The one exception follows.
 //!
 //! *What is left over.* A copy that has missed its reaping may take a late write into its past, and come to a gap so.
 //! The others refuse it by its versions, and by these alone they are asked about it: they would never cover the rest,
@@ -28,7 +28,7 @@
 //!
 //! *Why a value stays.* An item with a value is dropped only by the node that holds it, only after another owner
 //! refused it, and only when *all* other owners say `Obsolete`, but for those who are taking over and not sure yet. An
-//! owner that lost a record without noticing says so too, but an owner that counts (rule 4) and still holds the same
+//! owner that lost a record without noticing says so too, but an owner that counts (I4) and still holds the same
 //! record contradicts it: then the record is sent back to the one that refused it, marked as contested, and stored
 //! there. Of several that came back with old disks none is a witness for the others: there it is enough that one owner
 //! that counts says `Obsolete`, and none says otherwise. An owner that is gone for ever is not asked.
@@ -36,7 +36,7 @@
 //! *Why a new value stays.* In a last-writer-wins table a value that is written after the item was reaped must have a
 //! later stamp than the tombstone had, for an owner that has not reaped it yet lets the later one win. Nobody remembers
 //! that stamp by then but the clock on the wall: so an owner confirms such a tombstone only when its own clock is past
-//! the stamp by as much as clocks may be apart, or jump, and as a request may have waited (`stamping`).
+//! the stamp by as much as clocks may be apart, or jump, and as a request may have waited (`requests::lww`).
 //! Where one owner has reaped it all the same, by a table or a clock that has changed since, two others wait as long:
 //! one of them that let it go would stamp its writes below what the other still has.
 //!

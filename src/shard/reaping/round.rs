@@ -33,8 +33,8 @@ impl Weighed {
         dots
     }
 
-    /// What the answers of the other owners come to, at a settled owner. It `is_unverified` its own copies; the crews are
-    /// `whole` if nobody in them was given up; the owners that are not `current` are taking over.
+    /// What the answers of the other owners come to, at a settled owner. It `is_unverified` its own copies; the crews
+    /// are `whole` if nobody in them was given up; the owners that are not `current` are taking over.
     pub(super) fn ruling(&self, is_unverified: bool, is_whole: bool, current: &[u16]) -> Ruling {
         let all = |fits: &[Confirmed]| self.answers.values().all(|answer| fits.contains(answer));
         let is_obsolete = |answer: &Confirmed| *answer == Confirmed::Obsolete;

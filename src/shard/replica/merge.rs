@@ -44,7 +44,7 @@ impl ReplicaWriter {
             Destination::Handled => return Ok(()),
         };
         cx.env.counters.replica_merges += 1;
-        // Verified before it is stored (rule 5): a copy that is damaged where it comes from goes no further.
+        // Verified before it is stored (I5): a copy that is damaged where it comes from goes no further.
         let item = decode_verified(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("the item to join is damaged: {error}")))?;
         let key = ItemKey::new(&address, hash);
@@ -116,7 +116,7 @@ impl ReplicaWriter {
         match cx.read_local((partition, key, address), ticket) {
             LocalRead::Ready(copy) => Self::merge(cx, (source, header), address, partition, key, incoming, copy),
             LocalRead::Pending => {
-                self.pending.insert(IncomingMerge { source, header, address: address.clone(), incoming })
+                self.pending.insert(IncomingMerge { source, header, address: address.clone(), incoming });
             }
             LocalRead::QueueFull => return Err(latch_full_failure()),
         }

@@ -172,7 +172,7 @@ impl ReplicaReader {
                 let ticket = Ticket::ReplicaRead(self.pending.next_id());
                 match cx.read_local((partition, &key, &address), ticket) {
                     LocalRead::Ready(copy) => {
-                        Self::send_inspected_copy(cx, (source, header.correlation), partition, &key, copy)
+                        Self::send_inspected_copy(cx, (source, header.correlation), partition, &key, copy);
                     }
                     LocalRead::Pending => self.pending.insert(PendingRead::Inspect { source, header }),
                     LocalRead::QueueFull => return Err(latch_full_failure()),
@@ -322,7 +322,7 @@ impl ReplicaReader {
                 Self::send_copy(cx, (source, header.correlation), partition, key, copy, &detail);
             }
             PendingRead::Inspect { .. } => {
-                Self::send_inspected_copy(cx, (source, header.correlation), partition, key, copy)
+                Self::send_inspected_copy(cx, (source, header.correlation), partition, key, copy);
             }
         }
     }
@@ -344,7 +344,7 @@ impl ReplicaReader {
         let reply = ReadReply { result, unverified: cx.is_unverified(partition) };
         let header = |kind| cx.env.response_header(kind, correlation);
         let bytes = match uses {
-            Some(uses) => PreReadReply::encode_frame(header(Kind::Consulted), &uses, &reply),
+            Some(uses) => PreReadReply::encode_frame(header(Kind::PreReadReply), &uses, &reply),
             None => Frame::encode(header(Kind::ReadReply), &reply),
         };
         cx.reply_when_durable(source, key, bytes);

@@ -102,7 +102,7 @@ impl Scans {
             return Ok(());
         }
         let Some(header) = cx.env.route_partition(source, partition, frame)? else { return Ok(()) };
-        // Who asks counts this list (rule 4). A peer counts a joining owner in its own crew only; a client knows none.
+        // Who asks counts this list (I4). A peer counts a joining owner in its own crew only; a client knows none.
         if cx.is_unverified(partition) || !from_peer && cx.env.is_catching_up(partition) {
             return Err(unverified_failure(partition));
         }
@@ -136,7 +136,7 @@ impl Scans {
         for (slot, peer) in owners.slots().zip(owners.peers()) {
             match peer == cx.env.view.my_index() {
                 true if !cx.is_unverified(partition) => {
-                    self.read(cx, partition, range.clone(), ScanRequester::Local(scan_id))
+                    self.read(cx, partition, range.clone(), ScanRequester::Local(scan_id));
                 }
                 false if cx.env.peers.is_up(peer) => {
                     cx.env.outbox.push(Output::Send { peer, partition, correlation, bytes: bytes.clone() });
@@ -171,7 +171,7 @@ impl Scans {
     pub(crate) fn handle_response(&mut self, env: &mut ShardEnv, peer: PeerIndex, scan_id: u64, frame: Option<&Frame>) {
         let Some(scan) = self.coordinated.get(&scan_id) else { return };
         // It knows other owners. When both know the same the scan begins again.
-        if frame.and_then(Frame::kind) != Some(Kind::Held) {
+        if frame.and_then(Frame::kind) != Some(Kind::ReplicaConfigReply) {
             let reply = frame.filter(|frame| frame.kind() == Some(Kind::ScanReply));
             let list = reply.and_then(|frame| ScanReply::decode_for(&scan.request, frame.body.clone()).ok());
             self.record_page(env, peer, scan_id, list);

@@ -180,7 +180,7 @@ impl Forwarder {
             cx.env.counters.responses_ignored += 1;
             return;
         };
-        if frame.kind() == Some(Kind::Held) {
+        if frame.kind() == Some(Kind::ReplicaConfigReply) {
             forward.stale_owners = true;
             return self.try_next_owner(replicator, cx, id);
         }

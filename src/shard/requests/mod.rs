@@ -313,13 +313,13 @@ impl RequestCoordinator {
         }
         let next = match frame.kind() {
             Some(Kind::ReadReply) => self.reads.handle_read_reply(replicator, cx, peer, frame),
-            Some(Kind::Consulted) => self.reads.handle_pre_read_reply(replicator, cx, peer, &frame),
+            Some(Kind::PreReadReply) => self.reads.handle_pre_read_reply(replicator, cx, peer, &frame),
             Some(Kind::MergeReply) => return replicator.handle_merge_replies(cx, peer, frame),
             Some(Kind::HintReply) => return replicator.handle_hint_reply(cx, peer, &frame),
             Some(Kind::Error) if replicator.resend_as_plain_merge(cx, peer, &frame) => return,
             Some(Kind::Error) => self.reads.handle_peer_error(replicator, cx, peer, frame.header.correlation),
             // It knows other owners. When both know the same the request begins again.
-            Some(Kind::Held) => return,
+            Some(Kind::ReplicaConfigReply) => return,
             // An answer of another kind is a confused peer's: as good as none, and the deadline sees to it.
             _ => {
                 cx.env.counters.responses_ignored += 1;

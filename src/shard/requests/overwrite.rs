@@ -79,7 +79,7 @@ pub(super) fn encode_read_request(
 ) -> Bytes {
     match (purpose, request) {
         (ReadPurpose::PreRead, ClientRequest::Put(put)) => {
-            let header = Header { kind: Kind::Consult.as_u8(), ..header };
+            let header = Header { kind: Kind::PreRead.as_u8(), ..header };
             let pre_read = PreReadRequest { write_id: put.request.write_id, read };
             Frame::encode(header, &pre_read)
         }

@@ -187,7 +187,7 @@ impl RangeCoordinator {
                 cx.env.counters.range_peer_rows += page.len() as u64;
                 let unverified = was_unverified || cx.is_unverified(partition) || !cx.env.owns(partition);
                 let reply = RangeDigestReply { unverified, keys: digest_reply(&page, hash) };
-                let header = cx.env.response_header(Kind::StretchReply, correlation);
+                let header = cx.env.response_header(Kind::RangeDigestReply, correlation);
                 let bytes = Frame::encode(header, &reply);
                 cx.env.reply(source, bytes);
             }
@@ -237,7 +237,7 @@ impl RangeCoordinator {
                 continue;
             }
             let header = cx.env.request_header(
-                Kind::Stretch,
+                Kind::RangeDigest,
                 Correlation::range(query_id),
                 remaining_ms(cx.now, query.deadline),
                 query.range.partition,
@@ -273,11 +273,11 @@ impl RangeCoordinator {
             return;
         }
         // It knows other owners. When both know the same the range begins again.
-        if frame.and_then(Frame::kind) == Some(Kind::Held) {
+        if frame.and_then(Frame::kind) == Some(Kind::ReplicaConfigReply) {
             return;
         }
         query.replied.insert(slot);
-        let reply = frame.filter(|frame| frame.kind() == Some(Kind::StretchReply));
+        let reply = frame.filter(|frame| frame.kind() == Some(Kind::RangeDigestReply));
         if let Some(Ok(RangeDigestReply { unverified: false, keys })) =
             reply.map(|reply_frame| RangeDigestReply::decode(reply_frame.body.clone()))
             && query.record_differences(keys)

@@ -243,7 +243,7 @@ fn two_rotten_copies_of_one_item_are_restored_where_a_write_has_three() {
     }
 }
 
-/// Rule 3 and rule 7: the log outlives the record. A write that went with a damaged copy, and that nobody else has, is
+/// I3 and I7: the log outlives the record. A write that went with a damaged copy, and that nobody else has, is
 /// not known by its retry: the copies that would be confirmed do not have it.
 #[test]
 fn rule_7_a_retry_of_a_write_that_went_with_a_damaged_copy_is_stored_anew() {

@@ -1,4 +1,4 @@
-//! Rule 8, with old disks: what was deleted and reaped since they were copied stays gone.
+//! I8, with old disks: what was deleted and reaped since they were copied stays gone.
 
 use std::time::Duration;
 

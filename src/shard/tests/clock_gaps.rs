@@ -1,4 +1,4 @@
-//! Rule 8 where a clock has a gap: a write that no owner has seen may still come, so its tombstone stays.
+//! I8 where a clock has a gap: a write that no owner has seen may still come, so its tombstone stays.
 
 use std::time::Duration;
 

@@ -235,7 +235,7 @@ fn write_whose_owners_are_all_silent_is_stood_in_for_within_its_time() {
     assert_eq!(visible, ["before", "v", "v", "v", "v"]);
 }
 
-/// Rule 2. `riak_kv` lost such writes: the second put of the fallback had a dot whose meaning its replicas did not
+/// I2. `riak_kv` lost such writes: the second put of the fallback had a dot whose meaning its replicas did not
 /// know.
 #[test]
 fn rule_2_two_puts_of_a_fallback_with_a_delivered_hint_between_them() {

@@ -69,7 +69,7 @@ fn delete_without_context_deletes_what_a_quorum_shows() {
     }
 }
 
-/// Rule 1: a node that lost its disk must not mint the dots it minted before, or its new writes are swallowed.
+/// I1: a node that lost its disk must not mint the dots it minted before, or its new writes are swallowed.
 #[test]
 fn rule_1_a_lost_disk_does_not_repeat_dots() {
     let mut cluster = three_nodes();
@@ -81,7 +81,7 @@ fn rule_1_a_lost_disk_does_not_repeat_dots() {
     assert_eq!(values(&cluster.get(1, &k, 2).unwrap_get()), ["after", "before"]);
 }
 
-/// Rule 3: the answer was lost, the client asks again, here and elsewhere: one write.
+/// I3: the answer was lost, the client asks again, here and elsewhere: one write.
 #[test]
 fn rule_3_a_retry_is_the_same_write() {
     let mut cluster = three_nodes();
@@ -96,7 +96,7 @@ fn rule_3_a_retry_is_the_same_write() {
     assert_eq!(cluster.stored_item(2, &k).versions().len(), 1);
 }
 
-/// Rule 3: the write was replaced before its retry came; minting it again would bring the old value back.
+/// I3: the write was replaced before its retry came; minting it again would bring the old value back.
 #[test]
 fn rule_3_a_late_retry_does_not_bring_a_replaced_value_back() {
     let mut cluster = three_nodes();
@@ -114,7 +114,7 @@ fn rule_3_a_late_retry_does_not_bring_a_replaced_value_back() {
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["new"]);
 }
 
-/// Rule 3: what was imported, deleted and imported again was "stored by an earlier run", and absent.
+/// I3: what was imported, deleted and imported again was "stored by an earlier run", and absent.
 #[test]
 fn rule_3_an_id_used_again_over_its_deleted_write_is_refused_and_not_called_stored() {
     let mut cluster = three_nodes();
@@ -132,7 +132,7 @@ fn rule_3_an_id_used_again_over_its_deleted_write_is_refused_and_not_called_stor
     assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["v"]);
 }
 
-/// Rule 3: the new value was never stored, and its client was told that it is.
+/// I3: the new value was never stored, and its client was told that it is.
 #[test]
 fn rule_3_an_id_used_for_another_value_is_refused_after_its_write_was_replaced_too() {
     let mut cluster = three_nodes();
@@ -150,7 +150,7 @@ fn rule_3_an_id_used_for_another_value_is_refused_after_its_write_was_replaced_t
     again(&mut cluster);
 }
 
-/// Rule 3: n2 has never stored the first write, so it takes the id for a new one. The others know that write as
+/// I3: n2 has never stored the first write, so it takes the id for a new one. The others know that write as
 /// replaced and took the new one for its twin: acknowledged, and gone.
 #[test]
 fn rule_3_an_id_used_again_where_its_first_write_is_unknown_loses_nothing() {
@@ -171,7 +171,7 @@ fn rule_3_an_id_used_again_where_its_first_write_is_unknown_loses_nothing() {
     }
 }
 
-/// Rule 3: what the coordinator reads for a delete has the first attempt in it, and the value that came since. The
+/// I3: what the coordinator reads for a delete has the first attempt in it, and the value that came since. The
 /// retry must neither be refused nor delete that one.
 #[test]
 fn rule_3_a_late_retry_of_a_delete_without_context_deletes_nothing_more() {
@@ -188,7 +188,7 @@ fn rule_3_a_late_retry_of_a_delete_without_context_deletes_nothing_more() {
     assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["new"]);
 }
 
-/// Rule 3: the answer to a delete is lost, somebody else writes, and the delete is asked for again. The token that it
+/// I3: the answer to a delete is lost, somebody else writes, and the delete is asked for again. The token that it
 /// was answered with had seen that write, so its client's next one replaced what nobody had shown it.
 #[test]
 fn rule_3_the_token_of_a_repeated_delete_has_not_seen_what_others_wrote_since() {
@@ -204,7 +204,7 @@ fn rule_3_the_token_of_a_repeated_delete_has_not_seen_what_others_wrote_since() 
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["next", "of another client"]);
 }
 
-/// Rule 3: a delete fails, its client reads the item again, and deletes what it sees now under the same id. It was told
+/// I3: a delete fails, its client reads the item again, and deletes what it sees now under the same id. It was told
 /// that this is done, for the first attempt is there; and the value stayed.
 #[test]
 fn rule_3_a_delete_of_what_was_read_again_is_not_answered_with_its_failed_first_attempt() {
@@ -228,7 +228,7 @@ fn rule_3_a_delete_of_what_was_read_again_is_not_answered_with_its_failed_first_
     }
 }
 
-/// Rule 3: a retry at a node that never saw the first attempt mints a second dot; a reader sees one value.
+/// I3: a retry at a node that never saw the first attempt mints a second dot; a reader sees one value.
 #[test]
 fn rule_3_two_dots_of_one_write_are_shown_once() {
     let mut cluster = three_nodes();
@@ -255,7 +255,7 @@ fn write_id_of_another_value_is_a_conflict() {
     assert!(failure.message.contains("mint a new one per write"), "{failure}");
 }
 
-/// Rule 4: a copy that cannot be read is unknown: it does not count, is not joined to, and does not coordinate.
+/// I4: a copy that cannot be read is unknown: it does not count, is not joined to, and does not coordinate.
 #[test]
 fn rule_4_unreadable_is_never_absent() {
     let mut cluster = three_nodes();
@@ -280,7 +280,7 @@ fn rule_4_unreadable_is_never_absent() {
     assert_eq!(failure.code, FailureCode::Unreadable);
 }
 
-/// Rule 4: a node that may have lost acknowledged writes must not make an absent answer count.
+/// I4: a node that may have lost acknowledged writes must not make an absent answer count.
 #[test]
 fn rule_4_an_unverified_node_does_not_count() {
     let mut cluster = three_nodes();
@@ -298,7 +298,7 @@ fn rule_4_an_unverified_node_does_not_count() {
     assert_eq!(failure.code, FailureCode::QuorumNotMet, "one verified answer is not two");
 }
 
-/// Rule 5: a value damaged on a disk is neither shown nor spread by the write-back of a read.
+/// I5: a value damaged on a disk is neither shown nor spread by the write-back of a read.
 #[test]
 fn rule_5_a_damaged_copy_repairs_nobody() {
     let mut cluster = three_nodes();
@@ -329,7 +329,7 @@ fn rule_5_a_request_damaged_on_its_way_is_refused() {
     assert!(cluster.stored_item(0, &k).is_empty());
 }
 
-/// Rule 6: a failed commit releases nothing, ever.
+/// I6: a failed commit releases nothing, ever.
 #[test]
 fn rule_6_a_failed_commit_confirms_nothing() {
     let mut cluster = three_nodes();
@@ -350,7 +350,7 @@ fn rule_6_a_failed_commit_confirms_nothing() {
     assert!(!shard.has_turn());
 }
 
-/// Rule 7: with `sync` nothing is confirmed, and nothing new is shown, before the fsync.
+/// I7: with `sync` nothing is confirmed, and nothing new is shown, before the fsync.
 #[test]
 fn rule_7_confirmations_wait_for_the_fsync() {
     let mut cluster = TestCluster::new(3, 3, Durability::Sync);
@@ -377,7 +377,7 @@ fn rule_7_confirmations_wait_for_the_fsync() {
     assert_eq!(values(&cluster.wait_response(read).unwrap_get()), ["v"]);
 }
 
-/// Rule 7: a failed quorum says how many copies exist, and where.
+/// I7: a failed quorum says how many copies exist, and where.
 #[test]
 fn rule_7_a_failed_write_says_what_exists() {
     let mut cluster = three_nodes();
@@ -396,7 +396,7 @@ fn rule_7_a_failed_write_says_what_exists() {
     assert_eq!(failure.stored[0].node, cluster.views[0].me);
 }
 
-/// Rule 9: once a read has shown a value, no later read of a quorum may miss it.
+/// I9: once a read has shown a value, no later read of a quorum may miss it.
 #[test]
 fn rule_9_a_strict_read_is_monotonic() {
     let mut cluster = three_nodes();

@@ -404,7 +404,7 @@ fn retry_that_heard_of_what_was_reaped_since_leaves_nothing_behind() {
 
     cluster.budget_ms = 60_000;
     let retry = cluster.send_put(2, &first);
-    let is_answer = |packet: &Packet| packet.frame.kind() == Some(Kind::Consulted);
+    let is_answer = |packet: &Packet| packet.frame.kind() == Some(Kind::PreReadReply);
     while !cluster.network.iter().any(is_answer) {
         let asked = cluster.network.pop_front().expect("it asks before it writes");
         cluster.deliver(asked);

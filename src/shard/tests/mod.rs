@@ -1,4 +1,4 @@
-//! The rules of design section 4, on whole clusters of shards in one thread.
+//! Tests of the invariants in `src/docs/invariants.md`, on clusters of shards that run in one thread.
 
 mod anti_entropy;
 mod backups;

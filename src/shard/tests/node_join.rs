@@ -100,7 +100,7 @@ fn guest_that_is_wanted_no_more_is_compared_anew_before_it_drops_its_copy() {
         cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
         let before = cluster.views[0].layout.clone();
         cluster.nodes[3].hold_fsync = hold_fsync;
-        cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Hold));
+        cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::ReplicaConfig));
         change_layout(&mut cluster, &[0, 1, 3]);
         run_handoff(&mut cluster);
         cluster.drop_filter = Box::new(|packet| packet.from == 3);

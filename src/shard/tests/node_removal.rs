@@ -120,7 +120,7 @@ fn partition_is_not_begun_anew_before_all_members_have_told_who_owns_it() {
     remove_nodes(&mut cluster, &[0, 1, 2], &RemovedBy::Itself);
     (0..3).for_each(|at| cluster.crash(at));
     // Its questions are lost, whoever is up.
-    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Hold));
+    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::ReplicaConfig));
     cluster.boot(6, false);
     change_layout(&mut cluster, &[6]);
     run_handoff(&mut cluster);

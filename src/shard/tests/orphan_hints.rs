@@ -72,7 +72,7 @@ fn rule_8_a_rotten_hint_is_kept_aside_and_tombstones_are_reaped_without_it() {
     assert_eq!(shard(&cluster, fallback).hint_usage().0, 0);
 }
 
-/// Rule 1: the names that were minted over a hint are gone with it, and must not be given to other writes.
+/// I1: the names that were minted over a hint are gone with it, and must not be given to other writes.
 #[test]
 fn rule_1_a_stand_in_whose_hint_rotted_does_not_repeat_its_dots() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
@@ -137,7 +137,7 @@ fn old_page_of_strays_does_not_remove_a_newer_hint() {
         change_layout(cluster, &nodes);
         finish_rebalance(cluster);
         let config = shard(cluster, owners[0]).replica_config(partition).clone();
-        let header = Header::new(Kind::Hold, 1, 1_000, config.id());
+        let header = Header::new(Kind::ReplicaConfig, 1, 1_000, config.id());
         let request = ReplicaConfigRequest { partition, from: cluster.views[owners[0]].me, catch_up: None, config };
         cluster.deliver(Packet { from: owners[0], to: fallback, frame: Frame::new(header, request.to_body()) });
         run_handoff(cluster);

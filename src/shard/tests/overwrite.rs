@@ -270,7 +270,7 @@ fn late_news_of_the_first_attempt_does_not_confirm_copies_that_lack_it() {
         cluster.advance(Duration::from_millis(5));
     }
     let requests: Vec<_> = cluster.network.drain(..).collect();
-    assert!(requests.iter().all(|request| request.frame.kind() == Some(Kind::Consult)), "{requests:?}");
+    assert!(requests.iter().all(|request| request.frame.kind() == Some(Kind::PreRead)), "{requests:?}");
     for packet in requests {
         cluster.deliver(packet);
     }

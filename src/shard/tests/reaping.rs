@@ -1,4 +1,4 @@
-//! Rule 8: deletes stay deleted, and tombstones go, whatever comes late.
+//! I8: deletes stay deleted, and tombstones go, whatever comes late.
 
 use std::time::Duration;
 
@@ -460,7 +460,7 @@ fn rule_8_a_put_with_a_context_from_before_the_reaping_replaces_what_it_saw() {
     assert_converged(&cluster, &[k]);
 }
 
-/// Rule 3 and rule 8: a retry of a write that was deleted and reaped since is that write, not a new one.
+/// I3 and I8: a retry of a write that was deleted and reaped since is that write, not a new one.
 #[test]
 fn rule_8_a_late_retry_does_not_write_again_what_was_deleted() {
     let mut cluster = three_nodes(Durability::Os);

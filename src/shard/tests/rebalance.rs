@@ -394,7 +394,8 @@ fn an_answer_under_another_name_does_not_count() {
         finish_rebalance(&mut cluster);
         // It comes back, and is told of nothing.
         cluster.views[0] = old;
-        cluster.drop_filter = Box::new(|packet| matches!(packet.frame.kind(), Some(Kind::Hold | Kind::Held)));
+        cluster.drop_filter =
+            Box::new(|packet| matches!(packet.frame.kind(), Some(Kind::ReplicaConfig | Kind::ReplicaConfigReply)));
         cluster.boot(0, false);
         for (at, rule) in (1..3).zip(broken.into_iter().cycle()) {
             cluster.nodes[at].shard.as_mut().unwrap().inject_bug(rule);

@@ -165,7 +165,7 @@ fn frame_for_another_layout_is_stale_and_applied_nowhere() {
     let header = Header::new(Kind::Merge, 5, 500, LayoutId::new(7, 7));
     cluster.deliver(Packet { from: 1, to: 0, frame: Frame::new(header, body.into()) });
     let answer = cluster.network.pop_front().unwrap();
-    assert_eq!(answer.frame.kind(), Some(Kind::Held), "it is told who owns the partition");
+    assert_eq!(answer.frame.kind(), Some(Kind::ReplicaConfigReply), "it is told who owns the partition");
     assert!(cluster.stored_item(0, &l).is_empty());
 }
 
@@ -202,7 +202,7 @@ fn stopping_shard_refuses_clients_and_still_serves_peers() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Rule 12: whatever an authenticated peer sends, of whatever kind, the shard stays up and its items stay.
+    /// I12: whatever an authenticated peer sends, of whatever kind, the shard stays up and its items stay.
     #[test]
     fn rule_12_no_frame_of_a_peer_stops_a_shard(
         frames in prop::collection::vec(

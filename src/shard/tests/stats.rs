@@ -1,5 +1,7 @@
 //! What operators are told: times by the clock that was handed in, and every end of a request counted once.
 
+#![expect(clippy::disallowed_types, reason = "histograms report their sums as fractions")]
+
 use std::time::Duration;
 
 use bytes::Bytes;

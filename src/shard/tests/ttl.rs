@@ -284,15 +284,15 @@ fn nodes_and_clients_of_version_0_1_go_on_beside_values_that_end() {
     run_exchanges(&mut cluster);
     let k = address("k");
     let owners = ranked_owners(&cluster, &k);
-    let door = (0..5).find(|at| !owners.contains(at)).unwrap();
+    let forwarder = (0..5).find(|at| !owners.contains(at)).unwrap();
     let put = put_with_ttl(&cluster, &k, 1, "v", MINUTE);
-    let request_id = cluster.send_put(door, &put);
+    let request_id = cluster.send_put(forwarder, &put);
     // The owner that is asked first is one of them.
     let relayed = cluster.network.pop_front().unwrap();
     let refused = Failure::new(FailureCode::BadInput, WireError::Trailing(8).to_string());
     let header = Header::new(Kind::Error, relayed.frame.header.correlation, 0, cluster.views[0].layout.id());
     let frame = Frame::new(header, encode_control(&refused));
-    cluster.deliver(Packet { from: relayed.to, to: door, frame });
+    cluster.deliver(Packet { from: relayed.to, to: forwarder, frame });
     cluster.deliver_all();
     cluster.wait_response(request_id).unwrap_put();
     assert_eq!(
@@ -301,7 +301,7 @@ fn nodes_and_clients_of_version_0_1_go_on_beside_values_that_end() {
         "it keeps the end all the same"
     );
     // An old client says nothing of ends, also where its request is passed on.
-    for at in [door, owners[0]] {
+    for at in [forwarder, owners[0]] {
         let mut body = Vec::new();
         GetRequest { address: k.clone(), r: 2, strictness: put.strictness }.encode(&mut body);
         let got = cluster.send_with_header(at, Kind::Get, body, Header::without_expiries);
@@ -310,11 +310,15 @@ fn nodes_and_clients_of_version_0_1_go_on_beside_values_that_end() {
         assert_eq!((values(&got), got.versions[0].expires_at), (vec!["v".to_owned()], Expiry::NEVER));
     }
     // Where no owner knows them, the client hears why.
-    let again = cluster.send_put(door, &put_with_ttl(&cluster, &k, 2, "w", MINUTE));
+    let again = cluster.send_put(forwarder, &put_with_ttl(&cluster, &k, 2, "w", MINUTE));
     while let Some(packet) = cluster.network.pop_front() {
-        if packet.from == door && packet.frame.kind() == Some(Kind::Put) {
+        if packet.from == forwarder && packet.frame.kind() == Some(Kind::Put) {
             let header = Header::new(Kind::Error, packet.frame.header.correlation, 0, cluster.views[0].layout.id());
-            cluster.deliver(Packet { from: packet.to, to: door, frame: Frame::new(header, encode_control(&refused)) });
+            cluster.deliver(Packet {
+                from: packet.to,
+                to: forwarder,
+                frame: Frame::new(header, encode_control(&refused)),
+            });
         } else {
             cluster.deliver(packet);
         }

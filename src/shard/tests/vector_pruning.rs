@@ -1,4 +1,4 @@
-//! Rule 13: the entries of ended actors leave a vector, by proof.
+//! I13: the entries of ended actors leave a vector, by proof.
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::VECTOR_ENTRIES_KEPT;

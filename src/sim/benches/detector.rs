@@ -1,8 +1,8 @@
 //! The failure detector's figures beside those of the crate foca, in one simulated world under the same seeds.
 //!
 //! ```text
-//!   cargo bench --bench detector                   a few minutes on one core
-//!   cargo bench --bench detector -- --seeds 9      more seeds of the world with overloaded members
+//!   cargo bench -p quorate-sim --bench detector                   a few minutes on one core
+//!   cargo bench -p quorate-sim --bench detector -- --seeds 9      more seeds of the world with overloaded members
 //! ```
 //!
 //! Virtual time: the figures do not depend on the machine, only on the seeds. The scenarios are those of

@@ -145,7 +145,7 @@ fn stamped_ahead(sim: &SimCluster) -> impl Iterator<Item = &ItemHistory> {
 }
 
 /// Whether some owners have reaped a deleted item, and others wait for their clocks to pass its stamp: its table, or a
-/// clock, has changed in between (seed 9420004767). That wait is a rule (`shard::pending_reap`), takes as long as clocks
+/// clock, has changed in between (seed 9420004767). That wait is a rule (`shard::reaping`), takes as long as clocks
 /// may be apart, which is longer than a run, and shows nothing to anybody: all say that there is no value.
 fn is_half_reaped(sim: &SimCluster, item: &ItemHistory) -> bool {
     let owners = || item.owners.iter().map(|owner| &sim.nodes[usize::from(*owner)]);

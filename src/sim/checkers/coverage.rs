@@ -1,7 +1,7 @@
 //! Which promises are checked, and what each waits for.
 //!
-//! A checker whose capability does not exist yet is off. `src/sim/tests/main.rs` compares this table with the code: whoever adds
-//! the capability sees the test fail and is told which checker to turn on.
+//! A checker whose capability does not exist yet is off. `src/sim/tests/main.rs` compares this table with the code:
+//! whoever adds the capability sees the test fail and is told which checker to turn on.
 
 use super::violation::Checker;
 

@@ -1,4 +1,4 @@
-//! Checker 4: deletes stay deleted, and what may be forgotten is forgotten no earlier (rules 8 and 13).
+//! Checker 4: deletes stay deleted, and what may be forgotten is forgotten no earlier (I8 and I13).
 //!
 //! An item that an owner removes was deleted in every version that it held there, or is one that is gone already; at
 //! the first removal every other owner knows all that the removed copy knew, and no hint for the item has been lying

@@ -146,7 +146,7 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
     }
 }
 
-/// Checker 3, the other way round: what a clock covers is held here or was replaced. Rule 8 will refuse it
+/// Checker 3, the other way round: what a clock covers is held here or was replaced. I8 will refuse it
 /// otherwise.
 pub(crate) fn check_clocks(sim: &mut SimCluster) {
     let of_owners = |item: &ItemHistory| item.owners.iter().find_map(|owner| unfounded(sim, *owner, item));
@@ -197,7 +197,7 @@ pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
 }
 
 /// Checker 10: a coordinator names no copy that went with a disk so long ago that it must have noticed
-/// the end of that process (rule 7). When the answer arrives nothing is asked of damaged nodes any more.
+/// the end of that process (I7). When the answer arrives nothing is asked of damaged nodes any more.
 pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operation: u64, response: &Frame) {
     // Who has given a partition away has no copy either.
     if response.kind() != Some(Kind::PutReply) || sim.options.has_rebalancing() {

@@ -71,11 +71,11 @@ pub(crate) struct ItemHistory {
     pub(crate) index_by_dot: BTreeMap<Dot, usize>,
     /// What a strict read that begins now must know.
     pub(crate) required: VersionVector,
-    /// What some owner has reaped: deleted, and forgotten since (rule 8).
+    /// What some owner has reaped: deleted, and forgotten since (I8).
     pub(crate) reaped: VersionVector,
     /// The pasts of copies that had nothing but tombstones, by the dots of those.
     pub(crate) graves: BTreeMap<Vec<Dot>, VersionVector>,
-    /// What some owner has stripped from the item's past (rule 13).
+    /// What some owner has stripped from the item's past (I13).
     pub(crate) pruned: VersionVector,
     /// Some owner has stripped an entry, also one that a newer version of its actor stands in for.
     pub(crate) shortened: bool,
@@ -163,8 +163,8 @@ impl ItemHistory {
     /// Whether a dot gave way to tombstones that are all reaped, perhaps from copies that had not met it: a twin that
     /// came late (seed 772945588565414).
     ///
-    /// A clock may cover it without a copy. It was replaced, as `check_dominance` has checked of the copy that said so: to
-    /// refuse it is right. And who has reaped those tombstones refuses them as well (rule 8), so that nothing is left
+    /// A clock may cover it without a copy. It was replaced, as `check_dominance` has checked of the copy that said so:
+    /// to refuse it is right. And who has reaped those tombstones refuses them as well (I8), so that nothing is left
     /// there in whose past it could stand. It is not `reaped`: an owner that has not heard of it may still take it.
     pub(crate) fn is_buried(&self, dot: Dot) -> bool {
         let are_reaped = |deletes: &[Dot]| !deletes.is_empty() && deletes.iter().all(|it| self.reaped.covers(*it));
@@ -296,7 +296,7 @@ impl ItemHistory {
     /// No false dominance.
     pub(crate) fn check_dominance(&self, vector: &VersionVector, stored_dots: &[Dot]) -> Result<(), String> {
         // A later last write that was replaced since is in the past, or stripped from it: that happens only where all
-        // owners hold the same, whose past had it (rule 13).
+        // owners hold the same, whose past had it (I13).
         let was_there =
             |dot: Dot| stored_dots.contains(&dot) || self.policy_changes && (vector.covers(dot) || self.is_pruned(dot));
         let known = |observed: &&ObservedVersion| observed.is_lww && was_there(observed.dot);

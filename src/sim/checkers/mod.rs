@@ -1,4 +1,14 @@
 //! Checkers that compare client histories and disk state with the invariants (`src/docs/invariants.md`).
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `oracle` | Validation of responses and committed records against the writes that clients sent |
+//! | `history` | The writes of one item and their causal dependencies |
+//! | `convergence` | Checks that replicas become identical and traffic stops after all faults are healed |
+//! | `deletes` | Checks of I8 (deletes are permanent) and I13 (pruning needs proof) |
+//! | `disk_state` | Checks that read disks and partition clocks directly |
+//! | `violation` | The description of a failed check |
+//! | [`coverage`] | The list of checkers, and the capability that each one requires |
 
 pub(crate) mod convergence;
 pub mod coverage;

@@ -11,7 +11,7 @@
 //!
 //! A state, or the context of an answer, names a past. Every dot in that past is either held, or replaced by a dot in
 //! that past (no false dominance); of two held dots neither replaced the other (no false concurrency); every dot has
-//! one write and one value (rule 1), and every value was written by somebody (no phantom). The work per state is linear
+//! one write and one value (I1), and every value was written by somebody (no phantom). The work per state is linear
 //! in the item's history, which the workload bounds by moving on to new keys.
 //!
 //! A write that two owners coordinated has two dots, and replaced under one it is replaced under both. A dot whose twin
@@ -65,7 +65,7 @@ pub(crate) struct WriteHistory {
     pub(crate) item: usize,
     /// One thing, unless its client used the id again.
     pub(crate) sent: Vec<SentWrite>,
-    /// Nodes that were asked to coordinate it, by a client or by a peer. Nobody else may give it a name (rule 3).
+    /// Nodes that were asked to coordinate it, by a client or by a peer. Nobody else may give it a name (I3).
     pub(crate) coordinators: Vec<u16>,
     /// The dots that a client was told, and the copies that it was told of: node, fsynced.
     pub(crate) acked: Vec<(Dot, Vec<(u16, bool)>)>,
@@ -254,8 +254,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// A client was told what a strict read saw. `required` is what it had to know when it began, `reaped` what was reaped
-    /// by then.
+    /// A client was told what a strict read saw. `required` is what it had to know when it began, `reaped` what was
+    /// reaped by then.
     pub(crate) fn check_read(
         &mut self,
         at: usize,
@@ -321,8 +321,8 @@ impl Oracle {
                 (Checker::Sessions, "was shown by a read")
             };
             let message = format!(
-                "{reader} read {:?} and did not see dot {missing} (write {write}), which {reason} before the read began; it \
-                 saw the past {:?}",
+                "{reader} read {:?} and did not see dot {missing} (write {write}), which {reason} before the read \
+                 began; it saw the past {:?}",
                 item.address, context.vector
             );
             return Err(Violation::new(checker, message));
@@ -341,14 +341,25 @@ impl Oracle {
             && versions.len() > rmw_sessions + item.indeterminate
         {
             let message = format!(
-                "{reader} was shown {} siblings of {:?}, which {rmw_sessions} sessions write after reading, with {} attempts \
-                 of unknown outcome",
+                "{reader} was shown {} siblings of {:?}, which {rmw_sessions} sessions write after reading, with {} \
+                 attempts of unknown outcome",
                 versions.len(),
                 item.address,
                 item.indeterminate
             );
             return Err(Violation::new(Checker::SiblingCount, message));
         }
+        Self::check_read_causality(item, versions, context, clock_range, reader)
+    }
+
+    /// Checks that the returned versions are concurrent, and that every other dot in `context` is replaced or hidden.
+    fn check_read_causality(
+        item: &ItemHistory,
+        versions: &[Version],
+        context: &CausalContext,
+        clock_range: ClockRange,
+        reader: &str,
+    ) -> Result<(), Violation> {
         let mut stored_dots: Vec<Dot> = versions.iter().map(|version| version.dot).collect();
         // Tombstones, what is over, and second dots of a write that is shown, are there without being shown.
         let is_duplicate = |observed: &ObservedVersion| {

@@ -420,7 +420,7 @@ impl<D: Detector> DetectorNetwork<D> {
             MemberState::Unreachable if is_false_positive && observer >= overloaded => self.stats.false_positives += 1,
             MemberState::Unreachable if is_false_positive => self.stats.false_positives_by_overloaded += 1,
             MemberState::Unreachable if subject < overloaded && observer >= overloaded => {
-                self.stats.overloaded_unreachable += 1
+                self.stats.overloaded_unreachable += 1;
             }
             MemberState::Suspect if is_false_positive && observer >= overloaded => self.stats.suspicions += 1,
             MemberState::Alive | MemberState::Suspect | MemberState::Unreachable => {}

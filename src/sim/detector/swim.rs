@@ -82,6 +82,6 @@ impl Detector for SwimDetector {
     }
 
     fn generation(&self, of: u32) -> Option<u64> {
-        self.0.version(node_id(of)).map(|edition| edition.generation().as_u64())
+        self.0.version(node_id(of)).map(|version| version.generation().as_u64())
     }
 }

@@ -3,6 +3,7 @@
 //! A seed that fails prints itself; `quorate sim --seed N` replays it with everything that it drew. A seed that found a
 //! defect goes to `REGRESSION_SEEDS` below, and its defect becomes a named test beside the rule.
 
+#![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the harness uses threads, clocks and files")]
 #![expect(clippy::print_stdout, reason = "which seeds were run, and how fast, for the log of the run")]
 
 mod detector;
@@ -94,12 +95,14 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 /// Seeds of long histories, of five nodes, that found something once.
 const LONG_REGRESSION_SEEDS: &[(u64, u64, &str)] =
     &[(34, 30_000, "the checker took what an old disk keeps of a stripped past for a false sibling")];
-/// Seeds of the fixed batch; about 80 ms each.
-const FIXED_SEEDS: std::ops::Range<u64> = 0..400;
+/// The fixed seeds of the quick tier.
+const FIXED_SEEDS: std::ops::Range<u64> = 0..200;
+/// The fixed seeds of the system tier.
+const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// Fresh seeds of every run: a defect of one seed in two thousand must not live for weeks.
 const FRESH_SEED_COUNT: u64 = 1_000;
 /// What the first 200 seeds draw, as one number: draws are integers, so it is the same on every machine.
-const OPTIONS_HASH: u64 = 0x3502_b3cf_34d8_3205;
+const OPTIONS_HASH: u64 = 0x9e04_bae5_3caa_8178;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -152,6 +155,11 @@ fn assert_all_pass(description: &str, seeds: std::ops::Range<u64>) {
 #[test]
 fn fixed_seeds_find_nothing() {
     assert_all_pass("fixed", FIXED_SEEDS);
+}
+
+#[test]
+fn more_fixed_seeds_find_nothing() {
+    assert_all_pass("fixed", MORE_FIXED_SEEDS);
 }
 
 /// Each change of the rules or of their world draws seeds that nobody has run. Drawn from the time, a finding would be
@@ -232,7 +240,7 @@ fn same_seed_twice_gives_the_same_hash_of_all_events() {
 }
 
 /// That runs do not differ between machines has three parts: no floating point, clock or order of a hash table
-/// (`tests/tidy.rs` reads the code), equal hashes of two runs (above), and equal draws, pinned here. The hash of whole
+/// (`.clippy.toml` forbids them), equal hashes of two runs (above), and equal draws, pinned here. The hash of whole
 /// runs is printed with the seeds, for comparing two machines at one commit; it is not pinned, for every change of the
 /// rules changes it, and a number that is renewed with every commit is renewed unread.
 #[test]
@@ -241,9 +249,9 @@ fn seeds_draw_the_same_on_every_machine() {
     let options_hash = xxh3_64((0..200).map(format_options).collect::<String>().as_bytes());
     assert_eq!(
         options_hash, OPTIONS_HASH,
-        "the first 200 seeds draw something else than when DRAWN was noted. If src/sim/options.rs was changed on \
-         purpose, note {options_hash:#x}; if it was not, this machine or compiler draws differently, and no seed can be \
-         replayed elsewhere"
+        "the first 200 seeds draw something else than when OPTIONS_HASH was noted. If src/sim/options.rs was changed \
+         on purpose, note {options_hash:#x}; if it was not, this machine or compiler draws differently, and no seed \
+         can be replayed elsewhere"
     );
 }
 
@@ -343,7 +351,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64)] = &[
     (SimBug::ForgetUnreachable, &[Checker::Detector], 400),
     (SimBug::RepeatGossip, &[Checker::Detector], 60),
     (SimBug::KeepReturnsFromShards, &[Checker::Convergence, Checker::Termination], 200),
-    // Partitions on the move, by the rules of `protocol::ring::ownership` and `protocol::shard::moving`.
+    // Partitions on the move, by the rules of `protocol::ring::ownership` and `shard::rebalance`.
     (SimBug::Shard(InjectedBug::AnswerUnderAnyName), &[Checker::Convergence], 60),
     (SimBug::Shard(InjectedBug::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 1_500),
     (SimBug::Shard(InjectedBug::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 800),
@@ -402,7 +410,7 @@ const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
 fn every_mutation_has_a_bound() {
     for bug in SimBug::all() {
         let has_bound = INJECTED_BUGS.iter().any(|(listed, _, _)| *listed == bug);
-        assert!(has_bound || UNDETECTED_BUGS.iter().any(|(listed, _)| *listed == bug), "{bug} is not in BROKEN");
+        assert!(has_bound || UNDETECTED_BUGS.iter().any(|(listed, _)| *listed == bug), "{bug} is not in INJECTED_BUGS");
     }
 }
 

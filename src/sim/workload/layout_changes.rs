@@ -21,7 +21,7 @@ use crate::event::{MS, SimEvent};
 use crate::input::ShardInput;
 use crate::mutation::SimBug;
 use crate::network::LinkId;
-use crate::node::{SimShard as SeatOf, node_id, owners_of};
+use crate::node::{SimShard, node_id, owners_of};
 use crate::options::SimOptions;
 use crate::rng::SimRng;
 use crate::{gossip, links, process};
@@ -127,7 +127,7 @@ impl AdminWorkload {
     /// A node that is to leave, and has nothing left, says that it is gone, and ends.
     pub(crate) fn finish_decommission(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let node = &sim.nodes[usize::from(node_idx)];
-        let has_left = |sim_shard: &SeatOf| sim_shard.shard.as_ref().is_some_and(Shard::has_left);
+        let has_left = |sim_shard: &SimShard| sim_shard.shard.as_ref().is_some_and(Shard::has_left);
         if !node.view.is_leaving() || sim.cloned_node.is_some() || !node.shards.iter().all(has_left) {
             return;
         }

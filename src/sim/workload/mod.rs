@@ -1,4 +1,13 @@
 //! Simulated clients and administrators: the requests they send and the responses they check.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `sessions` | Client sessions and their state |
+//! | `requests` | Selection and sending of a session's next request, which is reported to the oracle |
+//! | `responses` | Checking of responses, handling of timeouts, and retries of failed writes |
+//! | `range` | Range reads and partition listings, and checks of their pages |
+//! | `objects` | Object operations and garbage collection, using the production code |
+//! | `layout_changes` | Layout changes that administrators submit at any node and at any time |
 
 pub(crate) mod layout_changes;
 pub(crate) mod objects;

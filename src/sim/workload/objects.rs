@@ -1,9 +1,9 @@
 //! Objects in the simulated world: the program's own code for them, and its collector, over the simulated cluster.
 //!
 //! Keepers put, read and delete objects; sweepers collect the chunks that nobody names any more. Both are futures over
-//! a [`SimItemStore`], which takes their requests to the world and brings the answers. Some keepers walk away in the middle,
-//! as a writer that dies does. So there are manifests that nobody acknowledged, on an owner that was cut off or as a
-//! hint with a stand-in, and they surface when chunks have long been collected.
+//! a [`SimItemStore`], which takes their requests to the world and brings the answers. Some keepers walk away in the
+//! middle, as a writer that dies does. So there are manifests that nobody acknowledged, on an owner that was cut off or
+//! as a hint with a stand-in, and they surface when chunks have long been collected.
 //!
 //! Whatever surfaces: an object that is shown has its chunks, and they are those of one put.
 //!

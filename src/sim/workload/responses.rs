@@ -127,7 +127,7 @@ fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     requests::schedule_next_step(sim, operation.session);
 }
 
-/// W is honest: whoever is named has it, and on its platter if that is said (rule 7).
+/// W is honest: whoever is named has it, and on its platter if that is said (I7).
 fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutReply) {
     let history = &sim.oracle.items[item];
     let write_quorum = usize::from(sim.options.w);

@@ -1,4 +1,4 @@
-//! Tests of `transport::call`.
+//! Tests of `transport::rpc`.
 
 use std::task::Context;
 

@@ -121,7 +121,8 @@ impl TestCluster {
         format!(
             "name = \"{name}\"\ndata_dir = \"{name}\"\nlisten = \"{control}\"\n{advertise}shards = {shards}\n\
              durability = \"{durability}\"\n\
-             [tls]\ncertificate = \"certs/{name}.crt\"\nkey = \"certs/{name}.key\"\nca = \"certs/ca.crt\"\n\
+             [tls]\ncertificate = \"certs/{name}.crt\"\nkey = \"certs/{name}.key\"\n\
+             ca = \"certs/ca.crt\"\n\
              [http]\nlisten = \"{http}\"\n[http.data]\nmode = \"loopback\"\ntoken_file = \"token\"\n\
              [storage]\nblock_cache = \"32 MiB\"\nwrite_buffers = \"64 MiB\"\n\
              disk_reserve = \"64 MiB\"\n"
@@ -136,7 +137,8 @@ impl TestCluster {
     pub(crate) fn write_profile(&self, file: &str, identity: &str) {
         let nodes = (0..self.options.nodes).map(|node| format!("\"{}\"", self.address(node))).collect::<Vec<_>>();
         let text = format!(
-            "nodes = [{}]\ncertificate = \"certs/{identity}.crt\"\nkey = \"certs/{identity}.key\"\nca = \"certs/ca.crt\"\n",
+            "nodes = [{}]\ncertificate = \"certs/{identity}.crt\"\nkey = \"certs/{identity}.key\"\n\
+             ca = \"certs/ca.crt\"\n",
             nodes.join(", ")
         );
         fs::write(self.path(file), text).expect("a profile in our own directory");

@@ -1,4 +1,17 @@
 //! Fixtures of the process tests: clusters, processes, clients, workloads and a fault proxy.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `cluster` | A cluster of three or five processes with its own certificates, configurations and profiles |
+//! | `process` | One child process: start, signals, log capture and cleanup |
+//! | `command` | Execution of a CLI command, with its captured output |
+//! | `pty` | Execution on a pseudo terminal |
+//! | `http` | An HTTP client that uses the bearer token |
+//! | `raw_frames` | Handcrafted frames over QUIC, as a faulty or hostile peer would send them |
+//! | `fault_proxy` | A UDP proxy that drops, delays or blocks packets |
+//! | `proxied_cluster` | Five nodes whose QUIC traffic passes through the fault proxy |
+//! | `replica_audit` | Direct reads of every replica's copy of every item |
+//! | `workload` | Writers that record each attempt and its result |
 
 pub(crate) mod cluster;
 pub(crate) mod command;

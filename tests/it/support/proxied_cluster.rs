@@ -1,5 +1,5 @@
-//! Five nodes behind the fault proxy: a [`TestCluster`] with every packet between two of its nodes, and of every client,
-//! crossing [`FaultProxy`]. HTTP does not.
+//! Five nodes behind the fault proxy: a [`TestCluster`] with every packet between two of its nodes, and of every
+//! client, crossing [`FaultProxy`]. HTTP does not.
 //!
 //! A node's decade of ports: control, shard, .. +5 front of control, +6 front of the shard.
 

@@ -68,7 +68,7 @@ impl ChangeProgress {
                 (None, _) => progress.unresponsive.push(*node),
                 (Some(_), None) => progress.non_members.push((*node, NonMemberReason::NotJoined)),
                 (Some(_), Some(_)) if !reports.is_same_cluster(layout) => {
-                    progress.non_members.push((*node, NonMemberReason::OtherCluster))
+                    progress.non_members.push((*node, NonMemberReason::OtherCluster));
                 }
                 (Some(_), Some(_)) => {}
             }

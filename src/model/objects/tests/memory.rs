@@ -82,7 +82,7 @@ impl MemoryStore {
         }
     }
 
-    /// Tombstones go, unless somebody keeps a hint (rule 8).
+    /// Tombstones go, unless somebody keeps a hint (I8).
     pub(super) fn reap(&self) {
         let mut state = self.state();
         if state.hints.is_empty() {

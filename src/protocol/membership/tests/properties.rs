@@ -36,18 +36,23 @@ fn any_kind() -> impl Strategy<Value = MessageKind> {
 proptest! {
     #[test]
     fn datagram_is_read_as_it_was_written(
-        kind in any_kind(), sequence: u32, version in any_version(), digests: (u64, u64, u64), updates in vec(any_update(), 0..40)
+        kind in any_kind(), sequence: u32, version in any_version(), digests: (u64, u64, u64),
+        updates in vec(any_update(), 0..40)
     ) {
         let digests = GossipDigests { roster: digests.0, layout: digests.1, table: digests.2 };
         let mut builder = DatagramBuilder::new(kind, sequence, version, digests);
         let updates: Vec<_> = updates.into_iter().take_while(|updates| builder.add(updates)).collect();
         let bytes = builder.finish();
         prop_assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
-        prop_assert_eq!(GossipMessage::decode(&bytes), Some(GossipMessage { kind, sequence, version, digests, updates }));
+        prop_assert_eq!(
+            GossipMessage::decode(&bytes), Some(GossipMessage { kind, sequence, version, digests, updates })
+        );
     }
 
     #[test]
-    fn cut_or_prolonged_datagram_is_refused_or_shorter(version in any_version(), updates in vec(any_update(), 1..4), cut: u16) {
+    fn cut_or_prolonged_datagram_is_refused_or_shorter(
+        version in any_version(), updates in vec(any_update(), 1..4), cut: u16
+    ) {
         let mut builder = DatagramBuilder::new(MessageKind::Ping, 1, version, GossipDigests::default());
         for updates in &updates {
             prop_assert!(builder.add(updates));
@@ -100,9 +105,9 @@ proptest! {
             prop_assert!(membership.version(id(from)) >= before);
             prop_assert_eq!(membership.state(id(0)), Some(MemberState::Alive));
             let counted = membership.counters();
-            let known_version = |state| membership.members().filter(|(_, known_version)| *known_version == state).count() as u64;
-            prop_assert_eq!(counted.suspected_now, known_version(MemberState::Suspect));
-            prop_assert_eq!(counted.unreachable_now, known_version(MemberState::Unreachable));
+            let count_in = |state| membership.members().filter(|(_, known)| *known == state).count() as u64;
+            prop_assert_eq!(counted.suspected_now, count_in(MemberState::Suspect));
+            prop_assert_eq!(counted.unreachable_now, count_in(MemberState::Unreachable));
             prop_assert!(counted.broadcasts_now <= 8);
         }
     }

@@ -64,8 +64,8 @@ fn one_wrong_clock_freezes_no_table() {
     let lww = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ..TableSettings::default() };
     let far = WallTime::from_millis(4_000_000_000_000);
     let wrong = Tables::default().change(&name("carts"), Some(lww), "ann", far).unwrap();
-    let mended = wrong.change(&name("carts"), Some(TableSettings::default()), "bob", NOW).unwrap();
-    assert_eq!(wrong.join(mended).settings("carts"), TableSettings::default());
+    let corrected = wrong.change(&name("carts"), Some(TableSettings::default()), "bob", NOW).unwrap();
+    assert_eq!(wrong.join(corrected).settings("carts"), TableSettings::default());
     let last = TableEntry { stamp: Hlc::MAX, settings: None, author: String::new() };
     let frozen = Tables(BTreeMap::from([("carts".to_owned(), last)]));
     assert_eq!(frozen.change(&name("carts"), None, "ann", NOW), Err(TablesError::LastStamp));

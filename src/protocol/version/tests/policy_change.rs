@@ -1,7 +1,7 @@
 //! Tables that change: versions of both policies beside each other, joined by nodes that know of different ones.
 
 use super::*;
-use crate::types::ConflictPolicy::{LastWriterWins, Siblings as KeepsAll};
+use crate::types::ConflictPolicy::{LastWriterWins, Siblings as KeepSiblings};
 
 /// One step of an item whose table is now this and now that. Each coordinator goes by what it has heard.
 #[derive(Debug, Clone)]
@@ -71,10 +71,12 @@ fn converge(items: &mut [Siblings], initial_policy: ConflictPolicy) {
 proptest! {
     #[test]
     fn replicas_end_equal_whatever_policies_their_writers_knew(steps in prop::collection::vec(any_step(), 1..60)) {
-        for initial_policy in [KeepsAll, LastWriterWins] {
+        for initial_policy in [KeepSiblings, LastWriterWins] {
             let (mut items, written) = run_steps(&steps, initial_policy);
             for (a, b) in [(0, 1), (1, 2), (0, 2)] {
-                prop_assert_eq!(joined(&items[a], &items[b], initial_policy), joined(&items[b], &items[a], initial_policy));
+                prop_assert_eq!(
+                    joined(&items[a], &items[b], initial_policy), joined(&items[b], &items[a], initial_policy)
+                );
                 let both = joined(&items[a], &items[b], initial_policy);
                 prop_assert_eq!(joined(&both, &items[a], initial_policy), both.clone(), "the join is above its parts");
                 prop_assert_eq!(joined(&both, &both, initial_policy), both);
@@ -105,7 +107,7 @@ fn late_last_write_drops_no_sibling_that_it_has_not_seen() {
     late.put(&CausalContext::default(), version(dot(3, 1), 99), LastWriterWins);
     item.join(&late, LastWriterWins);
     assert_eq!(item.versions().len(), 3);
-    assert_eq!(item.visible(WallTime::default()).with_policy(KeepsAll).live.len(), 3);
+    assert_eq!(item.visible(WallTime::default()).with_policy(KeepSiblings).live.len(), 3);
     let latest = item.visible(WallTime::default()).with_policy(LastWriterWins);
     assert_eq!(latest.live.iter().map(|version| version.dot).collect::<Vec<_>>(), [dot(3, 1)]);
     assert!(latest.context.covers(dot(1, 1)), "whoever writes with it replaces what was not shown, too");
@@ -117,7 +119,7 @@ fn last_write_outlives_last_writes_only() {
     let old = version(dot(1, 1), 1);
     let last = |actor, hlc| Version { policy_flipped: true, ..version(dot(actor, 1), hlc) };
     let mut state = item(&[], vec![old, last(2, 5)]);
-    state.join(&item(&[], vec![last(3, 7)]), KeepsAll);
+    state.join(&item(&[], vec![last(3, 7)]), KeepSiblings);
     assert_eq!(state.versions().iter().map(|version| version.dot).collect::<Vec<_>>(), [dot(1, 1), dot(3, 1)]);
     assert!(state.has_replaced(dot(2, 1)));
 }

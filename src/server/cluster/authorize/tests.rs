@@ -1,4 +1,5 @@
-//! Tests of `server::members`: who is let in beside whom. A member's port is a real one, and so is its sudden end.
+//! Tests of `server::cluster::authorize`: who is let in beside whom. A member's port is a real one, and so is its
+//! sudden end.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;

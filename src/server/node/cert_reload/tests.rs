@@ -1,4 +1,4 @@
-//! Tests of `server::handle`: what changes is taken, what cannot be used changes nothing.
+//! Tests of `node::cert_reload`: what changes is taken, what cannot be used changes nothing.
 
 use std::fs;
 use std::sync::Arc;

@@ -145,9 +145,9 @@ impl Case {
     /// A node hears of a layout, a holding, or that others are ready, and goes on by it.
     fn change(&self, state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>) {
         let me = state.nodes[at].ownership.me;
-        let heard = state.reached.iter().map(|config| (Some(config), None));
-        let told = self.replica_sets.iter().skip(1).map(|desired| (None, Some(desired)));
-        let news = heard.chain(told).chain([(None, None)]);
+        let from_peers = state.reached.iter().map(|config| (Some(config), None));
+        let from_layouts = self.replica_sets.iter().skip(1).map(|desired| (None, Some(desired)));
+        let news = from_peers.chain(from_layouts).chain([(None, None)]);
         // Who is ready may be heard first, or later.
         let news = news.flat_map(|(config, desired)| [true, false].map(|hears| (config, desired, hears)));
         for (config, desired, hears) in news {
@@ -161,7 +161,7 @@ impl Case {
                 desired.owners().iter().for_each(|learner| ownership.handle_catch_up(*learner, CatchUpStatus::Warm));
             }
             let name = ownership.config().clone();
-            for (_, ready) in state.ready.iter().filter(|(told_under, _)| hears && *told_under == name) {
+            for (_, ready) in state.ready.iter().filter(|(reported_under, _)| hears && *reported_under == name) {
                 ownership.handle_catch_up(*ready, CatchUpStatus::Ready);
             }
             if self.bug == ModelBug::ReadyUncompared {
