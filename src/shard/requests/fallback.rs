@@ -1,11 +1,19 @@
-//! Sloppy quorums (Dynamo 4.6): fallbacks, in preference-list order, stand in for owners that cannot be reached.
+//! Sloppy quorums: using fallback nodes in place of unreachable owners (Dynamo, section 4.6).
 //!
-//! ```text
-//!   owner down, or its link breaks      -> the next fallback keeps a hint, at once
-//!   owner silent for 3 x its p99        -> the same, within the request, while W is not met
-//!   owner silent to the deadline, W met -> the same, after the client was told
-//!   no owner answers at all             -> this node coordinates, with a hint of its own as its copy (rule 2)
-//! ```
+//! A fallback is a node that does not own the partition. It stores a write as a hint for one owner and delivers the
+//! hint when that owner is reachable again (see `crate::handoff`). Fallbacks are chosen in preference-list order.
+//!
+//! The coordinator sends a hint for an owner in three cases:
+//!
+//! 1. The owner is down, disconnects or returns an error. The hint is sent immediately.
+//! 2. The owner has not replied within about three times its p99 round-trip time, and the write still lacks W copies.
+//! 3. The write succeeded without the owner, and the owner has not replied by the request's deadline.
+//!
+//! Hints are sent for both strict and sloppy puts, but they count toward W only for sloppy ones. Only sloppy requests
+//! read from fallbacks.
+//!
+//! If no owner answers a sloppy request at all, the node that received it coordinates it and uses a hint as its local
+//! copy. See `RequestCoordinator::coordinate_as_fallback` and I2 (fallbacks coordinate last).
 
 use quorate_protocol::coordinator::Slot;
 use quorate_protocol::types::Strictness;
@@ -15,7 +23,7 @@ use quorate_protocol::wire::{Frame, HintRequest, Kind, ReadRequest};
 use super::operation::Operation;
 use crate::local::ShardContext;
 
-/// The next fallback that can be reached and that this operation has not asked yet.
+/// Returns the next reachable fallback that the operation has not used yet, and marks it as used.
 fn next_fallback(cx: &mut ShardContext<'_>, operation: &mut Operation) -> Option<PeerIndex> {
     let fallbacks = cx.env.fallbacks(operation.partition);
     let is_available =
@@ -25,7 +33,7 @@ fn next_fallback(cx: &mut ShardContext<'_>, operation: &mut Operation) -> Option
     Some(PeerIndex::new(fallback))
 }
 
-/// Asks fallbacks to stand in for every owner that is known not to answer.
+/// Sends a hint for every owner that is known to have failed the write and has no fallback yet.
 pub(super) fn hint_failed_owners(cx: &mut ShardContext<'_>, operation: &mut Operation) {
     let Some(write) = &operation.write else { return };
     let needs_fallback = |slot: &_| write.has_replied(*slot) && write.needs_fallback(*slot);
@@ -35,7 +43,9 @@ pub(super) fn hint_failed_owners(cx: &mut ShardContext<'_>, operation: &mut Oper
     }
 }
 
-/// Asks the next fallback to keep the write for a slot's owner.
+/// Sends the operation's record to the next fallback, as a hint for the owner in `slot`.
+///
+/// If no fallback is left, records that in the write quorum so that the operation does not wait for one.
 pub(super) fn send_hint(cx: &mut ShardContext<'_>, operation: &mut Operation, slot: Slot) {
     let fallback = next_fallback(cx, operation);
     let target = cx.env.view.node_of(operation.owners.peer(slot));
@@ -49,7 +59,9 @@ pub(super) fn send_hint(cx: &mut ShardContext<'_>, operation: &mut Operation, sl
     operation.send(cx, peer, bytes);
 }
 
-/// Asks a fallback what it keeps of an item, when owners enough cannot answer. False when nobody is left.
+/// Asks the next fallback for its hints of the item. Called when a read has no more owners to query.
+///
+/// Returns `false` if nothing was sent, because the request is strict or no fallback is left.
 pub(super) fn send_fallback_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> bool {
     if operation.strictness == Strictness::Strict {
         return false;

@@ -1,7 +1,13 @@
-//! Asking replicas for their copies: the most willing first, one more when one is slow.
+//! Replica selection and hedging for quorum reads.
 //!
-//! R are asked, not N: a read costs what its quorum costs. One more is asked when one takes longer than 95 of 100 reads
-//! did lately, in one read of twenty at most.
+//! The coordinator contacts only as many replicas as the quorum needs, so the cost of a read depends on R, not on N. It
+//! prefers owners that are responding promptly, and replaces one whose reply does not count. When no owner is left, a
+//! sloppy read continues with fallbacks.
+//!
+//! Because no spare request is in flight, one slow replica would delay the whole read. The coordinator therefore sends
+//! a hedged request (Dean and Barroso, "The Tail at Scale"): when a replica takes longer than the 95th percentile of
+//! its recent reads, one more replica is contacted. A budget limits hedging to about 5% of reads; see
+//! `ReadCoordinator::hedge` for the exceptions.
 
 use quorate_protocol::coordinator::{ReplicaRead, Slot};
 use quorate_protocol::wire::{Kind, ReadRequest};
@@ -13,11 +19,12 @@ use super::replicate::Replicator;
 use super::timers::TimerKind;
 use crate::local::ShardContext;
 
-/// Asks as many more replicas as the quorum still needs, the most willing first.
+/// Contacts more replicas until the received and outstanding replies are enough to meet the quorum, or until no replica
+/// is left.
 pub(super) fn fill_read_quorum(cx: &mut ShardContext<'_>, operation: &mut Operation) {
     let unverified = cx.local.unverified.contains_key(&operation.partition);
     while let Some(read) = &operation.read {
-        // This node's own copy may answer, and not count.
+        // An unverified local copy does not count toward R, so another replica is needed in its place.
         let mut contacted = read.contacted;
         if unverified {
             contacted.remove(operation.local_slot);
@@ -29,9 +36,11 @@ pub(super) fn fill_read_quorum(cx: &mut ShardContext<'_>, operation: &mut Operat
     }
 }
 
-/// Asks the most willing replica that was not asked yet. False when there is none left.
+/// Sends a read to the best owner that has not been contacted yet, or to a fallback if there is no such owner.
+///
+/// An owner that is down is recorded as unknown and skipped. Returns `false` if no request was sent.
 pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> bool {
-    // This node's own copy is read whole: of a large item the others need not send what it has.
+    // A verified owner reads its full local copy, so its peers need to send only the header of a large item.
     let has_full_local_copy =
         operation.role == CoordinatorRole::Owner && !cx.local.unverified.contains_key(&operation.partition);
     let header = operation.request_header(cx, Kind::Read);
@@ -39,7 +48,8 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
         let Some(read) = &mut operation.read else { return false };
         let owners = &operation.owners;
         let candidates = owners.slots().filter(|slot| !read.contacted.contains(*slot));
-        // First who brings a quorum nearer.
+        // Prefer owners that bring the quorum closer (during a move, one replica set may already have enough), then
+        // responsive owners, then preference-list order.
         let (_, needed) = read.quorum.missing(read.contacted);
         let rank = |slot: &Slot| {
             let penalty = cx.env.peers.penalty(owners.peer(*slot), cx.now.instant);
@@ -53,6 +63,7 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
             continue;
         }
         let request = ReadRequest { address: operation.address.clone(), dots: Vec::new() };
+        // Ask for the full copy if values are known to be missing here.
         let header = match has_full_local_copy && read.purpose != ReadPurpose::FetchContext && read.quorum.is_complete()
         {
             true => header.with_header_only(),
@@ -66,7 +77,10 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
     }
 }
 
-/// Sets when one more replica is asked, if those who were are silent until then.
+/// Sets the timer that contacts one more replica if the outstanding replies have not arrived by then.
+///
+/// No timer is set if all owners have been contacted or if it would not fire before the deadline. A context fetch does
+/// not hedge: its timer ends the fetch after half of the remaining time.
 pub(super) fn schedule_hedge(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
     let Some(operation) = replicator.operation(id) else { return };
     let Some(read) = &operation.read else { return };

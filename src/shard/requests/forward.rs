@@ -1,7 +1,25 @@
-//! Requests that another node carries out: any node takes any request, and passes on what it does not own.
+//! Forwarding of client requests to an owner of their partition.
 //!
-//! Owners are asked one after the other. Asking the next one is safe for a write because it carries its write id: an
-//! owner that already has it answers with the dot that it got.
+//! A client may send any request to any node. A node forwards the request if it does not own the partition, or if
+//! another owner is better placed to coordinate it. For example, the node may still be joining, its data may be
+//! unverified, or its copy of the item may be unreadable.
+//!
+//! 1. The node lists the other owners in the current replica set, and sends the request to the most responsive one with
+//!    the `forwarded` flag set. The flag prevents loops: the receiver does not forward the request again (except for a
+//!    get whose partition moves while it is in flight).
+//! 2. That owner coordinates the request. The forwarding node relays the reply to the client.
+//! 3. If the owner is down, is slow, or fails for a reason that is specific to it, the node tries the next owner. It
+//!    still accepts a late reply from an earlier one.
+//! 4. If no owner answers a sloppy request, the node coordinates the request itself: I2 (fallbacks coordinate last).
+//!    Any other request fails when all owners have failed or its deadline passes. Fallback coordination is only for
+//!    owners that cannot be reached, so it is ruled out once an owner has returned an error.
+//!
+//! Sending a put to several owners is safe because it keeps its write ID. An owner that already has the write replies
+//! with the dot that the write was given: I3 (retries are idempotent).
+//!
+//! A node that receives a flagged request although it is not an owner, or is still joining, replies with its replica
+//! configuration, because the two nodes disagree about the owners. If no other owner serves the request, the request
+//! waits for the configurations to converge and is then sent again (see `restart`).
 
 use bytes::Bytes;
 use quorate_protocol::types::{PartitionId, Strictness};
@@ -15,24 +33,31 @@ use super::timers::TimerKind;
 use crate::env::{Output, Source, deadline_of};
 use crate::local::ShardContext;
 
-/// A relayed request takes a quorum of its own: an owner is silent after so many times as long as for a copy.
+/// Timeout for a forwarded request, as a multiple of the timeout for a single replica request. It is longer because the
+/// owner has to collect a quorum of its own.
 const FORWARD_TIMEOUT_FACTOR: u32 = 4;
 
-/// But after no less than this: there is no time for anything in a shorter request.
+/// Minimum timeout for a forwarded request. An owner could not be expected to finish in less time.
 const FORWARD_TIMEOUT_MIN: core::time::Duration = core::time::Duration::from_millis(50);
 
-/// With less time than this nobody begins to stand in.
+/// Minimum time that must remain before the deadline for this node to start coordinating as a fallback.
 const FALLBACK_TIME_MIN: core::time::Duration = core::time::Duration::from_millis(1);
 
-/// What was passed on. The relays themselves lie among the operations, whose names, timers and bounds they share.
+/// Forwards requests to owners and relays their replies.
+///
+/// The forwarded requests themselves are stored in `InFlightRequests`, where they share IDs, timers and limits with the
+/// operations that this shard coordinates.
 #[derive(Debug, Default)]
 pub(super) struct Forwarder {
-    /// Those that no owner takes: this node stands in.
+    /// Sloppy requests that no owner answered. `RequestCoordinator` drains this list and coordinates each one as a
+    /// fallback.
     pub(super) undelivered: Vec<ForwardedRequest>,
 }
 
 impl Forwarder {
-    /// Passes a client's request on to an owner of its partition.
+    /// Forwards a client's request to an owner of its partition.
+    ///
+    /// A request that was already forwarded once is answered with this node's replica configuration instead.
     pub(super) fn forward(
         &mut self,
         replicator: &mut Replicator,
@@ -41,12 +66,12 @@ impl Forwarder {
         frame: Frame,
         (partition, strictness): (PartitionId, Strictness),
     ) -> Result<(), Failure> {
-        // Whoever passed it on knows other owners.
+        // The sender chose this node as a coordinator, so the two nodes have different replica configurations.
         if frame.header.forwarded() {
             cx.env.reply_with_config(source, frame.header.correlation, partition);
             return Ok(());
         }
-        let kind = frame.kind().expect("a request is placed only after its kind was recognised");
+        let kind = frame.kind().expect("the request kind is validated before routing");
         let (deadline, wants_expiries) = (deadline_of(source, &frame.header), frame.header.reads_expiries());
         let mut forward = ForwardedRequest::new(
             source,
@@ -61,7 +86,9 @@ impl Forwarder {
         self.start(replicator, cx, forward)
     }
 
-    /// Passes a read on to an owner that counts, or does not know better either.
+    /// Forwards a get because this node's copy of the partition is unverified.
+    ///
+    /// The receiving owner coordinates the get even if it is unverified too.
     pub(super) fn forward_read(
         &mut self,
         replicator: &mut Replicator,
@@ -78,12 +105,16 @@ impl Forwarder {
         let mut forward =
             ForwardedRequest::new(source, correlation, Kind::Get, frame.body, partition, candidates, deadline);
         (forward.strictness, forward.wants_expiries) = (strictness, frame.header.reads_expiries());
-        // An owner does not stand in.
+        // This node is an owner and must not coordinate as a fallback. Setting `last_failure` rules that out.
         forward.last_failure = Some(Failure::new(FailureCode::QuorumNotMet, message));
         self.start(replicator, cx, forward)
     }
 
-    /// Lets another owner coordinate a write whose item this node cannot read.
+    /// Turns a put that this node cannot coordinate into a forwarded request.
+    ///
+    /// This happens when the local copy is unreadable, when the wall clock cannot be trusted, or when the partition has
+    /// moved. The client gets an error that includes `reason` if the put was already forwarded once, or if all other
+    /// owners are down.
     pub(super) fn forward_write(
         &mut self,
         replicator: &mut Replicator,
@@ -115,6 +146,7 @@ impl Forwarder {
         }
     }
 
+    /// Registers a forwarded request and sends it to the first owner. Fails if the shard is overloaded.
     pub(super) fn start(
         &mut self,
         replicator: &mut Replicator,
@@ -129,7 +161,9 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Asks the next owner that can be reached. Where there is none this node stands in, or the client is told.
+    /// Sends the request to the next owner that is up, and sets a timeout for its reply.
+    ///
+    /// If no owner is left, the request waits for a new replica configuration, moves to `undelivered`, or fails.
     pub(super) fn try_next_owner(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let layout = cx.env.view.layout.id();
         loop {
@@ -142,7 +176,7 @@ impl Forwarder {
             let header = forward.header(id, cx.now, layout).as_forwarded();
             let bytes = Frame::new(header, forward.body.clone()).to_bytes();
             let partition = forward.partition;
-            // Each owner has its share of the time that is left, and so has standing in.
+            // Split the remaining time evenly among this owner, the remaining candidates and fallback coordination.
             let shares = u32::try_from(forward.candidates.len()).unwrap_or(u32::MAX).saturating_add(2);
             let share = forward.deadline.since(cx.now.instant) / shares;
             let peer_timeout = cx.env.peers.fallback_delay(peer, FORWARD_TIMEOUT_FACTOR, cx.now.instant);
@@ -152,12 +186,14 @@ impl Forwarder {
             replicator.in_flight.set_timer(cx.now.instant.after(timeout), id, TimerKind::ReplicaTimeout);
             return;
         }
-        // Who owns it will be known before long, or its time is over first.
+        // A peer has a different replica configuration. Keep the request until `restart` sends it again or its deadline
+        // passes.
         if replicator.in_flight.forward_mut(id).is_some_and(|forward| forward.stale_owners) {
             return;
         }
         let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
-        // An owner that answered is there, and says what is wrong; standing in is for owners that are not.
+        // An owner that returned an error is reachable, and the client should see that error. Fallback coordination is
+        // only for owners that cannot be reached.
         let has_time = forward.deadline.since(cx.now.instant) >= FALLBACK_TIME_MIN;
         if forward.strictness == Strictness::Sloppy && forward.last_failure.is_none() && has_time {
             self.undelivered.push(forward);
@@ -173,7 +209,7 @@ impl Forwarder {
         replicator.send_failure(cx, verb, source, correlation, &failure);
     }
 
-    /// Hands an owner's answer on, or asks the next owner when this one could not serve.
+    /// Relays an owner's reply to the client, or tries the next owner if this one could not serve the request.
     pub(super) fn handle_reply(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, frame: Frame) {
         let id = frame.header.correlation;
         let Some(forward) = replicator.in_flight.forward_mut(id) else {
@@ -184,6 +220,7 @@ impl Forwarder {
             forward.stale_owners = true;
             return self.try_next_owner(replicator, cx, id);
         }
+        // These errors describe the state of one node, so another owner may succeed.
         if frame.kind() == Some(Kind::Error)
             && let Ok(failure) = decode_control::<Failure>(&frame.body, "error")
             && matches!(
@@ -204,7 +241,7 @@ impl Forwarder {
             return self.try_next_owner(replicator, cx, id);
         }
         if let Some(body) = legacy_put_body(forward, &frame) {
-            // The same owner, once more.
+            // Send the downgraded request to the same owner.
             let peer = forward.peer;
             forward.body = body;
             forward.candidates.push(peer);
@@ -218,13 +255,16 @@ impl Forwarder {
             &forward,
             decoded_failure.and_then(Result::ok).map(|failure| failure.code),
         );
-        // Its asker had better ask somebody else next time.
+        // The `forwarded` flag tells the client that it should send such requests to another node in the future.
         let header = Header { correlation: forward.correlation, ..frame.header }.as_forwarded();
         cx.env.reply(forward.source, Frame::new(header, frame.body).to_bytes());
     }
 
-    /// The asked owner is silent: the next one is asked beside it. A write has its id, so two owners that both
-    /// coordinate it make one write (rule 3).
+    /// Handles an owner's timeout by trying the next owner. A late reply from the slow owner is still accepted.
+    ///
+    /// If no other owner is up and fallback coordination is not allowed, the request keeps waiting until its deadline.
+    /// Two owners may end up coordinating the same put, but its write ID makes it a single write: I3 (retries are
+    /// idempotent).
     pub(super) fn on_owner_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
         let reachable = forward.candidates.iter().any(|peer| cx.env.peers.is_up(*peer));
@@ -234,7 +274,7 @@ impl Forwarder {
     }
 }
 
-/// The time of a relayed request is over.
+/// Fails a forwarded request whose deadline has passed. A put may still take effect, and the error says so.
 pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
     let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
     replicator.slow_log.record_forward(cx, &forward, Some(FailureCode::TimedOut));
@@ -247,8 +287,11 @@ pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardCon
     replicator.send_failure(cx, forward.verb(), forward.source, forward.correlation, &failure);
 }
 
-/// What an owner of version 0.1 understands in place of what it has refused: a write that replaces what a quorum shows
-/// stands beside that there, until its node is upgraded as well. The lengths are the same.
+/// Returns a downgraded request body if `reply` may be a version 0.1 owner's rejection of a `WriteMode::Replace` put.
+///
+/// Version 0.1 does not support that mode, so the put is sent again as `WriteMode::Put`. Until that owner is upgraded,
+/// the value becomes a sibling of the versions that it should have replaced. The new body has the same length as the
+/// old one, which keeps the memory accounting of `InFlightRequests` correct.
 fn legacy_put_body(forward: &ForwardedRequest, reply: &Frame) -> Option<Bytes> {
     if reply.kind() != Some(Kind::Error) || forward.kind != Kind::Put {
         return None;
@@ -259,14 +302,18 @@ fn legacy_put_body(forward: &ForwardedRequest, reply: &Frame) -> Option<Bytes> {
     Some(body)
 }
 
-/// Why an owner of version 0.1 does not coordinate a request. It takes part when another one does, and keeps the end of
-/// a value with the copy that it is sent; asked without that end, the value would stay for ever.
+/// Returns a descriptive failure if `reply` shows that the owner runs version 0.1 and cannot coordinate the request.
+///
+/// Such an owner cannot coordinate a put with an expiry time, or a quorum scan. It can still be a replica for the put,
+/// and it stores the expiry time with the copy that it receives, so the caller tries another owner. Sending the put
+/// again without its expiry time would be wrong, because the value would never expire.
 fn old_version_failure(forward: &ForwardedRequest, reply: &Frame, view: &View) -> Option<Failure> {
     let failure = (reply.kind() == Some(Kind::Error)).then(|| decode_control::<Failure>(&reply.body, "error"))?;
     failure.ok()?.of_old_version(forward.kind, &view.name_of(forward.peer))
 }
 
-/// The other owners, the most willing last.
+/// Returns the other owners in the partition's current replica set, with the most responsive one last, so that `pop`
+/// yields the best candidate.
 pub(super) fn forward_candidates(cx: &ShardContext<'_>, partition: PartitionId) -> Vec<PeerIndex> {
     let mut candidates: Vec<PeerIndex> = cx.env.coordinators(partition).collect();
     candidates.sort_by_key(|peer| cx.env.peers.penalty(*peer, cx.now.instant));

@@ -1,23 +1,35 @@
-//! Retries: a write id that is known at an item may name a write that happened (rule 3).
+//! Retry detection for puts, which implements I3 (retries are idempotent).
 //!
-//! ```text
-//!   what the id was used for here                      the request
-//!   nothing that is known                              is a new write
-//!   a write of this value, not seen by its client      is its retry: answered with that write, and nothing is minted
-//!   the same, over another context                     the same, if all that this context has seen is replaced already
-//!   only what its client has seen                      is no retry: 409
-//!   only other values, or other contexts               is no retry: 409
-//! ```
+//! A client sends the same write ID with every attempt of a write. Before minting a dot, the coordinator looks for
+//! earlier uses of that ID in the item, in the partition's change log and in the replies to the pre-read, if there was
+//! one. Each use consists of a dot and a [`RequestFingerprint`], which identifies the value and the context.
 //!
-//! A request is sent before its write has a dot, and its retries are the same request. So none of them has a context
-//! that covers a dot of its write, and one that does is a new wish under an old name: answering it with the old write
-//! would tell its client that a value is stored which was deleted since. What counts is the context that the client
-//! *sent*. What a coordinator reads on its behalf, to learn what a delete deletes, may well have the first attempt in
-//! it.
+//! | Earlier use of the write ID                 | The request is                                             |
+//! |---------------------------------------------|------------------------------------------------------------|
+//! | None                                        | a new write                                                |
+//! | Same value and context                      | a retry                                                    |
+//! | Same value, different context               | a retry if it has nothing left to replace, else a conflict |
+//! | Only writes that the client has seen        | a conflict                                                 |
+//! | Only different values                       | a conflict                                                 |
 //!
-//! *Caveats.* An owner that never stored the first write, or has trimmed it from its log (15 minutes), takes the id for
-//! a new one. Then two writes have one id, and their marks keep them apart ([`RequestFingerprint`]). For a write without a context a
-//! quorum is asked, because it would replace what came since (`replacing`).
+//! A retry gets no new dot. The coordinator replicates the item again, because the first attempt may have missed its
+//! quorum, and replies with the original dot. A conflict is rejected with `FailureCode::Conflict` (HTTP 409).
+//!
+//! # Why a retry cannot have seen its own write
+//!
+//! A client builds its request before the write has a dot, and every retry repeats that request. The context of a retry
+//! therefore never covers the write's dot. A request whose context does cover it is a new write that reuses an old ID.
+//! Answering it with the old result could tell the client that a value is stored although it has since been deleted.
+//!
+//! This test uses only the context that the client *sent* (`PutState::client_context`). A context that the coordinator
+//! obtained from a pre-read may well cover the first attempt.
+//!
+//! # Limitations
+//!
+//! An owner that never stored the first attempt, or whose change log has dropped it (after at most 15 minutes), treats
+//! the ID as unused. Two writes then share one ID, and their fingerprints show whether they came from the same request.
+//! A put that overwrites without a context would replace newer writes in this situation, so it first checks the ID with
+//! a quorum (see `overwrite`).
 
 use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::replica::Partition;
@@ -30,24 +42,25 @@ use super::write::{covers_context, live_version_count};
 use crate::env::{InjectedBug, Ticket};
 use crate::local::{ShardContext, StoredItem};
 
-/// What a write is, by what is known of its id.
+/// The classification of a put by the earlier uses of its write ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteIdStatus {
-    /// A new one.
+    /// The ID has no known use, so the put is a new write.
     Unused,
-    /// The retry of the one with this dot.
+    /// The put is a retry of the write with this dot.
     Retry(Dot),
-    /// Another one, whose client has seen the one with this dot.
+    /// The ID belongs to the write with this dot, which the client has already seen.
     AlreadySeen(Dot),
-    /// Another one, of another value.
+    /// The ID belongs to a write of a different value.
     DifferentValue,
-    /// Another one, of the same value, which is to replace more than the first did.
+    /// The ID belongs to a write of the same value with a different context, and this put would replace more.
     DifferentContext,
 }
 
-/// Drives the write on of which this is a retry, or refuses an id that was used for another one. False when it is a
-/// new write, which the caller goes on with. `item` is what is known of it here and from elsewhere, `existing` this
-/// node's own copy.
+/// Handles a put whose write ID has been used before. Returns `false` if it is a new write that the caller must apply.
+///
+/// A retry is replicated again under its original dot, and any other reuse of the ID is rejected. `existing` is the
+/// local copy, and `item` is that copy merged with the copies read from peers.
 pub(super) fn try_handle_retry(
     replicator: &mut Replicator,
     cx: &mut ShardContext<'_>,
@@ -74,7 +87,8 @@ pub(super) fn try_handle_retry(
             return true;
         }
     };
-    // What was read elsewhere, the write itself perhaps, is kept here too.
+    // Store anything that was read from peers, which may include the first attempt itself. The local copy is about to
+    // count toward W.
     let changed = existing.map_or(!item.is_empty(), |existing| existing.item != *item);
     let (partition, key) = (operation.partition, operation.key.clone());
     let old_bytes = existing.map_or(0, |existing| existing.record.len());
@@ -84,7 +98,8 @@ pub(super) fn try_handle_retry(
         return true;
     }
     cx.env.counters.retries_recognized += 1;
-    // What was read to learn what a delete deletes has all that was written since, and its client has not seen that.
+    // Derive the token from the client's own context. A context from the pre-read also covers everything written since
+    // the first attempt, which the client has not seen.
     let token = put.client_context.after_write(dot, item).to_token(&operation.address, &cx.env.view.token_keys);
     put.minted = Some((dot, token, live_version_count(item, cx.now.wall_time)));
     let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::CountOldCrewOnly);
@@ -99,14 +114,13 @@ pub(super) fn try_handle_retry(
     true
 }
 
-/// What is known of a write's id: from this replica's copy of the item and its change log, and from those who were
-/// consulted.
+/// Classifies a put by the uses of its write ID that appear in the item, the change log and the pre-read.
 fn write_id_status(operation: &Operation, state: Option<&Partition>, item: &Siblings) -> WriteIdStatus {
     let ClientRequest::Put(put) = &operation.request else { return WriteIdStatus::Unused };
     let write_id = put.request.write_id;
     let in_item = item.versions_of(write_id).map(|version| (version.dot, version.fingerprint()));
-    // The log remembers what the item may not know any more: a write that was reaped or stripped since is known by the
-    // clock; otherwise a damaged copy took it along, and it is written anew.
+    // The change log can name a write that the item no longer knows. If the partition clock covers the dot, the write
+    // was reaped or pruned, and the entry is valid. Otherwise it was lost with a corrupt copy and must be redone.
     let is_valid = |dot: Dot| item.knows(dot) || state.is_some_and(|state| state.clock().covers_up_to(dot));
     let in_log = state.into_iter().flat_map(|state| state.uses_of(write_id, &operation.key));
     let from_peers = put.prior_writes.iter().copied();
@@ -117,7 +131,9 @@ fn write_id_status(operation: &Operation, state: Option<&Partition>, item: &Sibl
     classify_write_id(&prior_writes, put.fingerprint(), &put.client_context, is_applied)
 }
 
-/// `is_applied`: all that the client has seen is replaced.
+/// Classifies a request, given the earlier uses of its write ID.
+///
+/// `is_applied` returns whether every version that `client_context` covers has already been replaced.
 fn classify_write_id(
     prior_writes: &[(Dot, RequestFingerprint)],
     fingerprint: RequestFingerprint,
@@ -125,9 +141,9 @@ fn classify_write_id(
     is_applied: impl FnOnce() -> bool,
 ) -> WriteIdStatus {
     let unseen = || prior_writes.iter().filter(|(dot, _)| !client_context.covers(*dot));
-    // The same value over another context: its client has read the item again, and not found its first attempt; or the
-    // first was stored by a program that did not note contexts. That one is the answer only where nothing is left to
-    // do: told that its delete is done, a client would have found what it deleted.
+    // The value can match while the context differs: the client read the item again and did not find its first attempt,
+    // or an older release that did not record contexts stored that attempt. This counts as a retry only if there is
+    // nothing left to replace. Otherwise a delete could be acknowledged while the versions it targets remain readable.
     let same_value = unseen().find(|(_, prior)| prior.is_same_value(fingerprint));
     let retried =
         unseen().find(|(_, prior)| prior.is_same_request(fingerprint)).or_else(|| same_value.filter(|_| is_applied()));
@@ -147,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_can_be_a_retry_is_taken_for_one() {
+    fn reused_write_id_is_a_retry_only_if_the_request_matches() {
         let dot = |counter| Dot::new(ActorId::new(1), counter);
         let seen = |own| CausalContext { own: Some(dot(own)), ..CausalContext::default() };
         let (none, value, other) = (CausalContext::default(), 0x1234_0000, 0x5678_0000);
@@ -173,21 +189,21 @@ mod tests {
         assert_eq!(
             classify(&[prior_write(2, value, &none)], value, &seen(1)),
             WriteIdStatus::DifferentContext,
-            "it would replace more"
+            "the new context covers a version that has not been replaced"
         );
         assert_eq!(
             classify_with(&[prior_write(2, value, &none)], value, &seen(1), true),
             WriteIdStatus::Retry(dot(2)),
-            "it is done"
+            "everything that the new context covers has been replaced"
         );
-        // Used again where the first write was not known: each request finds its own.
+        // The ID was reused on a node that did not know the first write. Each request matches its own dot.
         let twice = [prior_write(1, value, &none), prior_write(3, value, &seen(1))];
         assert_eq!(classify(&twice, value, &seen(1)), WriteIdStatus::Retry(dot(3)));
         assert_eq!(classify(&twice, value, &none), WriteIdStatus::Retry(dot(1)));
         assert_eq!(
             classify(&[(dot(1), RequestFingerprint::UNKNOWN)], value, &none),
             WriteIdStatus::Retry(dot(1)),
-            "of an older program's log"
+            "a log entry without a fingerprint matches any request"
         );
         assert_eq!(
             classify(&[(dot(1), RequestFingerprint::UNKNOWN)], value, &seen(1)),

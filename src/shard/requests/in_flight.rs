@@ -1,14 +1,27 @@
-//! The requests under way in a shard by their names, what they hold in memory, and what is said when that is too much.
+//! The table of a shard's requests in flight, with their IDs, timers and admission control.
 //!
-//! ```text
-//!   begun    value of a put, body of a relayed request        refused from `shard_bytes_max` on: 429, nothing was begun
-//!   written  the record that is sent to the other owners
-//!   read     each copy that an owner sends                     refused from twice that on: 429, nothing was written
-//!   told     its client has the answer, an owner is late       kept up to half of it; an exchange does it later
-//! ```
+//! # IDs
 //!
-//! Requests are counted too ([`OPERATIONS_MAX`]): small ones cost more than their bytes. A request that is alone may be
-//! larger than the bounds, or an item at its limit could never be read.
+//! A request's ID is the correlation ID of the frames sent on its behalf. The low 32 bits are an index into a slab.
+//! Bits 32 to 60 hold a tag that changes with each new ID, so a late reply or timer does not match a later request at
+//! the same index. The ID of a forwarded request also has `FORWARD_BIT` set.
+//!
+//! # Memory limits
+//!
+//! Each request is charged for the large buffers that it holds. The limits derive from the shard's budget, `bytes_max`:
+//!
+//! | Memory                              | Limit           | At the limit                                       |
+//! |-------------------------------------|-----------------|----------------------------------------------------|
+//! | Body of a put or forwarded request  | `bytes_max`     | New requests are rejected before they start.       |
+//! | Copy of an item returned by a read  | `2 * bytes_max` | The request is rejected before it writes anything. |
+//! | Record that is being replicated     | none            |                                                    |
+//! | Acknowledged put that awaits owners | `bytes_max / 2` | The put is dropped and left to anti-entropy.       |
+//!
+//! Each limit is compared with the total for all requests. A rejected request fails as overloaded (HTTP 429). A request
+//! that is the only one holding memory may exceed the limits, or else an item of the maximum size could be unreadable.
+//!
+//! The number of requests is limited as well ([`OPERATIONS_MAX`]), because the cost of a small request is mostly fixed
+//! overhead.
 
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
@@ -19,46 +32,49 @@ use super::operation::{ClientRequest, ForwardedRequest, Operation, OperationStag
 use super::timers::{RequestTimers, TimerKind};
 use crate::env::{FORWARD_BIT, RETRY_AFTER};
 
-/// Requests of one shard at once; more are refused as overloaded. Each holds a few hundred bytes beside those that are
-/// counted.
+/// The maximum number of unanswered requests in one shard. Further requests are rejected as overloaded.
+///
+/// Each request uses a few hundred bytes that are not charged to the memory budget.
 pub(crate) const OPERATIONS_MAX: usize = 16_384;
 
-/// Operations of one shard whose clients were told and that wait for an owner that is late.
+/// The maximum number of acknowledged puts that one shard keeps while they wait for slow owners.
 const ACKED_MAX: usize = 8_192;
 
-/// Bytes that the requests under way in all shards of a node hold, before no more are begun: a hundred values of 1 MiB,
-/// or a full count of small ones.
+/// The memory budget for the requests in flight on a node, divided among its shards.
+///
+/// It is enough for about a hundred values of 1 MiB, or for `OPERATIONS_MAX` small requests.
 const NODE_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// A shard's part of them is not less than two of the largest values.
+/// The minimum memory budget of a shard: twice the largest value that any configuration allows.
 const SHARD_BYTES_MIN: usize = 16 * 1024 * 1024;
 
-/// Everything under way.
+/// The coordinated and forwarded requests of one shard, indexed by ID.
 #[derive(Debug)]
 pub(crate) struct InFlightRequests {
     operations: Slab<Operation>,
     forwards: Slab<ForwardedRequest>,
     timers: RequestTimers,
+    /// The counter from which `allocate_tag` draws tags.
     next_tag: u32,
-    /// Operations whose clients were told.
+    /// The number of operations whose clients have already been answered.
     acked: usize,
-    /// Bytes that operations and relays hold.
+    /// The total bytes charged by all operations and forwarded requests.
     bytes: usize,
     bytes_max: usize,
 }
 
 impl InFlightRequests {
-    /// Nothing under way; from `shard_bytes_max` bytes on nothing more is begun.
+    /// Creates an empty table that admits new requests while fewer than `bytes_max` bytes are charged.
     pub(crate) fn new(bytes_max: usize) -> Self {
         let (operations, forwards, timers) = (Slab::new(), Slab::new(), RequestTimers::default());
         Self { operations, forwards, timers, next_tag: 0, acked: 0, bytes: 0, bytes_max }
     }
 
-    /// Bytes that all of them hold.
+    /// Returns the total bytes charged by all requests.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether one more request may be begun.
+    /// Fails as overloaded if the shard has reached its request limit or its memory budget.
     pub(super) fn check_capacity(&self) -> Result<(), Failure> {
         if self.len() >= OPERATIONS_MAX {
             let message =
@@ -68,7 +84,7 @@ impl InFlightRequests {
         if self.bytes >= self.bytes_max { Err(self.memory_limit_error(self.bytes_max)) } else { Ok(()) }
     }
 
-    /// Takes the weight of a copy that was read for an operation, if there is room for it.
+    /// Charges an operation for a copy that it has read, or fails as overloaded if that would exceed twice the budget.
     pub(super) fn charge_reply(&mut self, id: u64, bytes: usize) -> Result<(), Failure> {
         let limit = 2 * self.bytes_max;
         if self.try_charge(id, bytes, limit) { Ok(()) } else { Err(self.memory_limit_error(limit)) }
@@ -81,12 +97,14 @@ impl InFlightRequests {
         Failure::overloaded(message, RETRY_AFTER)
     }
 
-    /// Adds to what an operation holds.
+    /// Charges `bytes` to an operation regardless of the budget.
     pub(super) fn charge(&mut self, id: u64, bytes: usize) {
         self.try_charge(id, bytes, usize::MAX);
     }
 
-    /// Adds to what an operation holds, unless all of them would hold more than this; one that is alone may.
+    /// Charges `bytes` to an operation, or returns `false` if the total would exceed `limit`.
+    ///
+    /// The limit does not apply if no other request holds memory. An unknown ID is ignored and returns `true`.
     fn try_charge(&mut self, id: u64, bytes: usize, limit: usize) -> bool {
         let total = self.bytes;
         let Some(operation) = self.get_mut(id) else { return true };
@@ -99,13 +117,15 @@ impl InFlightRequests {
         true
     }
 
-    /// Those that somebody waits for.
+    /// Returns the number of requests whose clients are still waiting for a reply.
     pub(crate) fn len(&self) -> usize {
         self.operations.len() + self.forwards.len() - self.acked
     }
 
-    /// Keeps an operation whose client was told until its last owner has confirmed, or false: there are too many, and
-    /// an exchange will see to it.
+    /// Moves a put to the `Acked` stage, in which it waits for its remaining owners.
+    ///
+    /// Returns `false` if there are too many such puts or more than half of the budget is in use. The caller then
+    /// removes the operation and leaves those owners to anti-entropy.
     pub(super) fn try_keep_acked(&mut self, id: u64) -> bool {
         if self.acked >= ACKED_MAX || self.bytes > self.bytes_max / 2 {
             return false;
@@ -118,7 +138,7 @@ impl InFlightRequests {
         true
     }
 
-    /// Takes an operation in and names it.
+    /// Adds an operation, sets its deadline timer and returns its new ID. The caller must call `check_capacity` first.
     pub(super) fn insert(&mut self, mut operation: Operation) -> u64 {
         operation.charged_bytes = match &operation.request {
             ClientRequest::Get { .. } => 0,
@@ -133,7 +153,8 @@ impl InFlightRequests {
         id
     }
 
-    /// Takes a relay in and names it.
+    /// Adds a forwarded request, sets its deadline timer and returns its new ID. The caller must call `check_capacity`
+    /// first.
     pub(super) fn insert_forward(&mut self, mut forward: ForwardedRequest) -> u64 {
         self.bytes += forward.body.len();
         let (tag, deadline, entry) = (self.allocate_tag(), forward.deadline, self.forwards.vacant_entry());
@@ -148,6 +169,7 @@ impl InFlightRequests {
         self.operations.get_mut(slab_index(id)).filter(|operation| operation.id == id)
     }
 
+    /// Removes an operation and releases its memory charge. Its timers are discarded lazily.
     pub(crate) fn remove(&mut self, id: u64) -> Option<Operation> {
         let was_acked = self.get_mut(id)?.stage != OperationStage::Pending;
         self.acked -= usize::from(was_acked);
@@ -167,7 +189,9 @@ impl InFlightRequests {
         Some(forward)
     }
 
-    /// Gives an operation another name: nothing that was asked under the old one finds it any more.
+    /// Gives an operation a new ID and returns it, so that replies and timers with the old ID no longer match.
+    ///
+    /// Only the deadline timer is set again under the new ID.
     pub(super) fn reassign_id(&mut self, id: u64) -> Option<u64> {
         let new_id = make_id(slab_index(id), self.allocate_tag());
         let operation = self.get_mut(id)?;
@@ -177,7 +201,7 @@ impl InFlightRequests {
         Some(new_id)
     }
 
-    /// The same of a relay.
+    /// Gives a forwarded request a new ID, as `reassign_id` does for an operation.
     pub(super) fn reassign_forward_id(&mut self, id: u64) -> Option<u64> {
         let new_id = make_id(slab_index(id), self.allocate_tag()) | FORWARD_BIT;
         let forward = self.forward_mut(id)?;
@@ -187,13 +211,13 @@ impl InFlightRequests {
         Some(new_id)
     }
 
-    /// The names of the operations in a partition.
+    /// Returns the IDs of the operations on `partition`.
     pub(super) fn ids_in_partition(&self, partition: PartitionId) -> Vec<u64> {
         let matching = self.operations.iter().filter(|(_, operation)| operation.partition == partition);
         matching.map(|(_, operation)| operation.id).collect()
     }
 
-    /// The names of the relays in a partition.
+    /// Returns the IDs of the forwarded requests for `partition`.
     pub(super) fn forward_ids_in_partition(&self, partition: PartitionId) -> Vec<u64> {
         self.forwards
             .iter()
@@ -202,12 +226,12 @@ impl InFlightRequests {
             .collect()
     }
 
-    /// The names of all operations.
+    /// Returns the IDs of all operations, excluding forwarded requests.
     pub(super) fn ids(&self) -> Vec<u64> {
         self.operations.iter().map(|(_, operation)| operation.id).collect()
     }
 
-    /// The names of the relays that wait for a peer.
+    /// Returns the IDs of the forwarded requests that were last sent to `peer`.
     pub(super) fn forward_ids_to_peer(&self, peer: PeerIndex) -> Vec<u64> {
         self.forwards.iter().filter(|(_, forward)| forward.peer == peer).map(|(_, forward)| forward.id).collect()
     }
@@ -216,12 +240,12 @@ impl InFlightRequests {
         self.timers.set(at, id, timer);
     }
 
-    /// When the next timer is due whose subject is still under way.
+    /// Returns the time of the earliest timer whose request is still in flight.
     pub(crate) fn next_timer(&mut self) -> Option<Instant> {
         self.first_timer().map(|(at, _, _)| at)
     }
 
-    /// The next timer that is due and whose subject is still under way.
+    /// Removes and returns the earliest timer that is due at `now` and whose request is still in flight.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<(u64, TimerKind)> {
         let (at, id, timer) = self.first_timer()?;
         if at > now {
@@ -239,19 +263,22 @@ impl InFlightRequests {
         })
     }
 
-    /// Never 0 and below 2^29, so that names never repeat soon and bits 61 to 63 are free.
+    /// Returns the tag for a new ID.
+    ///
+    /// A tag is never zero, so no ID is zero. It has 29 bits, which makes reuse rare and leaves bits 61 to 63 of the ID
+    /// free for the flags of `Correlation`.
     fn allocate_tag(&mut self) -> u32 {
         self.next_tag = (self.next_tag + 1) & 0x1fff_ffff;
         self.next_tag.max(1)
     }
 }
 
-/// A shard's part of the node's bound.
+/// Returns the memory budget of each shard on a node with `shards` shards.
 pub(super) fn shard_bytes_max(shards: u16) -> usize {
     (NODE_BYTES_MAX / usize::from(shards.max(1))).max(SHARD_BYTES_MIN)
 }
 
-/// Whether a name is that of a relayed request.
+/// Returns whether `id` belongs to a forwarded request rather than an operation.
 pub(super) const fn is_forward_id(id: u64) -> bool {
     id & FORWARD_BIT != 0
 }
@@ -260,7 +287,7 @@ fn make_id(index: usize, tag: u32) -> u64 {
     u64::from(tag) << 32 | index as u64
 }
 
-/// Where in its slab a name leads.
+/// Returns the slab index that is encoded in `id`.
 fn slab_index(id: u64) -> usize {
     usize::try_from(id & 0xffff_ffff).unwrap_or(usize::MAX)
 }

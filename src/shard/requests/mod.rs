@@ -1,13 +1,131 @@
-//! Requests of clients: what this node coordinates, and what it passes on.
+//! Coordination of client requests: gets, puts (including deletes) and range reads.
 //!
-//! ```text
-//!   accept -> place -> begin -> ask replicas (`asking`) and hear them (`reading`) -> write (`writing`)
-//!                                   -> send copies and count them (`replicator`) -> tell the client (`telling`)
-//!                  -> another node's -> `forwarder`, and when none of its owners is there, as above, standing in
-//! ```
+//! Any node accepts any request. A node that owns the requested partition runs the quorum protocol itself, and any
+//! other node forwards the request to an owner. The design follows Dynamo (SOSP 2007, sections 4.5 and 4.6), with
+//! dotted version vectors to track causality. The replica side of the protocol is in `crate::replica`.
 //!
-//! What comes in here is handed down; nothing below calls up. A read says when it is the write's turn, and a relayed
-//! request that no owner takes is left in `undelivered`: both go on here. Ranges are a machine of their own (`ranging`).
+//! [`RequestCoordinator`] is the entry point. It is a state machine that does no I/O: each `handle_*` method takes one
+//! input (a request, a reply, a finished disk read or a timer tick) and queues messages and storage mutations. The
+//! shard processes inputs in *turns*. It commits all mutations of a turn as one batch and only then sends the turn's
+//! messages.
+//!
+//! # Terms
+//!
+//! - **Item**: everything stored under one address. It consists of a version vector and one or more versions, each a
+//!   value or a tombstone. Concurrent versions are called *siblings*. An encoded item is a *record*.
+//! - **Owner**: one of the N nodes that replicate the item's partition. A read needs replies from R of them and a write
+//!   needs acknowledgments from W.
+//! - **Coordinator**: the node that executes a request, normally an owner. The request's state is an `Operation`.
+//! - **Slot**: an owner's index in the partition's list of owners. Quorums are counted by slot, so an owner and the
+//!   fallback that substitutes for it count only once.
+//! - **Fallback**: a node that does not own the partition but accepts a write for an unreachable owner. A *sloppy*
+//!   request counts fallbacks toward its quorum, and a *strict* request counts only owners.
+//! - **Hint**: the copy of an item that a fallback keeps until it can deliver it to the owner.
+//! - **Dot**: the unique identifier of a version. It consists of an *actor*, a random ID that the coordinator uses for
+//!   the partition, and that actor's counter. The coordinator *mints* a dot for each new write.
+//! - **Context**: the set of dots that a client has seen for an item. The client receives it as an opaque token with
+//!   each successful get or put and sends it with its next put, which replaces the versions that the context *covers*.
+//! - **Write ID**: an identifier that the client chooses for a write and repeats in every retry. Each owner keeps the
+//!   recent ones in the partition's *change log*.
+//! - **Pre-read**: a quorum read that the coordinator runs before some puts, to learn which versions to replace and
+//!   whether the write ID has been used already.
+//! - **Partition clock**: the set of dots that an owner has stored or knows to be obsolete. It identifies a deleted
+//!   version even after the tombstone has been *reaped* (garbage collected).
+//!
+//! # Steps of a put
+//!
+//! 1. **Route.** `handle_put` decodes the request and finds its partition. If this node is not an owner, the
+//!    `Forwarder` tries the owners one after another and passes the reply back. If no owner answers a sloppy request,
+//!    this node coordinates it after all (`coordinate_as_fallback`).
+//! 2. **Admit.** `start_put` checks disk space, value size, checksum and context token, and registers an `Operation`.
+//! 3. **Pre-read, if needed.** `prepare_put` reads from R owners if the put replaces "the current value" instead of a
+//!    context, or if the table is last-writer-wins. Other puts skip this step.
+//! 4. **Read the local copy.** `advance` reads the coordinator's own copy of the item and passes it to
+//!    `coordinate_write`.
+//! 5. **Detect retries.** If the write ID belongs to an earlier attempt of this request, `try_handle_retry` keeps that
+//!    attempt's dot and continues at step 8. If the ID belongs to a different request, the put is rejected.
+//! 6. **Catch up, if needed.** If the context covers versions that the coordinator has not received, `coordinate_write`
+//!    tries to fetch them from the other owners and returns to step 4. If the pre-read may be out of date, it returns
+//!    to step 3.
+//! 7. **Apply.** `apply_write` mints a dot, removes the versions that the context covers and adds the new version.
+//!    Versions that the context does not cover remain as siblings, unless the table is last-writer-wins.
+//! 8. **Replicate.** The coordinator stores the resulting item, and `Replicator::replicate` sends it to all other
+//!    owners, which merge it into their copies. If an owner is down or slow, a fallback receives a hint for it.
+//! 9. **Reply.** `Replicator::poll_write` waits until W copies are committed, counting the coordinator's own. The
+//!    client then receives the dot, a new context and the list of nodes that have a copy. If the quorum is not met, the
+//!    client receives an error, but the write is not rolled back and may still become visible.
+//! 10. **Follow up.** The operation waits for the remaining owners until its deadline and then sends hints for them.
+//!     `Replicator::retire` schedules anti-entropy with every owner that never acknowledged the write.
+//!
+//! A delete is a put that writes a tombstone.
+//!
+//! # Steps of a get
+//!
+//! 1. **Route.** `handle_get` routes like `handle_put`. In addition, an owner that may have lost acknowledged writes
+//!    (an *unverified* owner) forwards the get if another owner is reachable.
+//! 2. **Read.** `start_get` registers an `Operation`, and `ReadCoordinator::start_read` reads the local copy and R - 1
+//!    others. If an owner fails or is slow, the coordinator queries one more. A sloppy get queries fallbacks once it
+//!    runs out of owners.
+//! 3. **Merge.** `ReadCoordinator::poll_read` waits for R usable replies, which `ReadQuorum` merges. For a large item,
+//!    peers send only the item header (its metadata), and the coordinator then fetches any values that it lacks.
+//! 4. **Drop obsolete versions.** If the replies differ, the coordinator uses its own copy and partition clock to
+//!    remove versions that have been deleted and reaped.
+//! 5. **Repair and reply.** `ReadCoordinator::complete_read` returns the live versions and a context. If the replies
+//!    differed, a strict get first stores the merged item on W owners (*write-back*). A sloppy get sends it to the
+//!    stale owners without waiting for them (*read repair*).
+//!
+//! # Invariants
+//!
+//! `src/docs/invariants.md` has the full statements. This module is chiefly responsible for the following:
+//!
+//! - I2 (fallbacks coordinate last): a node coordinates for a partition that it does not own only if no owner answers.
+//! - I3 (retries are idempotent): a request takes effect once, however often it is retried or forwarded.
+//! - I4 (unknown is not absent): an error or an unverified copy never counts toward R.
+//! - I5 (checksums are end to end): the client's checksum is verified before the write and stored with the version.
+//! - I7 (acknowledgments are accurate): a copy counts toward W only once it is committed and, with `sync` durability,
+//!   fsynced.
+//! - I8 (deletes are permanent): a stale copy read from a peer does not bring back a reaped version.
+//! - I9 (strict reads are monotonic): a strict get completes its write-back before it replies.
+//! - H2 (quorums are joint): while a partition moves, a request needs a quorum in the current replica set and in every
+//!   pending one.
+//!
+//! Every request is answered exactly once, no later than its deadline.
+//!
+//! # Limitations
+//!
+//! - The change log keeps write IDs for at most 15 minutes and 1 MiB per partition. A retry that arrives later can be
+//!   applied as a new write (see `idempotency` and `overwrite`).
+//! - A sloppy get is not monotonic. Any get can miss an acknowledged sloppy put whose copies are still hints.
+//! - Last-writer-wins tables depend on the nodes' wall clocks (see `lww`).
+//!
+//! # Submodules
+//!
+//! | Module        | Contents                                                                       |
+//! |---------------|--------------------------------------------------------------------------------|
+//! | `operation`   | The state of one coordinated or forwarded request                              |
+//! | `in_flight`   | The table of requests in flight, their IDs and admission control               |
+//! | `timers`      | Deadlines, hedge timers and replica timeouts                                   |
+//! | `forward`     | Forwarding a request to an owner                                               |
+//! | `restart`     | Restarting requests after a partition's owners change                          |
+//! | `validate`    | Checks on a put's table, its context and the size of the resulting item        |
+//! | `overwrite`   | The pre-read of a put                                                          |
+//! | `idempotency` | Recognizing retries by their write ID                                          |
+//! | `lww`         | Timestamps and clock skew in last-writer-wins tables                           |
+//! | `write`       | Creating the new version and applying it to the local copy                     |
+//! | `replicate`   | Sending an item to its owners, counting acknowledgments and ending the request |
+//! | `fallback`    | Choosing fallbacks and sending them hints and reads                            |
+//! | `reply`       | Replies and quorum errors for the client                                       |
+//! | `read`        | Quorum reads, write-back and read repair                                       |
+//! | `fanout`      | Choosing the replicas to read from, and hedging                                |
+//! | `obsolete`    | Removing deleted and reaped versions from a read result                        |
+//! | `range`       | Range reads, which have their own state machine (`RangeCoordinator`)           |
+//! | `stats`       | Request counters and latency histograms                                        |
+//! | `timings`     | The time at which a request reached each step                                  |
+//! | `slow_log`    | The slow-request log                                                           |
+//!
+//! Calls go from this file into the submodules, which report back through values: `read` returns `NextStep::Write` when
+//! a put can continue, and `forward` leaves a request in `Forwarder::undelivered` when no owner answers. Only `restart`
+//! calls back into `RequestCoordinator`.
 
 mod fallback;
 mod fanout;
@@ -31,9 +149,7 @@ mod validate;
 mod write;
 
 #[cfg(test)]
-pub(super) use in_flight::InFlightRequests;
-#[cfg(test)]
-pub(super) use in_flight::OPERATIONS_MAX;
+pub(crate) use in_flight::{InFlightRequests, OPERATIONS_MAX};
 pub(super) use range::RangeCoordinator;
 pub(super) use restart::RequestRestarter;
 pub use slow_log::{PeerTiming, SlowRequest};
@@ -63,23 +179,27 @@ use self::write::{apply_write, covers_context, merge_remote_item, validate_put};
 use crate::env::{Destination, InjectedBug, Source, decode_failure};
 use crate::local::{LocalCopy, LocalRead, ShardContext, latch_full_failure};
 
-/// What the coordination of requests keeps between two inputs.
+/// The state machine that coordinates or forwards the gets and puts of one shard.
 #[derive(Debug)]
 pub(crate) struct RequestCoordinator {
+    /// Holds all requests in flight and runs their replication phase.
     pub(crate) replicator: Replicator,
     reads: ReadCoordinator,
     forwarder: Forwarder,
-    /// Where this node's wall clock has to be.
+    /// The range in which this node's wall clock agrees with those of most members.
     pub(crate) clock_bounds: ClockBounds,
 }
 
 impl RequestCoordinator {
-    /// Nothing under way, in one of so many shards.
+    /// Creates the coordinator for one of the node's `shards` shards, which share the node's memory budget.
     pub(crate) fn new(shards: u16) -> Self {
         let (reads, forwarder) = (ReadCoordinator::default(), Forwarder::default());
         Self { replicator: Replicator::new(shards), reads, forwarder, clock_bounds: ClockBounds::NONE }
     }
 
+    /// Handles a `Get` frame by coordinating it, forwarding it to an owner or passing it to the responsible shard.
+    ///
+    /// An error means that the request was not started. The caller sends the error to the client.
     pub(crate) fn handle_get(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -89,9 +209,11 @@ impl RequestCoordinator {
         let body = frame.body.clone();
         let request = GetRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
         match cx.env.route(source, &request.address, frame)? {
+            // H7 (joining owners defer).
             Destination::Local(partition, _, header) if cx.env.should_forward(partition) => {
                 self.forward(cx, source, Frame::new(header, body), (partition, request.strictness))
             }
+            // This node is unverified, so it cannot tell which of its versions have since been deleted and reaped.
             Destination::Local(partition, _, header) if cx.should_forward_read(partition, &header) => {
                 let (frame, placement) = (Frame::new(header, body), (partition, request.strictness));
                 self.forwarder.forward_read(&mut self.replicator, cx, source, frame, placement)
@@ -104,6 +226,9 @@ impl RequestCoordinator {
         }
     }
 
+    /// Handles a `Put` frame by coordinating it, forwarding it to an owner or passing it to the responsible shard.
+    ///
+    /// An error means that the request was not started. The caller sends the error to the client.
     pub(crate) fn handle_put(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -114,6 +239,7 @@ impl RequestCoordinator {
         let request = PutRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
         validate_table(&request.address, &frame.header)?;
         match cx.env.route(source, &request.address, frame)? {
+            // H7 (joining owners defer).
             Destination::Local(partition, _, header) if cx.env.should_forward(partition) => {
                 self.forward(cx, source, Frame::new(header, body), (partition, request.strictness))
             }
@@ -125,6 +251,7 @@ impl RequestCoordinator {
         }
     }
 
+    /// Registers a get that this node coordinates and starts its quorum read.
     fn start_get(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -134,6 +261,7 @@ impl RequestCoordinator {
         placement: (PartitionId, CoordinatorRole),
         hash: KeyHash,
     ) -> Result<(), Failure> {
+        // Zero selects the default. A get needs W only for a write-back.
         let quorum = cx.env.quorum(request.r, 0)?;
         let get = ClientRequest::Get { r: quorum.r(), w: quorum.w(), wants_expiries: header.reads_expiries() };
         let GetRequest { address, strictness, .. } = request;
@@ -146,6 +274,7 @@ impl RequestCoordinator {
         Ok(())
     }
 
+    /// Validates and registers a put that this node coordinates, and starts it.
     fn start_put(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -155,9 +284,11 @@ impl RequestCoordinator {
         placement: (PartitionId, CoordinatorRole),
         hash: KeyHash,
     ) -> Result<(), Failure> {
+        // Deletes are accepted on a nearly full disk, because they are the way to free space.
         if !request.mode.is_delete() {
             cx.check_space_for_new("new values")?;
         }
+        // Zero selects the default. A put needs R only for a pre-read.
         let quorum = cx.env.quorum(0, request.w)?;
         let context = validate_put(cx, &request)?;
         let (address, strictness) = (request.address.clone(), request.strictness);
@@ -181,12 +312,14 @@ impl RequestCoordinator {
         Ok(())
     }
 
-    /// Begins a write: asks those who know what it replaces, where that matters, and looks at this node's copy.
+    /// Starts the pre-read of a put that needs one. Any other put proceeds directly to reading the local copy.
+    ///
+    /// The put is forwarded to another owner instead if this node's clock is too skewed to timestamp it.
     fn prepare_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.replicator.operation(id) else { return };
         let ClientRequest::Put(put) = &operation.request else { return };
-        // Where the last write wins, a first attempt that comes late would be the last one, and take with it what its
-        // client wrote since, unless those are asked who know it.
+        // In a last-writer-wins table every put needs a pre-read. Otherwise a delayed attempt of a write that already
+        // succeeded elsewhere would get the newest timestamp and replace everything that its client has written since.
         let policy = cx.env.view.policy(operation.address.table());
         let needs_pre_read = put.request.mode.reads_first() || policy == ConflictPolicy::LastWriterWins;
         let r = if cx.env.has_bug(InjectedBug::ReplaceOwnCopy) { 1 } else { put.r };
@@ -201,10 +334,14 @@ impl RequestCoordinator {
         }
     }
 
-    /// Looks at this node's copy for a write whose turn it is.
+    /// Reads the local copy for a put that is ready to write, and passes it to `coordinate_write`. Does nothing for
+    /// `NextStep::Wait`.
+    ///
+    /// If the read has to wait for the disk, the put resumes in `handle_local_read`.
     fn advance(&mut self, cx: &mut ShardContext<'_>, next: NextStep) {
         let NextStep::Write(id) = next else { return };
         let Some(operation) = self.replicator.operation(id) else { return };
+        // A put that replaces every stored value needs only the item's metadata, which the storage may have cached.
         let header_suffices =
             |state: &Partition, local_item: &Siblings| operation.can_write_from_header(state, local_item);
         if let Some(item_header) = cx.read_cached_header((operation.partition, &operation.key), header_suffices) {
@@ -217,17 +354,21 @@ impl RequestCoordinator {
         }
     }
 
-    /// This node's copy is at hand: write over it what the client wants.
+    /// Continues a put once the local copy of its item has been read.
+    ///
+    /// The write is applied unless it is a retry, needs data from other owners first, or has to be forwarded. A put
+    /// that reads from other owners returns here afterward, with a fresh read of the local copy.
     fn coordinate_write(&mut self, cx: &mut ShardContext<'_>, id: u64, local: LocalCopy) {
         let replicator = &mut self.replicator;
         let existing = match local {
             Ok(stored) => stored,
+            // I4 (unknown is not absent): a node that cannot read its copy must not treat the item as empty.
             Err(error) => {
                 return self.forwarder.forward_write(replicator, cx, id, &error.to_string());
             }
         };
         let Some(operation) = replicator.operation(id) else { return };
-        // The disk may have taken longer than the client waits.
+        // The deadline may have passed while the disk read was pending.
         if operation.deadline <= cx.now.instant {
             return replicator.fail(cx, id);
         }
@@ -239,19 +380,24 @@ impl RequestCoordinator {
         let Some(operation) = replicator.operation(id) else { return };
         let ClientRequest::Put(put) = &mut operation.request else { return };
         let clock = cx.state_for(operation.partition, &operation.key).map(Partition::clock);
+        // The client has seen versions that this node has not received. Try to fetch them from all other owners
+        // (`u8::MAX` is capped at their number), unless this put has already read from its peers.
         if put.remote_item.is_none() && !covers_context(clock, &item, &put.context) {
             cx.env.counters.fetches += 1;
             let next = self.reads.start_read(replicator, cx, id, u8::MAX, ReadPurpose::FetchContext);
             return self.advance(cx, next);
         }
         let policy = cx.env.view.policy(operation.address.table());
+        // Repeat the pre-read if its replies may predate another attempt of this write (see `overwrite`).
         if is_pre_read_stale(put, &item, policy) && !cx.env.has_bug(InjectedBug::ConsultOnce) {
             put.pre_read_vectors.clear();
             put.remote_item = Some(item);
-            // Under another name, so that no late answer to the first question passes for one to the second.
-            let id = replicator.in_flight.reassign_id(id).expect("the operation was just seen");
+            // Use a new operation ID so that a late reply to the first pre-read cannot be mistaken for a reply to the
+            // second.
+            let id = replicator.in_flight.reassign_id(id).expect("the operation was looked up above");
             return self.prepare_put(cx, id);
         }
+        // `prepare_put` checked this too, but the clock may have jumped while the reads were pending.
         if let Some(reason) = clock_skew_error(cx, self.clock_bounds, policy) {
             return self.forwarder.forward_write(replicator, cx, id, &reason);
         }
@@ -261,7 +407,7 @@ impl RequestCoordinator {
         }
     }
 
-    /// Passes a client's request on to an owner of its partition.
+    /// Forwards a client's request to an owner of its partition.
     pub(crate) fn forward(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -272,20 +418,22 @@ impl RequestCoordinator {
         self.forwarder.forward(&mut self.replicator, cx, source, frame, placement)
     }
 
-    /// Stands in where no owner took what was relayed.
+    /// Coordinates the forwarded requests that no owner answered.
+    ///
+    /// The `Forwarder` only queues such requests, so this must be called after any input that may have advanced one.
     pub(crate) fn coordinate_undelivered(&mut self, cx: &mut ShardContext<'_>) {
         while let Some(forward) = self.forwarder.undelivered.pop() {
             self.coordinate_as_fallback(cx, &forward);
         }
     }
 
-    /// No owner of a relayed request's partition answers: this node coordinates it, if the request allows (rule 2).
+    /// Coordinates a sloppy request that no owner answered, as permitted by I2 (fallbacks coordinate last).
     fn coordinate_as_fallback(&mut self, cx: &mut ShardContext<'_>, forward: &ForwardedRequest) {
         let header = forward.header(forward.correlation, cx.now, cx.env.view.layout.id());
         let (source, partition, body) = (forward.source, forward.partition, forward.body.clone());
-        // What is left of its time counts from here.
+        // `header` carries the remaining time budget, so the budget must be measured from now.
         let source = Source { arrived: cx.now.instant, ..source };
-        // It may own the partition itself by now.
+        // This node may have become an owner since it forwarded the request.
         let placement =
             (partition, if cx.env.owns(partition) { CoordinatorRole::Owner } else { CoordinatorRole::Fallback });
         let seed = cx.env.view.layout.parameters().hash_seed;
@@ -305,7 +453,7 @@ impl RequestCoordinator {
         }
     }
 
-    /// A peer answered what it was asked for an operation, or passed on to it.
+    /// Handles a peer's reply to a coordinated or forwarded request.
     pub(crate) fn handle_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         let replicator = &mut self.replicator;
         if is_forward_id(frame.header.correlation) {
@@ -318,9 +466,9 @@ impl RequestCoordinator {
             Some(Kind::HintReply) => return replicator.handle_hint_reply(cx, peer, &frame),
             Some(Kind::Error) if replicator.resend_as_plain_merge(cx, peer, &frame) => return,
             Some(Kind::Error) => self.reads.handle_peer_error(replicator, cx, peer, frame.header.correlation),
-            // It knows other owners. When both know the same the request begins again.
+            // The peer has a different replica configuration. The request restarts once the two nodes agree.
             Some(Kind::ReplicaConfigReply) => return,
-            // An answer of another kind is a confused peer's: as good as none, and the deadline sees to it.
+            // Treat a reply of an unexpected kind as no reply. The deadline still ends the operation.
             _ => {
                 cx.env.counters.responses_ignored += 1;
                 return;
@@ -329,7 +477,9 @@ impl RequestCoordinator {
         self.advance(cx, next);
     }
 
-    /// A peer cannot be asked, or not any more: unknown. What was passed on to it goes to the next owner.
+    /// Handles a request to `peer` that could not be sent or will not be answered.
+    ///
+    /// A coordinated request records the peer's result as unknown. A forwarded request moves on to the next owner.
     pub(crate) fn handle_peer_failure(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64) {
         if is_forward_id(id) {
             return self.forwarder.try_next_owner(&mut self.replicator, cx, id);
@@ -338,7 +488,10 @@ impl RequestCoordinator {
         self.advance(cx, next);
     }
 
-    /// A peer cannot be reached any more: what it was asked is unknown, and what it confirmed may be gone.
+    /// Handles the loss of the connection to `peer`.
+    ///
+    /// All outstanding requests to the peer fail. Its acknowledgments of writes whose clients are still waiting are
+    /// revoked, because the peer may come back without its data.
     pub(crate) fn handle_peer_down(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex) {
         for id in self.replicator.in_flight.ids() {
             self.replicator.revoke_acks(cx, id, peer);
@@ -351,7 +504,7 @@ impl RequestCoordinator {
         }
     }
 
-    /// Lets the timers that are due act. One that was armed for something that is over is ignored.
+    /// Fires all timers that are due. Timers of finished requests are skipped.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         while let Some((id, timer)) = self.replicator.in_flight.pop_due(cx.now.instant) {
             let replicator = &mut self.replicator;
@@ -369,7 +522,7 @@ impl RequestCoordinator {
         }
     }
 
-    /// This node's copy was read later than an operation asked for it.
+    /// Resumes the operation that was waiting for the pending read `read_id` of a local copy.
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -390,13 +543,15 @@ impl RequestCoordinator {
         self.advance(cx, next);
     }
 
-    /// One of the hints that are read together was read.
+    /// Handles the completed disk read of one hint.
+    ///
+    /// A fallback coordinator has no copy of its own, so it reads all hints that it holds for the item instead.
     pub(crate) fn handle_hint_read(&mut self, cx: &mut ShardContext<'_>, read_id: u64, local: LocalCopy) {
         let next = self.reads.handle_hint_read(&mut self.replicator, cx, read_id, local);
         self.advance(cx, next);
     }
 
-    /// What an operation's read shows is safe.
+    /// Resumes a read that was waiting for the local copy to be fsynced before using it.
     pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, wait_id: u64) {
         let next = self.reads.handle_durable(&mut self.replicator, cx, wait_id);
         self.advance(cx, next);

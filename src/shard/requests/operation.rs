@@ -1,4 +1,14 @@
-//! What is known of one request under way: one that this shard coordinates, or one that it has passed on.
+//! The state of a single request in flight.
+//!
+//! An [`Operation`] is a request that this shard coordinates, and a [`ForwardedRequest`] is one that it has forwarded
+//! to another node. The `read` and `write` fields of an operation show which phase it is in:
+//!
+//! | `read` | `write` | Get         | Put                                                    |
+//! |--------|---------|-------------|--------------------------------------------------------|
+//! | `Some` | `None`  | quorum read | pre-read, or fetching the versions in the context      |
+//! | `None` | `None`  |             | reading the local copy                                 |
+//! | `None` | `Some`  |             | replication                                            |
+//! | `Some` | `Some`  | write-back  |                                                        |
 
 use bytes::Bytes;
 use quorate_protocol::coordinator::{ReadQuorum, ReplicaRead, Slot, SlotSet, WriteQuorum};
@@ -15,44 +25,50 @@ use super::timings::RequestTimings;
 use crate::env::{Now, Output, Owners, ShardEnv, Source, deadline_of, remaining_ms};
 use crate::local::{ShardContext, StoredItem};
 
-/// A request that this shard coordinates.
+/// A get or put that this shard coordinates.
 #[derive(Debug)]
 pub(crate) struct Operation {
-    /// Its name, under which replicas are asked; 0 until it is taken in.
+    /// The operation ID, which is the correlation ID of all requests to replicas. Zero until registered.
     pub(super) id: u64,
+    /// The origin of the request, to which the reply is sent.
     pub(crate) source: Source,
-    /// The asker's name for it.
+    /// The correlation ID that the requester chose, which is echoed in the reply.
     pub(crate) correlation: u64,
     pub(crate) address: Address,
+    /// The storage key of the local copy. For a fallback coordinator, this is the key of a hint.
     pub(crate) key: ItemKey,
     pub(crate) partition: PartitionId,
+    /// The partition's owners at the time the operation was started or last restarted.
     pub(crate) owners: Owners,
-    /// The slot whose copy is this node's.
+    /// The slot that the local copy counts for.
     pub(crate) local_slot: Slot,
     pub(crate) role: CoordinatorRole,
     pub(crate) strictness: Strictness,
     pub(crate) arrived_at: Instant,
-    /// When its replicas were asked, for copies or to keep one.
+    /// The time at which the current read or replication phase began.
     pub(super) sent_at: Instant,
-    /// When each of them was, by slot.
+    /// The time of the latest read or merge request to each slot's owner.
     pub(super) slot_sent_at: [Instant; REPLICAS_MAX],
+    /// The request's deadline. In the `AwaitingHints` stage, the deadline for the fallbacks' replies.
     pub(crate) deadline: Instant,
     pub(crate) request: ClientRequest,
+    /// The state of the quorum read. A put clears it when the read finishes, whereas a get keeps it for its reply.
     pub(crate) read: Option<ReadState>,
+    /// The acknowledgments of the write. Set when replication starts.
     pub(super) write: Option<WriteQuorum>,
-    /// What is being written, for stand-ins.
+    /// The encoded item that is being replicated, kept for hints and resends. Empty until replication starts.
     pub(crate) record: Bytes,
-    /// Fallbacks that were asked to stand in, by peer.
+    /// The peer indexes of the fallbacks that have been contacted in the current phase.
     pub(crate) fallbacks: Vec<u16>,
     pub(crate) stage: OperationStage,
-    /// Bytes that it holds, as far as they are counted.
+    /// The bytes that this operation has charged to the shard's memory budget.
     pub(super) charged_bytes: usize,
     pub(super) timings: RequestTimings,
 }
 
 impl Operation {
-    /// One that is not taken in yet.
-    #[expect(clippy::too_many_arguments, reason = "a request and where it belongs")]
+    /// Creates an operation that has no ID yet. `Replicator::register` assigns one.
+    #[expect(clippy::too_many_arguments, reason = "takes the parts of a request and its routing result")]
     pub(super) fn new(
         env: &ShardEnv,
         source: Source,
@@ -90,8 +106,10 @@ impl Operation {
         }
     }
 
-    /// Whether this is a write that needs no more than the head of this node's copy: it replaces every value, and is no
-    /// retry, which would send the item as it is. One that has read first has had the whole copy.
+    /// Returns whether this is a put that can be applied using only the header of the local copy, without its values.
+    ///
+    /// The put must replace every stored value, and it must not be a retry, which replicates the item as it is. A put
+    /// that has read from peers does not qualify, because it has already read the full local copy.
     pub(super) fn can_write_from_header(&self, state: &Partition, local_item: &Siblings) -> bool {
         let ClientRequest::Put(put) = &self.request else { return false };
         let write_id = put.request.write_id;
@@ -101,13 +119,13 @@ impl Operation {
         put.remote_item.is_none() && !is_retry && local_item.versions().iter().all(is_superseded)
     }
 
-    /// The slots of the others.
+    /// Returns all slots except the local one.
     pub(super) fn remote_slots(&self) -> impl Iterator<Item = Slot> + use<> {
         let local_slot = self.local_slot;
         self.owners.slots().filter(move |slot| *slot != local_slot)
     }
 
-    /// Notes that a replica is asked.
+    /// Records that a request was sent to the owner in `slot`.
     pub(super) fn record_sent(&mut self, slot: Slot, now: Instant) {
         if let Some(at) = self.slot_sent_at.get_mut(slot.as_index()) {
             *at = now;
@@ -115,43 +133,44 @@ impl Operation {
         self.timings.record_sent(slot);
     }
 
-    /// How long ago a replica was asked.
+    /// Returns the time since the latest request to the owner in `slot`.
     pub(super) fn elapsed_since_sent(&self, slot: Slot, now: Instant) -> core::time::Duration {
         let sent_at = self.slot_sent_at.get(slot.as_index()).copied().unwrap_or(self.arrived_at);
         now.since(sent_at)
     }
 
-    /// The header of a question to a replica. The correlation is the operation's name, and the answer's sender tells
-    /// the slot.
+    /// Returns the frame header for a request to a replica, with the operation's remaining time as its budget.
+    ///
+    /// The correlation ID is the operation ID for all replicas. The sender of a reply identifies the slot.
     pub(super) fn request_header(&self, cx: &ShardContext<'_>, kind: Kind) -> Header {
         cx.env.request_header(kind, self.id, remaining_ms(cx.now, self.deadline), self.partition)
     }
 
-    /// Sends one.
+    /// Queues an encoded request for `peer`. The request is sent after the current turn commits.
     pub(super) fn send(&self, cx: &mut ShardContext<'_>, peer: PeerIndex, bytes: Bytes) {
         cx.env.peers.record_request(peer, cx.now.instant);
         cx.env.outbox.push(Output::Send { peer, partition: self.partition, correlation: self.id, bytes });
     }
 }
 
-/// How far an operation is.
+/// The progress of an operation relative to the client's reply. Only a put goes beyond `Pending`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OperationStage {
-    /// Its client waits.
+    /// The client is waiting for the reply.
     Pending,
-    /// Its client was told; an owner has not confirmed yet.
+    /// The client has been answered, but at least one owner has not acknowledged the write.
     Acked,
-    /// As before, and stand-ins were asked for the owners that stayed silent to the deadline.
+    /// The client has been answered and the deadline has passed. Hints were sent for the owners that did not reply.
     AwaitingHints,
 }
 
-/// What was asked.
+/// The part of an operation that is specific to a get or a put.
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
-    /// A read; `w` is for storing a merge of differing answers, `wants_expiries` for an asker who reads until when values
-    /// live.
+    /// A read from `r` replicas. `w` is the quorum for a write-back, and `wants_expiries` says whether the reply should
+    /// include the expiry time of each value.
     Get { r: u8, w: u8, wants_expiries: bool },
-    /// A write.
+    /// A write or a delete.
     Put(Box<PutState>),
 }
 
@@ -163,7 +182,9 @@ impl ClientRequest {
         }
     }
 
-    /// The write, if it has its dot and is none of an item's versions: a retry of one that was replaced.
+    /// Returns the identity of this put if it has a dot but `item` has no version with that dot.
+    ///
+    /// This happens when the put is a retry and a later write has already replaced its first attempt.
     pub(super) fn superseded_retry(&self, item: &Siblings) -> Option<RetriedWrite> {
         let Self::Put(put) = self else { return None };
         let dot = put.minted.as_ref().map(|(dot, _, _)| *dot)?;
@@ -172,99 +193,109 @@ impl ClientRequest {
     }
 }
 
-/// A write on its way.
+/// The state of a put.
 #[derive(Debug)]
 pub(crate) struct PutState {
     pub(crate) request: PutRequest,
-    /// What the client said that it has seen: whether this may be a retry goes by this alone.
+    /// The context that the client sent. Retry detection uses only this context.
     pub(crate) client_context: CausalContext,
-    /// What the write replaces: that, or what was read on the client's behalf.
+    /// The context that the write replaces: the client's or, for `Replace` and `DeleteCurrent`, the pre-read's result.
     pub(crate) context: CausalContext,
+    /// The read quorum for the pre-read.
     pub(crate) r: u8,
     pub(crate) w: u8,
-    /// What was read from peers before writing.
+    /// The merged result of the pre-read or the context fetch. `None` until one of them has finished.
     pub(super) remote_item: Option<Siblings>,
-    /// What they know its id from, as far as what was read bears it out.
+    /// The earlier uses of the write ID that peers reported and that `ReadState::confirmed_prior_writes` accepted.
     pub(crate) prior_writes: Vec<(Dot, RequestFingerprint)>,
-    /// What of the item is older than each answer of the last consultation; none where that is not asked.
+    /// For each peer's reply to the latest pre-read, a version vector of the writes that preceded that reply.
+    ///
+    /// `is_pre_read_stale` checks these. The list is empty if no check is needed.
     pub(super) pre_read_vectors: Vec<VersionVector>,
-    /// The request came from a peer that could not coordinate it; it is not passed on again.
+    /// Whether another node forwarded this put. A put is never forwarded a second time.
     pub(crate) forwarded: bool,
-    /// Set once the write has its name: the dot, the answer's token and version count.
+    /// The dot, context token and live version count for the reply. Set once the write has a dot, whether newly minted
+    /// or taken from an earlier attempt.
     pub(super) minted: Option<(Dot, Bytes, u16)>,
 }
 
 impl PutState {
-    /// What tells a retry of this request from its id used again.
+    /// Returns the fingerprint that distinguishes a retry of this request from another request with the same write ID.
     pub(super) fn fingerprint(&self) -> RequestFingerprint {
         RequestFingerprint::new(self.request.checksum, self.client_context.fingerprint())
     }
 }
 
-/// What an operation looks at this node's copy for.
+/// The reason for a read of the local copy, which determines how to resume when the disk read completes.
+///
+/// Each `u64` is an operation ID.
 #[derive(Debug)]
 pub(crate) enum LocalReadPurpose {
-    /// To read it.
+    /// The copy is this node's reply in a quorum read.
     QuorumRead(u64),
-    /// To write over it.
+    /// A put will be applied to the copy.
     Write(u64),
-    /// To store what was read elsewhere.
+    /// The item that the operation is replicating will be merged into the copy.
     WriteBack(u64),
-    /// To see what it shows to be obsolete of what was read elsewhere.
+    /// The copy will show which versions read from peers are obsolete.
     ObsoleteCheck(u64),
-    /// To join what a read found that was answered already.
+    /// The result of a get that has already been answered will be merged into the copy.
     ReadRepair { address: Address, merged: StoredItem },
 }
 
-/// What an operation does not show yet, because it is not fsynced.
+/// A local read result that an operation must not use until the copy is fsynced.
+///
+/// Each `u64` is an operation ID.
 #[derive(Debug)]
 pub(super) enum DeferredRead {
-    /// Its own read.
+    /// This node's reply in a quorum read.
     Reply(u64, ReplicaRead),
-    /// The copy by which its read is judged.
+    /// The copy that the check for obsolete versions read.
     ObsoleteCheck(u64, Siblings),
 }
 
-/// Why replicas are being read.
+/// The reason for a quorum read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadPurpose {
-    /// To answer a read.
+    /// The read answers a client's get.
     ClientRead,
-    /// To learn what a write without a context replaces.
+    /// The read finds the versions that a put replaces and any earlier use of its write ID (see `overwrite`).
     PreRead,
-    /// To know what the write's context has seen.
+    /// The read fetches versions that a put's context covers but the coordinator has not received.
     FetchContext,
 }
 
-/// The reading half of an operation.
+/// The state of an operation's quorum read.
 #[derive(Debug)]
 pub(crate) struct ReadState {
     pub(crate) quorum: ReadQuorum,
     pub(super) purpose: ReadPurpose,
+    /// The slots that have been queried or skipped as unreachable, including the local one.
     pub(crate) contacted: SlotSet,
-    /// Fallbacks that were asked and have not answered.
+    /// The number of fallbacks that have been queried and have not replied.
     pub(super) fallbacks_pending: u8,
-    /// This node's copy is being read, to see what of that which was heard is obsolete.
+    /// Whether the read is waiting for the local copy in order to check the merged result for obsolete versions.
     pub(super) checking_obsolete: bool,
-    /// So many of the changes of what was heard were judged.
+    /// The value of `ReadQuorum::revision` at the last check for obsolete versions.
     pub(super) checked_changes: u32,
-    /// A sloppy write waits no longer for a quorum to say what it replaces.
+    /// The time at which a sloppy put stops waiting for the replicas that its pre-read has contacted.
     pub(super) pre_read_deadline: Option<Instant>,
-    /// And everybody was asked.
+    /// Whether the pre-read has timed out once and has contacted all remaining replicas.
     pub(super) contacted_all: bool,
-    /// It has taken longer than reads do.
+    /// Whether a hedge timer has fired, which means that the read is taking longer than usual.
     pub(super) is_slow: bool,
-    /// What each peer knew of the item when it said what it knows of the write. Values that are fetched from it later
-    /// may bring more.
+    /// The version vector of each peer's copy at the time of its pre-read reply.
+    ///
+    /// These are kept apart from `quorum`, because a later value fetch from the same peer can return newer versions.
     pub(super) peer_vectors: Vec<VersionVector>,
-    /// What those who answered know the write's id from.
+    /// The earlier uses of the write ID, each with the slot of the owner that reported it.
     prior_writes: Vec<(Slot, Dot, RequestFingerprint)>,
-    /// When each slot's owner was asked, until that was put to use.
+    /// The time at which each slot's owner was queried. Cleared when it is used for a latency sample.
     sent_at: [Option<Instant>; REPLICAS_MAX],
 }
 
 impl ReadState {
-    /// A read for which this node's own copy is being looked at.
+    /// Creates the state for a new read. The local slot starts as contacted, because the local copy is always read.
     pub(crate) fn new(quorum: ReadQuorum, purpose: ReadPurpose, local_slot: Slot) -> Self {
         let sent_at = [None; REPLICAS_MAX];
         let contacted = [local_slot].into_iter().collect();
@@ -290,18 +321,23 @@ impl ReadState {
         }
     }
 
-    /// Notes what an owner knows the write's id from, beside its copy: of an answer that comes too late to be read, or
-    /// twice, neither counts.
+    /// Records the uses of the write ID that an owner reported in its pre-read reply.
+    ///
+    /// Does nothing if the slot already has a result. The quorum ignores the copy in a late or duplicate reply, so the
+    /// uses that came with that copy must be ignored too.
     pub(super) fn record_prior_writes(&mut self, slot: Slot, prior_writes: Vec<(Dot, RequestFingerprint)>) {
         if !self.quorum.has_replied(slot) {
             self.prior_writes.extend(prior_writes.into_iter().map(|(dot, fingerprint)| (slot, dot, fingerprint)));
         }
     }
 
-    /// What the write's id was used for, with `merged` for what it is to replace. A use counts when that knows it, or
-    /// when its owner's copy does not know it any more: it was deleted and reaped since. What is left out is a write of
-    /// which somebody has told and whose value did not come: taken for the first attempt it would be confirmed, and be
-    /// in none of the copies that are sent.
+    /// Returns the reported uses of the write ID that are safe to treat as earlier attempts.
+    ///
+    /// `merged` is the item that the put continues with. A use is kept if `merged` knows its dot. It is also kept if
+    /// the reporting owner's own copy no longer knows the dot, which means that the write was deleted and reaped.
+    ///
+    /// This excludes a write that an owner reported but whose value never arrived. Treating that write as the first
+    /// attempt would acknowledge it although the item being replicated does not contain it.
     pub(super) fn confirmed_prior_writes(&self, merged: &Siblings) -> Vec<(Dot, RequestFingerprint)> {
         let is_reaped = |slot: Slot, dot: Dot| self.quorum.copy_of(slot).is_some_and(|item| !item.knows(dot));
         let is_confirmed =
@@ -309,22 +345,29 @@ impl ReadState {
         self.prior_writes.iter().filter(is_confirmed).map(|(_, dot, fingerprint)| (*dot, *fingerprint)).collect()
     }
 
-    /// Since when the slot's owner owes its answer; once.
+    /// Takes the time at which the owner in `slot` was queried, so that each query yields at most one latency sample.
     pub(crate) fn take_sent_at(&mut self, slot: Slot) -> Option<Instant> {
         self.sent_at.get_mut(slot.as_index())?.take()
     }
 }
 
-/// What this node is to an item that it coordinates.
+/// The coordinator's relationship to the partition of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CoordinatorRole {
-    /// One of the owners of its partition.
+    /// The coordinator owns the partition.
     Owner,
-    /// Stands in for the owner in its slot, with a hint as its copy, because no owner answers (rule 2).
+    /// No owner answered, so the coordinator substitutes for the first owner and uses a hint as its local copy. See
+    /// I2 (fallbacks coordinate last).
     Fallback,
 }
 
-/// The slot whose copy is this node's in a role, and the key of that copy: a stand-in's is a hint for the first owner.
+/// Returns the slot and the storage key of the coordinator's local copy.
+///
+/// An owner uses its own slot and the item's key. A fallback uses slot 0 and the key of a hint for that slot's owner.
+///
+/// # Panics
+///
+/// Panics if `role` is `Owner` but this node does not own the partition.
 pub(super) fn local_slot_and_key(
     env: &ShardEnv,
     address: &Address,
@@ -336,7 +379,7 @@ pub(super) fn local_slot_and_key(
     match role {
         CoordinatorRole::Owner => {
             let local_slot = owners.slot_of(env.view.my_index());
-            (local_slot.expect("a request is placed here only if this node owns its partition, or stands in"), key)
+            (local_slot.expect("a coordinator in the owner role must own the partition"), key)
         }
         CoordinatorRole::Fallback => {
             let local_slot = Slot::new(0);
@@ -346,36 +389,40 @@ pub(super) fn local_slot_and_key(
     }
 }
 
-/// A request that another node carries out.
+/// A request that this shard has forwarded to an owner.
 #[derive(Debug)]
 pub(crate) struct ForwardedRequest {
-    /// Its name, as an operation has one.
+    /// The correlation ID of the forwarded frame: an operation ID with `FORWARD_BIT` set. Zero until registered.
     pub(super) id: u64,
+    /// The origin of the request, to which the owner's reply is passed back.
     pub(crate) source: Source,
+    /// The correlation ID that the requester chose, which is restored in the reply.
     pub(crate) correlation: u64,
     pub(crate) kind: Kind,
     pub(crate) body: Bytes,
     pub(crate) partition: PartitionId,
+    /// The owner that was tried last. Not a valid peer before the first attempt.
     pub(crate) peer: PeerIndex,
-    /// Whom to ask next, last first.
+    /// The owners that have not been tried yet. The next one is at the end.
     pub(crate) candidates: Vec<PeerIndex>,
     pub(crate) deadline: Instant,
-    /// Whether this node may stand in when no owner answers.
+    /// If `Sloppy`, this node may coordinate the request itself when no owner answers.
     pub(crate) strictness: Strictness,
-    /// Its asker reads until when values live.
+    /// Whether the reply should include the expiry time of each value.
     pub(super) wants_expiries: bool,
-    /// Somebody who was asked knows other owners: when this node does too, the relay begins again.
+    /// Whether an owner replied with a different replica configuration. The request restarts once the two nodes
+    /// agree on the owners.
     pub(super) stale_owners: bool,
-    /// What the last one said.
+    /// The error to return if no remaining owner serves the request. If set, this node does not act as a fallback.
     pub(super) last_failure: Option<Failure>,
-    /// When this shard took it up.
+    /// The time at which this shard began forwarding the request.
     pub(super) started_at: Instant,
-    /// When the last one was asked; zero before the first.
+    /// The time at which the request was sent to `peer`. Zero before the first attempt.
     pub(super) sent_at: Instant,
 }
 
 impl ForwardedRequest {
-    /// What its client asked for.
+    /// Returns the verb under which the request is counted in the stats.
     pub(crate) const fn verb(&self) -> Verb {
         match self.kind {
             Kind::Get | Kind::Range | Kind::Scan => Verb::Get,
@@ -383,13 +430,13 @@ impl ForwardedRequest {
         }
     }
 
-    /// The header under which somebody is asked.
+    /// Returns a frame header for this request, with its remaining time as the budget.
     pub(super) fn header(&self, correlation: u64, now: Now, layout: LayoutId) -> Header {
         let header = Header::new(self.kind, correlation, remaining_ms(now, self.deadline), layout);
         if self.wants_expiries { header } else { header.without_expiries() }
     }
 
-    /// A relay that is not sent yet.
+    /// Creates a request that has not been registered or sent yet. It starts as strict, with `wants_expiries` set.
     pub(crate) fn new(
         source: Source,
         correlation: u64,

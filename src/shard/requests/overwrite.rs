@@ -1,32 +1,52 @@
-//! Writes without a context: they replace what a quorum shows.
+//! The pre-read: a quorum read that runs before a put that would otherwise overwrite data blindly.
 //!
-//! ```text
-//!   put b, no context  ->  consult R owners: their copies, and whether they know this very write
-//!      one knows it        it is a retry, and answered with its first attempt (`retrying`)
-//!      nobody does         b over all that was read; what raced with it was not read, and stands beside it
-//!      no quorum can       b over what could be read, beside the rest
-//! ```
+//! A put in mode `Replace` or `DeleteCurrent` replaces "the current value" instead of the versions in a context. The
+//! coordinator finds that value by asking R owners, itself included, for two things: their copy of the item, and any
+//! earlier use of the put's write ID.
 //!
-//! So owners that are gone do not stop anybody from writing, and nothing that they have is lost. A sloppy write does
-//! not wait long for owners that are silent; a strict one does, to its deadline. A delete without a context goes the
-//! same way, but for the last line: it is refused, for nobody could say what it deleted.
+//! | Result of the pre-read      | Outcome                                                                          |
+//! |-----------------------------|----------------------------------------------------------------------------------|
+//! | An owner knows the write    | The put is a retry and gets the result of its first attempt (see `idempotency`). |
+//! | No owner knows the write    | The put replaces all that was read. A concurrent write becomes a sibling.        |
+//! | No quorum, `Replace`        | The put replaces what could be read. Other versions become siblings.             |
+//! | No quorum, `DeleteCurrent`  | The delete fails, because it would be unclear which versions it had deleted.     |
 //!
-//! The second half of a consultation is what makes retries safe. An owner that has not seen the first attempt would
-//! read what came after it and write over that: acknowledged, wanted by nobody, gone. The first attempt had W copies
-//! when its client was told, and R + W > N, so one of those who are asked has it in its log.
+//! Unreachable owners therefore do not block a `Replace`, and versions that only they hold are not lost. If owners are
+//! unresponsive but not known to be down, a sloppy `Replace` continues after a short wait ([`set_pre_read_deadline`]).
+//! A strict one waits for them and fails at its deadline.
 //!
-//! That is why in a last-writer-wins table all writes are asked for, whatever context they have: there a first attempt
-//! that is found late would be the last write.
+//! # Why the write ID is checked
 //!
-//! Two attempts may also be under way at once, for whoever waits too long asks another owner. Then an answer may be
-//! older than the other attempt, and what is about to be replaced younger: so where an answer knew nothing of that, the
-//! owners are consulted once more ([`is_pre_read_stale`]). A last write goes above what has come meanwhile, too. It asks
-//! again and again only while answers are slow: on a key that is written all the time there would be no end.
+//! Suppose that a client writes A and then B, and a delayed retry of A reaches an owner that missed the first attempt.
+//! That owner would read B and replace it with A, losing an acknowledged write. However, A had W copies when it was
+//! acknowledged. Given R + W > N, at least one owner in the pre-read has A's write ID in its change log, which upholds
+//! I3 (retries are idempotent).
 //!
-//! *Caveats.* A first attempt that failed may be known to nobody who is asked: its retry then is a new write, and
-//! replaces what came between, as a write that takes long would. The same holds for what is trimmed from the logs (15
-//! minutes, 1 MiB a partition), and where no quorum can answer. And for a last write if another attempt is confirmed,
-//! and written over, within a second consultation that is no slower than reads are.
+//! In a last-writer-wins table, a delayed attempt would get the newest timestamp and win regardless of its context.
+//! Every put to such a table therefore runs a pre-read. If the put has a context of its own, it keeps that context.
+//!
+//! # Concurrent attempts
+//!
+//! Two attempts of one write can run at the same time, because a client or a forwarding node that waits too long tries
+//! another owner. An owner may then answer this attempt's pre-read before it receives the other attempt, while a later
+//! reply or the local copy already contains a write that followed the other attempt. This attempt would replace that
+//! newer write without noticing that it is a retry.
+//!
+//! The coordinator therefore repeats the pre-read if the put would replace a version that one of the replies did not
+//! know ([`is_pre_read_stale`]). The repeated pre-read only checks the write ID and does not extend the context. A
+//! last-writer-wins put, however, also wins over versions that arrived in the meantime, so the repeated pre-read can be
+//! stale as well. It is repeated again only if it was slow. Otherwise a put to a frequently written key would never
+//! finish.
+//!
+//! # Limitations
+//!
+//! In these cases a retry is applied as a new write and replaces the writes made since its first attempt:
+//!
+//! - The first attempt missed its quorum and none of the queried owners has it. The effect is that of one slow write.
+//! - The write ID has left the change logs, which keep at most 15 minutes and 1 MiB per partition.
+//! - The pre-read does not reach a quorum.
+//! - In a last-writer-wins table, another attempt is acknowledged and then overwritten during a repeated pre-read that
+//!   completes within the normal read latency.
 
 use core::time::Duration;
 
@@ -42,14 +62,18 @@ use super::timers::TimerKind;
 use crate::env::remaining_ms;
 use crate::local::ShardContext;
 
-/// An owner that is consulted looks at its disk: it is silent after so many times as long as one that is given a copy.
+/// The pre-read timeout as a multiple of the timeout for a replica write. A pre-read may have to wait for a disk read.
 const PRE_READ_TIMEOUT_FACTOR: u32 = 2;
-/// But after no more than this part of the time that is left. There are two such waits, and half is for the copies.
+/// Caps the pre-read timeout at a quarter of the remaining time. A pre-read can wait twice, and half of the time is
+/// reserved for replication.
 const PRE_READ_BUDGET_DIVISOR: u32 = 4;
-/// And for no less than this.
+/// The lower bound of the pre-read timeout.
 const PRE_READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
-/// Bounds how long a sloppy write waits for a quorum to show what it replaces.
+/// Sets the time at which a sloppy put stops waiting for the owners that its pre-read has contacted.
+///
+/// When the timer fires, `ReadCoordinator::on_pre_read_timeout` contacts all remaining replicas and waits once more.
+/// After that, the put continues with the replies it has. Does nothing for a strict put or a `DeleteCurrent`.
 pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardContext<'_>, id: u64) {
     let is_bounded =
         |operation: &&mut Operation| can_skip_read_quorum(operation) && operation.strictness == Strictness::Sloppy;
@@ -61,7 +85,8 @@ pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardConte
     let timeout = contacted
         .map(|slot| cx.env.peers.fallback_delay(owners.peer(slot), PRE_READ_TIMEOUT_FACTOR, cx.now.instant))
         .max();
-    // Never at once: while this node's own disk is asked that would be for ever.
+    // The timeout must not be zero. The timer is set again for as long as the local read is pending, so a timer that
+    // is due immediately would loop forever.
     let deadline = cx
         .now
         .instant
@@ -70,7 +95,7 @@ pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardConte
     replicator.in_flight.set_timer(deadline, id, TimerKind::Hedge);
 }
 
-/// The question to an owner: for its copy, and for what it knows of the write that is to replace it.
+/// Encodes a read request for an owner. For a pre-read, the request also carries the write ID to look up.
 pub(super) fn encode_read_request(
     purpose: ReadPurpose,
     request: &ClientRequest,
@@ -87,14 +112,18 @@ pub(super) fn encode_read_request(
     }
 }
 
-/// Whether a write is not refused where no quorum can say what it replaces.
+/// Returns whether the operation is a put that may continue if its pre-read does not reach a quorum.
 pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
     matches!(&operation.request, ClientRequest::Put(put) if put.request.mode != WriteMode::DeleteCurrent)
 }
 
-/// Whether a write is about to replace something that one of those who were consulted did not know. That may have been
-/// written after another attempt of this one was confirmed, and both after the answer was given. `item` is all that is
-/// known here by now: a last write goes above that, any other replaces what was read.
+/// Returns whether the put is about to replace a version that one of its pre-read replies did not know.
+///
+/// That version may have been written after another attempt of this put was acknowledged, and both may have happened
+/// after the reply was sent. The reply then does not prove that the write ID is unused.
+///
+/// `item` is everything that the coordinator now knows about the item. A last-writer-wins put replaces all of it,
+/// whereas any other put replaces only what its context covers.
 pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: ConflictPolicy) -> bool {
     put.pre_read_vectors.iter().any(|vector| match policy {
         ConflictPolicy::LastWriterWins => !vector.descends(&item.context()),
@@ -102,7 +131,10 @@ pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: Conflic
     })
 }
 
-/// What was read with all its values. Where a head is all that came of some version, this node's own copy is the rest.
+/// Returns the result of a read as an item that has all of its values.
+///
+/// This is normally the merge of all replies. If some version arrived only as a header and its value was not fetched,
+/// the merge cannot be stored, so this function returns the local copy alone.
 pub(super) fn complete_item(read: &ReadState, local_slot: Slot) -> Siblings {
     match read.quorum.is_complete() {
         true => read.quorum.merged().clone(),

@@ -1,16 +1,31 @@
-//! Coordinating ranges: a page of the items of one key, each as good as one that was read by itself.
+//! The coordinator's and the replica's side of a range read.
+//!
+//! A range read returns one page of the items that share a key, ordered by sort key. Those items are all in one
+//! partition. Each item in the page has the same guarantees as if it had been read with a get.
+//!
+//! 1. The coordinator, which must be an owner, reads a page from its local storage.
+//! 2. It sends R - 1 other owners a `RangeDigestRequest`, which contains the key range that the page covers and one
+//!    hash over all of its rows. It contacts another owner whenever one fails, times out or is unverified.
+//! 3. Each of those owners hashes the same key range. It replies `PageStatus::Same` if the hashes match, and otherwise
+//!    lists its keys with a hash for each.
+//! 4. When R owners have been counted, the coordinator replies to the client. It includes the values of the items on
+//!    which those owners agree. For every other item it sends only the sort key, and the client reads that item with a
+//!    `Get` (a *point read*).
 //!
 //! ```text
-//!   own page      a b c d            read from this node's disk, within the key
-//!   stretch       a..d, running hash  -> R - 1 other owners: "the same", or their keys and hashes there
-//!   one differs   a b' d e            -> a and d are settled, b, c and e are to be asked for
+//!   local page        a  b  c  d
+//!   other owner       a  b' d  e       b differs, c is missing, e is extra
+//!   reply to client   a and d with their values; b, c and e marked for point reads
 //! ```
 //!
-//! The rule is "the same": 60 bytes, and one list read. What differs, what cannot be read, and what is not fsynced yet
-//! is named and not shown: the client reads it with a `Get`. So merging, repair and everything else that makes a read
-//! true is done in one place, and a range knows nothing of it.
+//! Usually the owners agree, and each peer then costs one storage scan and about 60 bytes of traffic. An item also
+//! needs a point read if the local copy is corrupt, is too large for a page, or is still waiting for its fsync. Leaving
+//! these cases to gets keeps merging, repair and the other consistency rules in one place (see `read`).
 //!
-//! Deleted items are compared like others and not shown, so a page may be empty and not the end.
+//! Deleted items are compared like any others but are not returned. A page may therefore be empty without being the
+//! last one.
+//!
+//! Fallbacks take no part in a range read, because they know only the writes that were sent to them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,31 +51,40 @@ use crate::env::{
 };
 use crate::local::{ShardContext, ShardEvent};
 
-/// Ranges of one shard at once, its own and those that it reads for peers: each holds a page.
+/// Limit on a shard's range queries plus its pending range reads from storage, including reads for peers. Each one
+/// holds a page in memory.
 const RANGES_MAX: usize = 256;
-/// Items of a page that have to be asked for at most: there it ends.
+/// Maximum number of point reads that one page may require of the client. The page ends early at this limit.
 const POINT_READS_MAX: usize = 256;
 
-/// Ranges under way.
+/// Coordinates a shard's range reads and answers the digest requests of its peers.
 #[derive(Debug, Default)]
 pub(crate) struct RangeCoordinator {
+    /// The range reads that this shard is coordinating, by query ID.
     queries: BTreeMap<u64, RangeQuery>,
+    /// The recipient of each page that storage has not yet delivered.
     pending_reads: BTreeMap<ReadId, RangeReader>,
+    /// The most recently assigned query ID.
     last_id: u64,
 }
 
-/// Who waits for a page. It may be as old as the question, so a doubt of then holds for it though it has ended since.
+/// The recipient of a page that is being read from storage.
+///
+/// The page may reflect the state at the time when the read was issued. `was_unverified` records whether the partition
+/// was unverified at that time, in which case the page does not count even if verification has since finished.
 #[derive(Debug)]
 enum RangeReader {
+    /// A query that this shard coordinates.
     Local { query_id: u64, was_unverified: bool },
+    /// A peer's digest request. `hash` is the hash of the peer's own page.
     Peer { partition: PartitionId, source: Source, correlation: u64, hash: u64, was_unverified: bool },
 }
 
-/// A range that this shard coordinates.
+/// The state of a range read that this shard coordinates.
 #[derive(Debug)]
 struct RangeQuery {
     source: Source,
-    /// The request, for another owner.
+    /// The original request, kept so that it can be forwarded or restarted.
     frame: Frame,
     request: RangeRequest,
     owners: Owners,
@@ -68,24 +92,31 @@ struct RangeQuery {
     r: u8,
     started_at: Instant,
     deadline: Instant,
+    /// The storage keys and limits that the request translates to.
     range: KeyRange,
+    /// The local page. Empty until storage delivers it.
     page: RangePage,
-    /// Who was asked; who has answered, usefully or not; who is silent for longer than it ever is.
+    /// Owners that were asked or were skipped because they are down, including this node.
     contacted: SlotSet,
+    /// Contacted owners from which no further reply is expected, whether or not they count.
     replied: SlotSet,
+    /// Contacted owners that took much longer than usual. Others are asked in their place, but a late reply still
+    /// counts.
     timed_out: SlotSet,
-    /// Owners that have agreed, or said in what they differ. This one is the first.
+    /// Owners that count toward R: this node, unless it is unverified, and each verified peer that confirmed the page
+    /// or listed its own keys.
     counted: SlotSet,
-    /// Keys that owners differ in.
+    /// Item keys at which a counted peer differs from the local page.
     mismatched_keys: BTreeSet<Bytes>,
-    /// The last key that all of them have spoken of, when it is not the last of the page.
+    /// The last key that every counted peer has covered, if any of them truncated its list. The client's page must not
+    /// extend beyond this key.
     compared_until: Option<Bytes>,
-    /// When the asked ones are silent.
+    /// The time at which the outstanding digest requests time out.
     timeout_at: Instant,
 }
 
 impl RangeCoordinator {
-    /// How many somebody waits for.
+    /// Returns the number of range reads that this shard is coordinating.
     pub(crate) fn len(&self) -> usize {
         self.queries.len()
     }
@@ -98,6 +129,7 @@ impl RangeCoordinator {
         Err(Failure::overloaded(message, RETRY_AFTER))
     }
 
+    /// Handles a client's range request, by coordinating it here or passing it to the right shard or to an owner.
     pub(crate) fn handle_range(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -109,11 +141,12 @@ impl RangeCoordinator {
         let original = frame.clone();
         match cx.env.route(source, &request.first, frame)? {
             Destination::Handled => Ok(()),
-            // A stand-in knows nothing of what it was not told, so that nobody stands in.
+            // `ForwardToOwner` forwards the request as strict, so this node never coordinates it as a fallback.
             Destination::Remote(partition, frame) => {
                 cx.local.events.push(ShardEvent::ForwardToOwner { source, frame, partition });
                 Ok(())
             }
+            // This node is an owner, but it is still joining or is unverified, and another owner is up.
             Destination::Local(partition, _, header)
                 if cx.env.should_forward(partition) || cx.should_forward_read(partition, &header) =>
             {
@@ -128,6 +161,7 @@ impl RangeCoordinator {
         }
     }
 
+    /// Registers a query and starts reading the local page. Peers are contacted once the page has been read.
     fn start_range(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -139,7 +173,7 @@ impl RangeCoordinator {
         let r = cx.env.quorum(request.r, 0)?.r();
         let owners = *cx.env.owners(partition);
         let local_slot = owners.slot_of(cx.env.view.my_index());
-        let local_slot = local_slot.expect("a request is placed here only if this node owns its partition");
+        let local_slot = local_slot.expect("a range is routed here only if this node owns its partition");
         let range = key_range(&request, partition, hash, cx.now.wall_time)?;
         let deadline = deadline_of(source, &frame.header);
         let (read_id, query_id) = (cx.local.items.next_read_id(), self.last_id + 1);
@@ -170,7 +204,7 @@ impl RangeCoordinator {
         Ok(())
     }
 
-    /// Takes a page that the storage was asked for.
+    /// Handles a page from storage, by answering the peer or continuing the query that was waiting for it.
     pub(crate) fn handle_page(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -195,8 +229,8 @@ impl RangeCoordinator {
             (Some(RangeReader::Local { query_id, was_unverified }), Ok(page)) => {
                 cx.env.counters.range_rows += page.len() as u64;
                 let Some(query) = self.queries.get_mut(&query_id) else { return };
-                // A range that was passed on to an owner in doubt is read there all the same: what others have is
-                // compared with its page, which says nothing itself.
+                // An unverified owner still coordinates if the request was forwarded to it or no other owner is up. The
+                // peers are compared with its page, but the page itself does not count toward R.
                 let is_unverified = was_unverified || cx.is_unverified(query.range.partition);
                 query.replied = query.contacted;
                 query.counted = if is_unverified { SlotSet::default() } else { query.contacted };
@@ -206,7 +240,8 @@ impl RangeCoordinator {
         }
     }
 
-    /// This node cannot read its own page: another owner coordinates the range.
+    /// Forwards a query to another owner because the local page is unreadable. Fails the query instead if it was
+    /// already forwarded once.
     fn forward_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64, error: &ReadError) {
         let Some(query) = self.queries.remove(&query_id) else { return };
         let RangeQuery { source, frame, range, .. } = query;
@@ -217,7 +252,9 @@ impl RangeCoordinator {
         cx.local.events.push(ShardEvent::ForwardToOwner { source, frame, partition: range.partition });
     }
 
-    /// Asks as many more owners as the quorum needs whether they have the same, the most willing first.
+    /// Sends digest requests to as many more owners as the quorum needs, most responsive first.
+    ///
+    /// Finishes the query if the quorum is met, and fails it if the quorum is not met and no reply is outstanding.
     fn request_digests(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
         let trusts_local = cx.env.has_bug(InjectedBug::TrustOwnPage);
         let Some(query) = self.queries.get_mut(&query_id) else { return };
@@ -256,7 +293,7 @@ impl RangeCoordinator {
         }
     }
 
-    /// An owner has told what it has in a stretch, or could not.
+    /// Handles an owner's reply to a digest request. `frame` is `None` if the owner could not be reached.
     pub(crate) fn handle_digest_reply(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -272,7 +309,7 @@ impl RangeCoordinator {
         if query.replied.contains(slot) {
             return;
         }
-        // It knows other owners. When both know the same the range begins again.
+        // The peer has a different replica configuration. The query restarts once both nodes have the same one.
         if frame.and_then(Frame::kind) == Some(Kind::ReplicaConfigReply) {
             return;
         }
@@ -287,7 +324,8 @@ impl RangeCoordinator {
         self.request_digests(cx, query_id);
     }
 
-    /// Lists a stretch for a peer.
+    /// Handles a coordinator's digest request by starting to read the keys and hashes in its range. The reply is sent
+    /// by [`Self::handle_page`].
     pub(crate) fn handle_digest_request(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -313,7 +351,8 @@ impl RangeCoordinator {
         Ok(())
     }
 
-    /// The owners of a partition are others, or one of them knows only now that they are.
+    /// Restarts the queries of `partition` after its replica configuration has changed, or after a peer has caught up
+    /// with it: H1 (configurations must match).
     pub(crate) fn restart_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         let query_ids = self.queries.iter().filter(|(_, query)| query.range.partition == partition);
         let query_ids: Vec<u64> = query_ids.map(|(query_id, _)| *query_id).collect();
@@ -326,12 +365,12 @@ impl RangeCoordinator {
         }
     }
 
-    /// When ranges are to be looked at next.
+    /// Returns the time at which [`Self::handle_tick`] must next be called.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         self.queries.values().map(|query| query.timeout_at.min(query.deadline)).min()
     }
 
-    /// Asks others in place of those who are silent, and ends what is over.
+    /// Fails the queries whose deadline has passed, and contacts other owners in place of those that have timed out.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         let due = |query: &RangeQuery| query.timeout_at.min(query.deadline) <= cx.now.instant;
         let due: Vec<u64> =
@@ -348,14 +387,15 @@ impl RangeCoordinator {
         }
     }
 
+    /// Ends a query with `QuorumNotMet`.
     fn fail_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
         let Some(query) = self.queries.remove(&query_id) else { return };
         let elapsed_ms = cx.now.instant.since(query.started_at).as_millis();
         let peers = query.contacted.iter().filter(|slot| *slot != query.local_slot);
         let names: Vec<String> = peers.map(|slot| cx.env.view.name_of(query.owners.peer(slot))).collect();
         let message = format!(
-            "read quorum not met: {} of {} owners have told in {elapsed_ms} ms what they have in the range ({} did not, or \
-             may lack acknowledged writes); ask again with the same cursor",
+            "read quorum not met: {} of {} owners have told in {elapsed_ms} ms what they have in the range ({} did \
+             not, or may lack acknowledged writes); ask again with the same cursor",
             query.counted.count(),
             query.r,
             names.join(", ")
@@ -365,6 +405,7 @@ impl RangeCoordinator {
         cx.env.reply_failure(query.source, query.frame.header.correlation, &failure);
     }
 
+    /// Ends a query whose quorum is met, and sends the page to the client.
     fn finish_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64) {
         let Some(query) = self.queries.remove(&query_id) else { return };
         let ClientPage { items, point_reads, last_sort_key, is_last } = Self::encode_page(cx, &query);
@@ -377,15 +418,18 @@ impl RangeCoordinator {
         cx.env.reply(query.source, bytes);
     }
 
-    /// What of the page is settled, what is to be asked for, and how far it goes.
+    /// Builds the client's page from the local page and the differences that the peers reported.
+    ///
+    /// Each item is included, marked for a point read, or skipped because it has no live version. The page ends early
+    /// at `compared_until`, at [`POINT_READS_MAX`] or at the request's item limit.
     fn encode_page(cx: &ShardContext<'_>, query: &RangeQuery) -> ClientPage {
-        // An item is shown in about as many bytes as it is stored in.
+        // An item takes about as many bytes in the reply as it does in storage.
         let items = EncodedItems::with_capacity(query.page.bytes() + query.page.bytes() / 4);
         let mut page = ClientPage { items, point_reads: 0, last_sort_key: SortKey::new(), is_last: !query.page.more };
         let mut last_sort_key = Cow::default();
         let first = &query.request.first;
         let prefix_len = ItemKey::prefix_len(first);
-        let (policy, mint) = (cx.env.view.policy(first.table()), TokenSigner::new(first, &cx.env.view.token_keys));
+        let (policy, signer) = (cx.env.view.policy(first.table()), TokenSigner::new(first, &cx.env.view.token_keys));
         for (key, row) in query.merged_keys() {
             let past_compared = query.compared_until.as_ref().is_some_and(|last| query.is_before(last, key));
             if past_compared
@@ -403,15 +447,16 @@ impl RangeCoordinator {
                 if query.request.without_values {
                     single.value = &[];
                 }
-                page.items.push_single(&last_sort_key, &single, &mint);
+                page.items.push_single(&last_sort_key, &single, &signer);
                 continue;
             }
+            // `None` marks the item for a point read.
             let reply = row.and_then(|row| query.decode_item(&last_sort_key, row)).map(|item| {
                 let mut visible = item.into_visible(cx.now.wall_time).with_policy(policy);
                 if query.request.without_values {
                     visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
                 }
-                GetReply { token: mint.token(&visible.context, &last_sort_key), versions: visible.live }
+                GetReply { token: signer.token(&visible.context, &last_sort_key), versions: visible.live }
             });
             if reply.as_ref().is_some_and(|reply| reply.versions.is_empty()) {
                 continue;
@@ -420,26 +465,28 @@ impl RangeCoordinator {
             page.items.push(&last_sort_key, reply.as_ref());
         }
         page.last_sort_key = last_sort_key.into_owned().into();
-        // Somebody may have more than there was room to tell. Below the least sort key there is nothing.
+        // A peer that truncated its list may have more items, so this is not the last page.
         page.is_last &= query.compared_until.is_none();
+        // The empty sort key is the smallest, so a reverse range that has reached it is complete.
         page.is_last |= query.request.reverse && page.last_sort_key.is_empty();
         page
     }
 }
 
-/// A page for a client.
+/// A page of results, encoded for the client.
 struct ClientPage {
     items: EncodedItems,
-    /// How many of them have to be asked for.
+    /// Number of entries in `items` that the client must read with a get.
     point_reads: usize,
-    /// The sort key that was looked at last.
+    /// The last sort key that was examined, even if its item was skipped. The next page starts after it.
     last_sort_key: SortKey,
-    /// There is nothing behind the page.
+    /// Whether the range has no more items after this page.
     is_last: bool,
 }
 
 impl RangeQuery {
-    /// The item keys that this node or another one has in the range, in its order, with this node's rows.
+    /// Returns the item keys that this node or a counted peer has, in the order of the range. Each key comes with its
+    /// local row, if there is one.
     fn merged_keys(&self) -> Vec<(&[u8], Option<RangeRow<'_>>)> {
         let mut keys: Vec<_> = self.page.rows().map(|row| (row.key, Some(row))).collect();
         if self.mismatched_keys.is_empty() {
@@ -456,7 +503,8 @@ impl RangeQuery {
         keys
     }
 
-    /// An item that R owners hold alike; none when it cannot be read here, or is too large to travel with others.
+    /// Decodes a row on which the counted owners agree. Returns `None` if the row is corrupt or is too large to be sent
+    /// in a page.
     fn decode_item(&self, sort_key: &[u8], row: RangeRow<'_>) -> Option<Siblings> {
         if row.record.len() > RANGE_BYTES_MAX as usize {
             return None;
@@ -469,24 +517,29 @@ impl RangeQuery {
         decode_verified_row(&address, row.record).ok()
     }
 
-    /// The same of one that has a single value, which most have.
+    /// Fast path of [`Self::decode_item`] for the common case of an item with a single value. Returns `None` if the
+    /// caller must use the general path.
     fn decode_single_value<'a>(&self, row: RangeRow<'a>) -> Option<SingleValue<'a>> {
         let can_inline = row.record.len() <= RANGE_BYTES_MAX as usize && self.is_confirmed_by_peer();
         can_inline.then(|| SingleValue::parse(row.record)).flatten()
     }
 
-    /// Nobody takes a value that does not match its checksum: one that another owner has to the last bit was not
-    /// damaged here since.
+    /// Returns whether a peer was counted, in which case rows that match need no checksum verification.
+    ///
+    /// Every replica verifies a value's checksum before storing it. If a peer has a bit-identical record, the local one
+    /// cannot have been corrupted since.
     fn is_confirmed_by_peer(&self) -> bool {
         self.counted.iter().any(|slot| slot != self.local_slot)
     }
 
-    /// Whether a key comes before another in the order of the range.
+    /// Returns whether `key` comes before `other` in the direction of the range.
     fn is_before(&self, key: &[u8], other: &[u8]) -> bool {
         if self.request.reverse { key > other } else { key < other }
     }
 
-    /// Notes in what an owner differs. False when it has said nothing that helps.
+    /// Compares a peer's reply with the local page, and adds the keys that differ to `mismatched_keys`.
+    ///
+    /// Returns `false` if the reply must not count, because it is truncated and lists no keys.
     fn record_differences(&mut self, remote: KeysReply) -> bool {
         let until = match remote.status {
             PageStatus::Same => return true,
@@ -498,6 +551,7 @@ impl RangeQuery {
         };
         let remote: BTreeMap<Bytes, u64> = remote.items.into_iter().collect();
         let is_compared = |key: &[u8]| until.as_ref().is_none_or(|last| !self.is_before(last, key));
+        // Find the local rows that the peer lacks or has with another hash, and then the keys that only the peer has.
         let local_rows = self.page.rows().filter(|row| is_compared(row.key) && remote.get(row.key) != Some(&row.hash));
         let mut mismatched: Vec<Bytes> = local_rows.map(|row| Bytes::copy_from_slice(row.key)).collect();
         let local_keys: BTreeSet<&[u8]> = self.page.rows().map(|row| row.key).collect();
@@ -513,7 +567,7 @@ impl RangeQuery {
     }
 }
 
-/// What a request must be like, whatever there is.
+/// Validates the limits and bounds of a range request.
 fn validate_range(request: &RangeRequest) -> Result<(), Failure> {
     let invalid = |message: String| Err(Failure::new(FailureCode::BadInput, message));
     if request.limit == 0 || request.limit > RANGE_ITEMS_MAX {
@@ -528,7 +582,7 @@ fn validate_range(request: &RangeRequest) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The item keys of a range.
+/// Converts the sort-key bounds of a request into a half-open range of storage keys.
 fn key_range(
     request: &RangeRequest,
     partition: PartitionId,
@@ -537,6 +591,7 @@ fn key_range(
 ) -> Result<KeyRange, Failure> {
     let first = &request.first;
     let from = ItemKey::new(first, hash);
+    // Appending a zero byte gives the next possible key, which makes the lower bound exclusive.
     let from =
         if request.after_first { [from.as_bytes().as_ref(), &[0]].concat().into() } else { from.as_bytes().clone() };
     let until = if request.until.is_empty() {
@@ -550,7 +605,10 @@ fn key_range(
     Ok(KeyRange { partition, from, until, reverse: request.reverse, limit, bytes, only_hashes: false, now })
 }
 
-/// The question whether somebody has the same page: of exactly the keys that it speaks of.
+/// Builds the digest request for a local page.
+///
+/// If the page ends before the range does, the request covers only the keys up to the page's last row, so that the peer
+/// hashes the same interval.
 fn digest_request(range: &KeyRange, page: &RangePage) -> RangeDigestRequest {
     let (mut from, mut until) = (range.from.clone(), range.until.clone());
     if let Some(last) = page.rows().next_back().filter(|_| page.more) {
@@ -563,13 +621,14 @@ fn digest_request(range: &KeyRange, page: &RangePage) -> RangeDigestRequest {
     RangeDigestRequest { partition: range.partition, from, until, reverse: range.reverse, hash }
 }
 
-/// What a peer is told of a stretch of which it has this running hash.
+/// Builds the reply to a digest request: `PageStatus::Same` if `page` is complete and matches the coordinator's `hash`,
+/// and otherwise the key and hash of every row.
 fn digest_reply(page: &RangePage, hash: u64) -> KeysReply {
     if !page.more && running_hash(page.rows().map(|row| (row.key, row.hash))) == hash {
         return KeysReply { status: PageStatus::Same, items: Vec::new() };
     }
-    let reach = if page.more { PageStatus::More } else { PageStatus::All };
-    KeysReply { status: reach, items: page.rows().map(|row| (Bytes::copy_from_slice(row.key), row.hash)).collect() }
+    let status = if page.more { PageStatus::More } else { PageStatus::All };
+    KeysReply { status, items: page.rows().map(|row| (Bytes::copy_from_slice(row.key), row.hash)).collect() }
 }
 
-const _: () = assert!(RANGE_ROWS_MAX >= RANGE_ITEMS_MAX as usize, "a page of live items can be full");
+const _: () = assert!(RANGE_ROWS_MAX >= RANGE_ITEMS_MAX as usize, "a storage page must fit the largest client page");

@@ -1,8 +1,38 @@
-//! Coordinating reads: R replicas are asked, one more when one is slow, and what they say is merged.
+//! The coordinator's side of a quorum read.
 //!
-//! A write whose context is ahead of this node's copy has what it saw fetched first, for half of its time at most. That
-//! is best effort: what the context covers was seen by its client, so writing over it is right even if nobody has it
-//! any more. Nothing is written here: whoever lets a read go on is told when it is the write's turn ([`NextStep`]).
+//! # Gets
+//!
+//! A get follows the read path of Dynamo (section 4.5), but contacts only R of the N replicas:
+//!
+//! 1. **Fan out.** The coordinator sends a `Read` to R - 1 other owners and reads its local copy. It contacts another
+//!    replica whenever one fails or is slow (see `fanout`).
+//! 2. **Merge.** `ReadQuorum` merges the replies until R of them count. A replica that is unreachable, or whose copy is
+//!    unreadable or unverified, does not count: I4 (unknown is not absent). The get fails if the quorum becomes
+//!    impossible or the deadline passes.
+//! 3. **Fetch missing values.** For a large item, peers send only the item header, which lists the versions without
+//!    their values. If the merged item has a value that no reply included, the coordinator fetches it from a replica
+//!    that listed it.
+//! 4. **Drop obsolete versions.** If the replies differ, one of them may contain a value that has since been deleted
+//!    and reaped. The coordinator checks for this against its partition clock (see `obsolete`).
+//! 5. **Reply.** If the replies agree, the coordinator replies at once. If they differ, a sloppy get sends the merged
+//!    item to the stale replicas (read repair) and replies without waiting. A strict get first stores the merged item
+//!    on W owners (write-back), to uphold I9 (strict reads are monotonic).
+//!
+//! With `sync` durability, the coordinator does not use its local copy until that copy is fsynced, so a get never
+//! returns a version that a power failure could still undo.
+//!
+//! # Reads before a write
+//!
+//! Puts reuse steps 1 to 3 for two purposes:
+//!
+//! - `ReadPurpose::PreRead` finds the versions that the write replaces, and any earlier attempt of the same write (see
+//!   `overwrite`).
+//! - `ReadPurpose::FetchContext` fetches versions that the write's context covers but the local copy lacks. It is best
+//!   effort and takes at most half of the remaining time. The client has seen those versions, so replacing them is
+//!   correct even if no reachable replica still has them.
+//!
+//! This module never applies a put. When such a read finishes, the method that finished it returns [`NextStep::Write`],
+//! and the caller continues with the write.
 
 use core::time::Duration;
 
@@ -17,7 +47,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult};
 
 use super::fanout::{fill_read_quorum, schedule_hedge, send_next_read};
-use super::obsolete::{cannot_judge, is_to_be_judged, retire_obsolete, shows_only_what_counts};
+use super::obsolete::{ignores_unverified_replies, needs_obsolete_check, retire_obsolete, unreadable_copy_failure};
 use super::operation::{
     ClientRequest, CoordinatorRole, DeferredRead, LocalReadPurpose, Operation, ReadPurpose, ReadState,
 };
@@ -30,32 +60,38 @@ use crate::local::{
     HintRead, HintReads, LocalCopy, LocalRead, ShardContext, StoredItem, decode_header_reply, latch_full_failure,
 };
 
-/// After so long a slow replica is a silent one, and another is asked whatever the share.
+/// Age of a request at which a slow replica is presumed unresponsive, so that the read hedges even if the hedge budget
+/// is exhausted.
 const FORCED_HEDGE_DELAY: Duration = Duration::from_millis(200);
 
-/// What operations wait to see of this node's copies.
+/// Drives quorum reads and tracks the local reads that they are waiting for.
+///
+/// The rest of a read's state is in the `ReadState` of its `Operation`. Methods take the operation's ID and do nothing
+/// if the operation has already finished.
 #[derive(Debug, Default)]
 pub(super) struct ReadCoordinator {
-    /// What they look at them for, while these are being read ..
+    /// The purpose of each local read that storage has not yet completed.
     pub(super) local_reads: TicketTable<LocalReadPurpose>,
-    /// .. and what they do not show before it is fsynced.
+    /// Results of local reads that cannot be used until the local copy is fsynced.
     deferred: TicketTable<DeferredRead>,
-    /// Hints that are read together for operations of this node as a stand-in.
+    /// Reads of local hints, by operations that this node coordinates as a fallback.
     hint_reads: HintReads<u64>,
 }
 
-/// What is left to do when a read went on.
+/// The action that the caller must take after a read has made progress.
 #[must_use]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextStep {
-    /// Nothing, until somebody answers.
+    /// No action. The operation is waiting for a reply, storage or a timer, or it has finished.
     Wait,
-    /// This operation knows what it wanted to know first, and writes.
+    /// The read before a write has finished. The caller must continue the put that has this operation ID.
     Write(u64),
 }
 
 impl ReadCoordinator {
-    /// Asks `r` replicas for their copies, or as many as there are, this one first.
+    /// Starts a quorum read of `r` replicas, or of all replicas if there are fewer than `r`.
+    ///
+    /// The local copy is always one of them. A fallback coordinator uses its hints for the item as its local copy.
     pub(super) fn start_read(
         &mut self,
         replicator: &mut Replicator,
@@ -72,7 +108,7 @@ impl ReadCoordinator {
         let local_slot = operation.local_slot;
         operation.read = Some(ReadState::new(quorum, purpose, local_slot));
         operation.sent_at = cx.now.instant;
-        // The peers are asked before the own copy is looked at, so that a slow disk here costs nothing more.
+        // Contact the peers first, so that a slow local disk overlaps with the round trips instead of adding to them.
         fill_read_quorum(cx, operation);
         let next = match operation.role {
             CoordinatorRole::Fallback => {
@@ -91,7 +127,9 @@ impl ReadCoordinator {
         next
     }
 
-    /// Looks at this node's copy on behalf of an operation.
+    /// Starts reading the local copy of the operation's item.
+    ///
+    /// If the result is `LocalRead::Pending`, `purpose` is saved in `local_reads` until storage delivers the copy.
     pub(super) fn read_local(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -106,8 +144,9 @@ impl ReadCoordinator {
         result
     }
 
-    /// This node's own copy was read for an operation. With durability `sync` a version that is not fsynced yet is
-    /// not shown before it is.
+    /// Adds the local copy to the read quorum.
+    ///
+    /// With `sync` durability, a copy that is not yet fsynced is deferred until [`Self::handle_durable`] is called.
     pub(super) fn on_local_read(
         &mut self,
         replicator: &mut Replicator,
@@ -120,7 +159,7 @@ impl ReadCoordinator {
         let unverified = cx.is_unverified(operation.partition);
         let reply = match local {
             Err(_) => ReplicaRead::Unknown,
-            Ok(_) if unverified && shows_only_what_counts(cx, operation) => ReplicaRead::Unknown,
+            Ok(_) if unverified && ignores_unverified_replies(cx, operation) => ReplicaRead::Unknown,
             Ok(stored) => ReplicaRead::Full { item: stored.map(|stored| stored.item).unwrap_or_default(), unverified },
         };
         if cx.poll_durable(&operation.key, Ticket::Request(self.deferred.next_id())) {
@@ -131,7 +170,7 @@ impl ReadCoordinator {
         NextStep::Wait
     }
 
-    /// What an operation's read shows is safe.
+    /// Resumes a read that was waiting for the local copy to be fsynced.
     pub(super) fn handle_durable(
         &mut self,
         replicator: &mut Replicator,
@@ -150,7 +189,7 @@ impl ReadCoordinator {
         }
     }
 
-    /// One of the hints that are read together was read.
+    /// Handles the result of reading one local hint. The read continues once all hints for the item have been read.
     pub(super) fn handle_hint_read(
         &mut self,
         replicator: &mut Replicator,
@@ -162,16 +201,18 @@ impl ReadCoordinator {
         hint_read.map_or(NextStep::Wait, |hint_read| self.on_local_hints_read(replicator, cx, &hint_read))
     }
 
-    /// What this node keeps of an item for which it stands in was read. It knows nothing of what it was not told: that
-    /// adds data, and counts when there is any.
+    /// Adds a fallback coordinator's own hints to the read quorum.
+    ///
+    /// A fallback knows only the writes that were sent to it, so having no hint does not prove that the item is absent.
+    /// The local slot is therefore recorded as unknown, and the hints count toward R only if they contain data.
     fn on_local_hints_read(
         &mut self,
         replicator: &mut Replicator,
         cx: &mut ShardContext<'_>,
         hint_read: &HintRead<u64>,
     ) -> NextStep {
-        // With durability `sync` nothing is shown that is not fsynced. The client asks again; a wait would need a
-        // place.
+        // With `sync` durability, a hint must not be returned before it is fsynced. Waiting for the fsync would need
+        // extra state, so ignore the hints instead. If the read fails as a result, the client retries.
         let id = hint_read.requester;
         let durable_item = cx.newest_unsynced(&hint_read.keys).is_none().then_some(&hint_read.item);
         let Some(local_slot) = replicator.operation(id).map(|operation| operation.local_slot) else {
@@ -183,7 +224,7 @@ impl ReadCoordinator {
         }
     }
 
-    /// A peer sent its copy.
+    /// Handles a `ReadReply` from an owner or a fallback, and records the latency of an owner's reply.
     pub(super) fn handle_read_reply(
         &mut self,
         replicator: &mut Replicator,
@@ -196,6 +237,7 @@ impl ReadCoordinator {
             cx.env.counters.responses_ignored += 1;
             return NextStep::Wait;
         };
+        // Only owners have a slot, so `None` means that the peer is a fallback.
         let slot = operation.owners.slot_of(peer);
         if let Some(slot) = slot.filter(|_| operation.write.is_none()) {
             replicator.stats.record_round_trip(peer, operation.elapsed_since_sent(slot, cx.now.instant));
@@ -210,7 +252,8 @@ impl ReadCoordinator {
             Ok(ReadReply { result: ReadResult::Absent, unverified }) => {
                 ReplicaRead::Full { item: Siblings::default(), unverified }
             }
-            // What does not decode or whose checksum does not match is no answer, and must not repair others (rule 5).
+            // A record that fails to decode or has a bad checksum is treated as unknown, so that read repair cannot
+            // spread the corruption: I5 (checksums are end to end).
             Ok(ReadReply { result: ReadResult::Found(record), unverified }) => {
                 match decode_verified(&operation.address, &record) {
                     Ok(item) => ReplicaRead::Full { item, unverified },
@@ -223,6 +266,7 @@ impl ReadCoordinator {
                 unverified,
                 cx.env.has_bug(InjectedBug::TrustHead),
             ),
+            // The reply to a request from `fetch_values`.
             Ok(ReadReply { result: ReadResult::Partial(record), .. }) => {
                 match (slot, decode_verified(&operation.address, &record)) {
                     (Some(slot), Ok(values)) => return self.on_values_fetched(replicator, cx, id, slot, &values),
@@ -234,14 +278,15 @@ impl ReadCoordinator {
         match (slot, reply) {
             (Some(slot), reply) => self.on_replica_read(replicator, cx, id, slot, reply),
             (None, ReplicaRead::Full { item, .. }) => self.on_fallback_read(replicator, cx, id, Some(&item)),
-            // A fallback is never asked for a head.
+            // Fallbacks are never asked for a header, so treat one as a failed read.
             (None, ReplicaRead::Unknown | ReplicaRead::Header { .. }) => {
                 self.on_fallback_read(replicator, cx, id, None)
             }
         }
     }
 
-    /// An owner sent its copy, and what it knows of the write.
+    /// Handles a `PreReadReply`, which contains an owner's copy of the item and the earlier uses of the put's write ID
+    /// that the owner knows of.
     pub(super) fn handle_pre_read_reply(
         &mut self,
         replicator: &mut Replicator,
@@ -261,7 +306,10 @@ impl ReadCoordinator {
         self.handle_read_reply(replicator, cx, peer, Frame::new(frame.header, read_body))
     }
 
-    /// A peer could not do what it was asked, or cannot be reached: unknown.
+    /// Handles a peer that returned an error or became unreachable, by recording its result as unknown.
+    ///
+    /// This covers both the read phase and the write phase of an operation. During the read phase, a peer that the
+    /// operation has not contacted is ignored.
     pub(super) fn handle_peer_error(
         &mut self,
         replicator: &mut Replicator,
@@ -285,6 +333,10 @@ impl ReadCoordinator {
         NextStep::Wait
     }
 
+    /// Adds the result for one owner's slot to the read quorum. If the result does not count toward R, contacts another
+    /// replica in its place.
+    ///
+    /// The operation is rejected if the reply would exceed the shard's memory limit.
     fn on_replica_read(
         &mut self,
         replicator: &mut Replicator,
@@ -293,7 +345,8 @@ impl ReadCoordinator {
         slot: Slot,
         reply: ReplicaRead,
     ) -> NextStep {
-        // Once an operation writes, what it read is settled; a later answer is for read repair.
+        // The result of the read is final once the operation has started writing. A replica that replies later is left
+        // to a future read repair.
         if replicator.operation(id).is_none_or(|operation| operation.write.is_some()) {
             return NextStep::Wait;
         }
@@ -307,7 +360,7 @@ impl ReadCoordinator {
             ReplicaRead::Unknown => true,
             ReplicaRead::Full { unverified, .. } | ReplicaRead::Header { unverified, .. } => unverified,
         };
-        let reply = if unusable && shows_only_what_counts(cx, operation) { ReplicaRead::Unknown } else { reply };
+        let reply = if unusable && ignores_unverified_replies(cx, operation) { ReplicaRead::Unknown } else { reply };
         let Some(read) = &mut operation.read else { return NextStep::Wait };
         if let ReplicaRead::Full { item, .. } | ReplicaRead::Header { item, .. } = &reply
             && read.purpose == ReadPurpose::PreRead
@@ -322,7 +375,7 @@ impl ReadCoordinator {
         self.poll_read(replicator, cx, id)
     }
 
-    /// A fallback said what it keeps, or that it cannot.
+    /// Handles a fallback's reply to a read. `hint` is `None` if the fallback failed or its reply was unusable.
     fn on_fallback_read(
         &mut self,
         replicator: &mut Replicator,
@@ -336,7 +389,7 @@ impl ReadCoordinator {
         self.merge_hint(replicator, cx, id, hint)
     }
 
-    /// What a stand-in keeps of an item is known.
+    /// Merges a fallback's hint, if any, into the read, and contacts more replicas if the quorum still needs them.
     fn merge_hint(
         &mut self,
         replicator: &mut Replicator,
@@ -361,7 +414,7 @@ impl ReadCoordinator {
         self.poll_read(replicator, cx, id)
     }
 
-    /// Goes on when the read has heard enough.
+    /// Advances the read as far as the replies so far allow. Called after every change to the read quorum.
     fn poll_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let Some(read) = &operation.read else { return NextStep::Wait };
@@ -369,8 +422,8 @@ impl ReadCoordinator {
             return NextStep::Wait;
         }
         match (read.purpose, read.quorum.status()) {
-            // Best effort, and at most half of the time: what the context covers was seen by its client, so writing
-            // over it is right even when the replicas that have it cannot be reached.
+            // A context fetch needs no quorum. It ends when it has found everything that the context covers, when all
+            // replicas have replied, or when `hedge` stops it after half of the remaining time.
             (ReadPurpose::FetchContext, _) if read.quorum.all_replied() || read_covers_context(operation, read) => {
                 return finish_pre_read(cx, operation);
             }
@@ -381,7 +434,7 @@ impl ReadCoordinator {
             (_, QuorumStatus::Failed) => replicator.fail(cx, id),
             (_, QuorumStatus::Met) if !read.quorum.is_complete() => return self.fetch_values(replicator, cx, id),
             (ReadPurpose::PreRead, QuorumStatus::Met) => return finish_pre_read(cx, operation),
-            (ReadPurpose::ClientRead, QuorumStatus::Met) if is_to_be_judged(cx, operation, read) => {
+            (ReadPurpose::ClientRead, QuorumStatus::Met) if needs_obsolete_check(cx, operation, read) => {
                 return self.start_obsolete_check(replicator, cx, id);
             }
             (ReadPurpose::ClientRead, QuorumStatus::Met) => self.complete_read(replicator, cx, id),
@@ -389,7 +442,9 @@ impl ReadCoordinator {
         NextStep::Wait
     }
 
-    /// An asked replica is slow: ask one more.
+    /// Handles the `Hedge` timer, which normally means that a replica is slow and one more should be contacted.
+    ///
+    /// The same timer also ends a context fetch, enforces the pre-read deadline and retries a slow value fetch.
     pub(super) fn hedge(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let remote_slots = operation.remote_slots();
@@ -406,13 +461,15 @@ impl ReadCoordinator {
         if !read.quorum.is_complete() && read.quorum.status() == QuorumStatus::Met {
             return self.hedge_value_fetch(replicator, cx, id);
         }
-        // A cluster that is slow as a whole must not be asked for more by everybody (5 % of reads, and a few).
+        // Hedges are limited to 5% of reads plus a small burst. Otherwise, when the whole cluster is slow, every
+        // coordinator would add to its load.
         let forced_at = operation.arrived_at.after(FORCED_HEDGE_DELAY);
         if cx.now.instant < forced_at && !cx.env.peers.try_hedge() {
             replicator.in_flight.set_timer(forced_at, id, TimerKind::Hedge);
             return NextStep::Wait;
         }
-        // What they will have taken nobody may wait to see: it is this long at least.
+        // The operation may finish before the slow replicas reply, and their latency would then never be sampled.
+        // Record the time waited so far as a lower bound.
         for slot in remote_slots {
             if let Some(sent_at) = read.take_sent_at(slot) {
                 let (peer, now) = (operation.owners.peer(slot), cx.now.instant);
@@ -426,14 +483,17 @@ impl ReadCoordinator {
         self.poll_read(replicator, cx, id)
     }
 
-    /// Those who were asked are silent: all others are asked at once, and when they are silent too the write replaces
-    /// what it knows.
+    /// Handles the pre-read deadline of a sloppy write.
+    ///
+    /// The first timeout contacts all remaining replicas at once. If they time out as well, or if none is left, the
+    /// write proceeds and replaces only the versions found so far. The deadline is extended for as long as the local
+    /// read is pending.
     fn on_pre_read_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let Some(read) = &mut operation.read else { return NextStep::Wait };
         let mut keep_waiting = !read.quorum.has_replied(operation.local_slot);
         if !keep_waiting && !std::mem::replace(&mut read.contacted_all, true) {
-            // As many as there are owners: fallbacks answer for those who cannot.
+            // Try once per owner, because a fallback is contacted in place of each owner that is unavailable.
             for _ in 0..operation.owners.count() {
                 keep_waiting |= send_next_read(cx, operation);
             }
@@ -445,7 +505,7 @@ impl ReadCoordinator {
         self.poll_read(replicator, cx, id)
     }
 
-    /// Fetches the values that the merge of an operation's answers lacks.
+    /// Requests the values that the merged item lacks from the replicas whose headers listed them.
     fn fetch_values(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         while let Some(operation) = replicator.operation(id)
             && let Some((slot, wanted)) = operation.read.as_mut().and_then(|read| read.quorum.next_fetch())
@@ -464,14 +524,14 @@ impl ReadCoordinator {
         NextStep::Wait
     }
 
-    /// Values are late: who else has them is asked as well.
+    /// Handles a slow value fetch by requesting the same values from other replicas.
     fn hedge_value_fetch(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         if let Some(read) = replicator.operation(id).and_then(|operation| operation.read.as_mut()) {
             read.quorum.mark_fetches_slow();
         }
         let fetched_before = cx.env.counters.values_fetched;
         let next = self.fetch_values(replicator, cx, id);
-        // Nobody else who answered has them: one more replica is asked, for all of the item.
+        // No other replica that has replied has the values, so ask one more replica for its full copy.
         if cx.env.counters.values_fetched == fetched_before
             && replicator.operation(id).is_some_and(|operation| send_next_read(cx, operation))
         {
@@ -481,7 +541,7 @@ impl ReadCoordinator {
         next
     }
 
-    /// A replica sent values that were asked for.
+    /// Handles the values that a replica sent in reply to [`Self::fetch_values`].
     fn on_values_fetched(
         &mut self,
         replicator: &mut Replicator,
@@ -502,7 +562,7 @@ impl ReadCoordinator {
         self.poll_read(replicator, cx, id)
     }
 
-    /// Looks at this node's copy once more before a client is told what was read.
+    /// Reads the local copy again, so that [`Self::check_obsolete`] can run before the client gets its reply.
     fn start_obsolete_check(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         if let Some(read) = &mut operation.read {
@@ -511,15 +571,18 @@ impl ReadCoordinator {
         match self.read_local(cx, operation, LocalReadPurpose::ObsoleteCheck(id)) {
             LocalRead::Ready(local) => return self.check_obsolete(replicator, cx, id, local),
             LocalRead::Pending => {}
-            // The client asks again; without a look at the copy something deleted might be shown.
+            // Skipping the check could return a deleted value, so fail and let the client retry.
             LocalRead::QueueFull => replicator.reject(cx, id, &latch_full_failure()),
         }
         NextStep::Wait
     }
 
-    /// This node's copy, and its clock at the same moment, tell what of a read is obsolete (rule 8). The copy itself
-    /// may have changed since the read heard of it, and what it has now belongs to the answer: of what is replaced here
-    /// another copy may have told what it was before.
+    /// Removes obsolete versions from the read, to uphold I8 (deletes are permanent).
+    ///
+    /// `local` is compared with the partition clock as of the same moment. It may differ from the copy that the quorum
+    /// read saw, and in that case it must become part of the result: another replica may have returned a version that
+    /// has since been replaced here, and the result needs the replacement. With `sync` durability, a changed copy is
+    /// used only after it is fsynced.
     pub(super) fn check_obsolete(
         &mut self,
         replicator: &mut Replicator,
@@ -527,7 +590,7 @@ impl ReadCoordinator {
         id: u64,
         local: LocalCopy,
     ) -> NextStep {
-        if let Some(failure) = cannot_judge(cx, &local) {
+        if let Some(failure) = unreadable_copy_failure(cx, &local) {
             replicator.reject(cx, id, &failure);
             return NextStep::Wait;
         }
@@ -542,7 +605,8 @@ impl ReadCoordinator {
         }
     }
 
-    /// What a read heard is judged, and this node's copy may be shown as it is now.
+    /// Ends the obsolete check and resumes the read. `local` is the current local copy, if it has changed since the
+    /// quorum read saw it.
     fn finish_obsolete_check(
         &mut self,
         replicator: &mut Replicator,
@@ -553,14 +617,17 @@ impl ReadCoordinator {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let Some(read) = &mut operation.read else { return NextStep::Wait };
         read.checking_obsolete = false;
-        // That of an owner in doubt is not shown at all.
+        // An unverified local copy must stay out of the result, and `replace_reply` would count it toward R.
         if let Some(local) = local.filter(|_| !cx.local.unverified.contains_key(&operation.partition)) {
             read.quorum.replace_reply(operation.local_slot, local);
         }
         self.poll_read(replicator, cx, id)
     }
 
-    /// Tells a client what was read, or stores the merge of differing answers first (rule 9).
+    /// Completes a get whose quorum is met.
+    ///
+    /// If the replies differ, a sloppy get starts read repair and replies at once. A strict get starts a write-back
+    /// instead, and the `Replicator` replies when W owners have the merged item: I9 (strict reads are monotonic).
     fn complete_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.in_flight.get_mut(id) else { return };
         let (ClientRequest::Get { w, .. }, Some(read)) = (&operation.request, &operation.read) else { return };
@@ -577,8 +644,8 @@ impl ReadCoordinator {
         cx.env.counters.write_backs += 1;
         let quorums = cx.env.quorums(&operation.owners, *w, InjectedBug::StoreMergeOnOldCrewOnly);
         let mut write = WriteQuorum::joint(quorums, Strictness::Strict);
-        // A merge of what was read is stored on owners only: hints of it would say nothing that their home lacks for
-        // long.
+        // A write-back goes to owners only. A hint would add little, because its target will soon get the same versions
+        // from the other owners.
         operation.owners.slots().for_each(|slot| write.mark_fallbacks_exhausted(slot));
         operation.write = Some(write);
         let (local_slot, merged) = (operation.local_slot, read.quorum.merged().clone());
@@ -589,7 +656,7 @@ impl ReadCoordinator {
         replicator.poll_write(cx, id);
     }
 
-    /// Stores in this node's copy as well what an operation sends to the other owners.
+    /// Starts merging into the local copy the item that the operation is replicating to the other owners.
     pub(super) fn start_write_back(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.operation(id) else { return };
         match self.read_local(cx, operation, LocalReadPurpose::WriteBack(id)) {
@@ -602,12 +669,14 @@ impl ReadCoordinator {
         }
     }
 
-    /// Read repair: the merge goes to the replicas that answered with less, while the client has its answer already.
+    /// Sends the merged item to every replica whose reply was stale, and repairs the local copy if it was stale.
+    ///
+    /// Read repair is best effort, and the client's reply does not wait for it.
     fn read_repair(&mut self, cx: &mut ShardContext<'_>, operation: &Operation, read: &ReadState) {
         let GetFinalAction::Repair(stale) = read.quorum.final_action() else { return };
         let (partition, key, address) = (operation.partition, &operation.key, &operation.address);
         let item = read.quorum.merged();
-        // Number 0: nobody waits for the answer.
+        // Handoff ID 0 marks a request whose reply is ignored.
         let correlation = Correlation::handoff(0);
         let header = Header { correlation, ..operation.request_header(cx, Kind::Merge) };
         let bytes = MergeRequest::encode_frame(header, address, item);
@@ -623,7 +692,7 @@ impl ReadCoordinator {
             match cx.read_local((partition, key, address), Ticket::Request(self.local_reads.next_id())) {
                 LocalRead::Ready(local) => cx.repair(address, partition, key, merged, local),
                 LocalRead::Pending => {
-                    self.local_reads.insert(LocalReadPurpose::ReadRepair { address: address.clone(), merged })
+                    self.local_reads.insert(LocalReadPurpose::ReadRepair { address: address.clone(), merged });
                 }
                 LocalRead::QueueFull => cx.env.counters.responses_ignored += 1,
             }
@@ -631,12 +700,12 @@ impl ReadCoordinator {
     }
 }
 
-/// Whether what was read has all that the context of a write has seen.
+/// Returns whether the merged replies know every write that the put's context covers.
 fn read_covers_context(operation: &Operation, read: &ReadState) -> bool {
     matches!(&operation.request, ClientRequest::Put(put) if read.quorum.merged().knows_all(&put.context))
 }
 
-/// What a write wanted to know first is known.
+/// Ends a pre-read or a context fetch and saves its result in the put's state.
 fn finish_pre_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> NextStep {
     let (Some(mut read), ClientRequest::Put(put)) = (operation.read.take(), &mut operation.request) else {
         return NextStep::Wait;
@@ -646,19 +715,22 @@ fn finish_pre_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> Next
     cx.env.counters.overwrites_without_read_quorum += u64::from(quorum_missed && put.remote_item.is_none());
     put.pre_read_vectors = std::mem::take(&mut read.peer_vectors);
     if let Some(previous) = put.remote_item.take() {
-        // They were asked again about the write alone: what raced with it is not replaced for that.
+        // This is a repeated pre-read, whose only purpose is to find another attempt of the same write. Keep the
+        // context of the first pre-read, so that the put does not replace writes that raced with it.
         merged.join(&previous, cx.env.initial_policy(operation.address.table()));
+        // Allow yet another pre-read only if this one was slow. On a hot key, the repeats would otherwise never end.
         put.pre_read_vectors.retain(|_| read.is_slow);
         put.pre_read_vectors.iter_mut().for_each(|vector| vector.join(&previous.context()));
     } else if read.purpose == ReadPurpose::PreRead {
-        // One that says what it has seen replaces that, and wanted to know only whether it was made before.
+        // A put that brought its own context keeps it, because its pre-read only looked for an earlier attempt. A put
+        // without a context replaces everything that was read.
         if put.request.mode.reads_first() {
             put.context = CausalContext::of(&merged);
         }
     }
     put.prior_writes = read.confirmed_prior_writes(&merged);
     put.remote_item = Some(merged);
-    // Who said what it keeps may be asked to keep the write.
+    // Fallbacks that served the read may be chosen again to store hints for the write.
     operation.fallbacks.clear();
     NextStep::Write(operation.id)
 }

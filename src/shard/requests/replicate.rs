@@ -1,9 +1,26 @@
-//! The ledger of requests under way: an item is sent to its owners, who holds it is counted until that is enough, and
-//! the client is told.
+//! The replication phase of a request: sending an item to its owners and counting their acknowledgments.
 //!
-//! A quorum that was not met by the deadline is `QuorumNotMet`, and names the silent nodes; `TimedOut` is for a request
-//! of which nothing is known. A write that failed is told of when all owners have answered, or at its deadline, so that
-//! the number of copies in the answer is true.
+//! Both puts and the write-backs of strict gets go through this phase. [`Replicator::replicate`] sends the whole item
+//! to the other owners. Each acknowledgment, error or timeout updates the operation's `WriteQuorum`, and
+//! [`Replicator::poll_write`] then decides whether the client can be answered. A put usually outlives its reply,
+//! because it keeps waiting for the owners beyond the first W:
+//!
+//! ```text
+//!   Pending --W copies, reply sent--> Acked --deadline, hints sent--> AwaitingHints
+//! ```
+//!
+//! After the reply, the operation is removed as soon as every slot has a copy or has no node left to try, and at the
+//! latest when the deadline of the `AwaitingHints` stage passes. Anti-entropy repairs the owners that never
+//! acknowledged the write.
+//!
+//! # Failures
+//!
+//! A request that misses its quorum fails with `QuorumNotMet`, and the message names the nodes that did not respond.
+//! `TimedOut` is used only when there is no quorum result to report.
+//!
+//! A write that can no longer reach its quorum is not reported at once. The coordinator waits for the outstanding
+//! replies or the deadline, so that the error lists the copies that exist, as I7 (acknowledgments are accurate)
+//! requires.
 
 use core::time::Duration;
 
@@ -26,7 +43,10 @@ use super::timers::TimerKind;
 use crate::env::{BUDGET_MS_DEFAULT, InjectedBug, Source, Ticket};
 use crate::local::{LocalCopy, ShardContext, StoredItem};
 
-/// All requests that clients wait for, and those whose owners are late.
+/// Holds a shard's requests in flight, replicates their writes and sends their replies.
+///
+/// Methods that take an operation ID do nothing if that operation has finished, unless they document a panic. Late
+/// replies and timers are therefore harmless.
 #[derive(Debug)]
 pub(crate) struct Replicator {
     pub(crate) in_flight: InFlightRequests,
@@ -35,13 +55,16 @@ pub(crate) struct Replicator {
 }
 
 impl Replicator {
-    /// Nothing under way, in one of so many shards.
+    /// Creates the replicator for one of the node's `shards` shards, which share the node's memory budget.
     pub(super) fn new(shards: u16) -> Self {
         let in_flight = InFlightRequests::new(shard_bytes_max(shards));
         Self { in_flight, stats: RequestStats::default(), slow_log: SlowLog::default() }
     }
 
-    /// Takes a request in, if there is room for one more, and names it.
+    /// Admits an operation and returns its ID.
+    ///
+    /// Fails as overloaded if the shard is at its request or memory limit, or if overlapping layout changes have given
+    /// the partition more owners than an operation can track.
     pub(super) fn register(&mut self, cx: &ShardContext<'_>, mut operation: Operation) -> Result<u64, Failure> {
         self.in_flight.check_capacity()?;
         cx.env.check_owner_limit(operation.partition)?;
@@ -50,21 +73,31 @@ impl Replicator {
         Ok(self.in_flight.insert(operation))
     }
 
-    /// The operation with this name, if it is not over.
+    /// Returns the operation with this ID, or `None` if it has finished or has been given a new ID.
     pub(super) fn operation(&mut self, id: u64) -> Option<&mut Operation> {
         self.in_flight.get_mut(id)
     }
 
-    /// Takes the weight of a copy that was read for a request. False when there is no room for it: the request was
-    /// refused, and nothing was written.
+    /// Charges the size of a replica's read reply to the shard's memory budget.
+    ///
+    /// If the budget is exhausted, rejects the request and returns `false`. Nothing has been written at that point.
     pub(super) fn try_charge_reply(&mut self, cx: &mut ShardContext<'_>, id: u64, bytes: usize) -> bool {
         let Err(failure) = self.in_flight.charge_reply(id, bytes) else { return true };
         self.reject(cx, id, &failure);
         false
     }
 
-    /// Sends an item to all owners but this node and those who hold it already. Returns the item's record: the end of
-    /// the frame, which is the same for all peers and encoded once.
+    /// Sends `item` to the other owners, and sends hints for those that are known to be down.
+    ///
+    /// The owners in `up_to_date` already have the item, so they count toward the quorum and are sent nothing. Storing
+    /// the local copy is up to the caller.
+    ///
+    /// Returns the item's record. The frame is encoded once for all owners and ends with the record, so the returned
+    /// bytes share the frame's buffer.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless the operation is in flight and its `write` quorum is set.
     pub(super) fn replicate(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -73,16 +106,19 @@ impl Replicator {
         up_to_date: &[Slot],
     ) -> Bytes {
         let fsynced = cx.local.durability.is_sync();
-        let operation = self.operation(id).expect("the caller has just set the operation to writing");
-        let mut write = operation.write.take().expect("the caller has just set the operation to writing");
+        let operation = self.operation(id).expect("the caller checked that the operation is in flight");
+        let mut write = operation.write.take().expect("the caller set the write quorum");
         operation.sent_at = cx.now.instant;
         for slot in up_to_date {
-            // A read does not say whether a copy is fsynced; a peer shows nothing that is not, when it fsyncs at all.
+            // A read reply does not say whether the copy is fsynced. With `sync` durability it must be, because a peer
+            // then returns only fsynced data.
             write.add_result(*slot, ReplicaAck::Stored { fsynced });
         }
         let header = operation.request_header(cx, Kind::Merge).with_batched_acks();
         let bytes = match operation.request.superseded_retry(item) {
             None => MergeRequest::encode_frame(header, &operation.address, item),
+            // The item no longer holds the retried write, so replicas cannot learn the write ID from it. Record the ID
+            // here and send it explicitly: every replica that counts toward W must recognize the next retry.
             Some(retry) => {
                 cx.record_acked_write((operation.partition, &operation.key), retry);
                 retry.encode_frame(header, &operation.address, item)
@@ -101,6 +137,7 @@ impl Replicator {
             }
         }
         if operation.role == CoordinatorRole::Fallback {
+            // The local copy is a hint for the first owner, so this node is the fallback for that owner's slot.
             write.add_result(operation.local_slot, ReplicaAck::Unknown);
             write.assign_fallback(operation.local_slot, cx.env.view.my_index().as_u16());
         }
@@ -113,12 +150,15 @@ impl Replicator {
         record
     }
 
-    /// Stores here what was read elsewhere, on behalf of a read.
+    /// Merges the item that an operation is replicating into the local copy, and counts that copy once it is stored.
+    ///
+    /// This serves the write-back of a strict get, and a put that was restarted after its dot was minted. If the local
+    /// copy is unreadable or there is no space, the local slot counts as failed.
     pub(super) fn write_back(&mut self, cx: &mut ShardContext<'_>, id: u64, local: LocalCopy) {
         let Some(operation) = self.operation(id) else { return };
         let merged = match &operation.read {
             Some(read) => read.quorum.merged().clone(),
-            // A write that began again.
+            // A restarted put has no read state, but it has kept the record that it sent.
             None => decode_verified(&operation.address, &operation.record).unwrap_or_default(),
         };
         let (partition, key) = (operation.partition, operation.key.clone());
@@ -142,7 +182,7 @@ impl Replicator {
         }
     }
 
-    /// This node's own copy is committed, and fsynced if that is asked of it.
+    /// Counts the local copy toward the quorum. The copy is committed and, with `sync` durability, fsynced.
     pub(crate) fn on_local_write_stored(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let fsynced = cx.local.durability.is_sync();
         let Some(operation) = self.operation(id) else { return };
@@ -159,7 +199,7 @@ impl Replicator {
         self.poll_write(cx, id);
     }
 
-    /// A peer confirmed that it holds the items of one operation, or of several.
+    /// Handles an owner's `MergeReply` frame, which can acknowledge several operations at once.
     pub(super) fn handle_merge_replies(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         let Ok(MergeReplies { reply, other_correlations: other_ids }) = MergeReplies::decode(frame.body) else {
             cx.env.counters.responses_ignored += 1;
@@ -170,12 +210,14 @@ impl Replicator {
         }
     }
 
+    /// Counts an owner's reply toward the write quorum of one operation.
     fn handle_merge_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64, reply: MergeReply) {
         let Some(operation) = self.in_flight.get_mut(id) else { return };
-        // Of a write that is refused as a whole the peer holds nothing, and a read that shows what another owner knows
-        // to be deleted must not be answered as if that owner agreed.
+        // An owner drops the versions that it knows to be deleted and reaped. Its reply does not count in two cases.
         let result = match reply.refused {
+            // A get must not return a value as if this owner had confirmed it, when the owner knows it to be deleted.
             Refused { value: true, .. } if operation.read.is_some() => ReplicaAck::Unknown,
+            // The owner dropped every version, so it holds nothing of the write.
             Refused { value: true, all: true, .. } => ReplicaAck::Unknown,
             _ => ReplicaAck::Stored { fsynced: reply.fsynced },
         };
@@ -191,8 +233,10 @@ impl Replicator {
         self.poll_write(cx, id);
     }
 
-    /// An owner that refuses a `Repeat` as unknown runs an older program: it gets the item alone. False when that is
-    /// not what its error is about.
+    /// Resends the item as a plain `Merge` if an owner answered with `Unsupported`.
+    ///
+    /// Such an owner runs an older release that does not know `Repeat`, the merge that also carries a retry's write ID.
+    /// Returns `false` for any other error, which the caller must then handle.
     pub(super) fn resend_as_plain_merge(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, error: &Frame) -> bool {
         let is_replicating =
             |operation: &&mut Operation| operation.write.is_some() && operation.owners.slot_of(peer).is_some();
@@ -207,7 +251,7 @@ impl Replicator {
         true
     }
 
-    /// A fallback keeps a hint, or could not.
+    /// Handles a fallback's reply to a hint. A malformed reply counts as a failure.
     pub(super) fn handle_hint_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: &Frame) {
         let result = match MergeReply::decode(frame.body.clone()) {
             Ok(reply) => ReplicaAck::Stored { fsynced: reply.fsynced },
@@ -216,7 +260,7 @@ impl Replicator {
         self.on_fallback_write_result(cx, frame.header.correlation, peer, result);
     }
 
-    /// A stand-in keeps a hint, or could not.
+    /// Records whether a fallback stored its hint, and tries the next fallback if it did not.
     pub(super) fn on_fallback_write_result(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -232,7 +276,7 @@ impl Replicator {
         self.poll_write(cx, id);
     }
 
-    /// Whoever has a slot cannot say that it holds the item.
+    /// Records that the owner in `slot` failed to acknowledge the write, and sends a hint for it if possible.
     pub(super) fn on_replica_write_failed(&mut self, cx: &mut ShardContext<'_>, id: u64, slot: Slot) {
         let Some(operation) = self.operation(id) else { return };
         if let Some(write) = &mut operation.write {
@@ -242,7 +286,9 @@ impl Replicator {
         self.poll_write(cx, id);
     }
 
-    /// A peer cannot be reached any more: copies that it confirmed do not count for a write whose client waits.
+    /// Stops counting the copy on a peer that has become unreachable, unless the client has already been answered.
+    ///
+    /// The peer may come back without its disk, so reporting its copy would violate I7 (acknowledgments are accurate).
     pub(super) fn revoke_acks(&mut self, cx: &ShardContext<'_>, id: u64, peer: PeerIndex) {
         if cx.env.has_bug(InjectedBug::CountGoneCopies) {
             return;
@@ -258,7 +304,9 @@ impl Replicator {
         }
     }
 
-    /// An owner has been silent for longer than it ever is: while the quorum is not met, somebody stands in for it.
+    /// Sends hints for the owners that are taking unusually long to reply, unless the client has already been answered.
+    ///
+    /// A late acknowledgment from such an owner still counts.
     pub(super) fn on_replica_timeout(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.operation(id) else { return };
         let Some(write) = operation.write.as_ref().filter(|_| operation.stage == OperationStage::Pending) else {
@@ -272,7 +320,7 @@ impl Replicator {
         self.poll_write(cx, id);
     }
 
-    /// The time of a request is over: say what is known.
+    /// Handles an operation's deadline: fails the request, sends the final hints or gives up, depending on the stage.
     pub(super) fn on_deadline(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let stage = self.operation(id).map(|operation| operation.stage);
         match stage {
@@ -283,8 +331,10 @@ impl Replicator {
         }
     }
 
-    /// The time of a write is over that its client was told of, and an owner has not confirmed it: somebody is asked to
-    /// keep it for that owner. When nobody can, an exchange will bring it there.
+    /// Sends hints for the owners that have not acknowledged a successful put by its deadline.
+    ///
+    /// The operation gets a new deadline for the fallbacks' replies. If no fallback is available, anti-entropy delivers
+    /// the write later.
     fn hint_unacked_owners(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.operation(id) else { return };
         let slots = operation.write.as_ref().map(WriteQuorum::final_action).unwrap_or_default();
@@ -298,7 +348,10 @@ impl Replicator {
         self.poll_write(cx, id);
     }
 
-    /// Goes on when the copies are enough, or cannot be any more.
+    /// Checks the write quorum and answers the client if the outcome is final. If the client has been answered already,
+    /// removes the operation once no more replies are expected.
+    ///
+    /// This must be called after every update of the operation's `WriteQuorum`.
     pub(super) fn poll_write(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.operation(id) else { return };
         let Some(write) = &operation.write else { return };
@@ -310,6 +363,7 @@ impl Replicator {
         }
         match (write.status(), &operation.request) {
             (QuorumStatus::Pending, _) => {}
+            // Wait for the outstanding replies so that the error reports every copy that exists.
             (QuorumStatus::Failed, _) if !write.all_replied() => {}
             (QuorumStatus::Failed, _) => self.fail(cx, id),
             (QuorumStatus::Met, ClientRequest::Get { .. }) => self.finish_get(cx, id),
@@ -317,7 +371,7 @@ impl Replicator {
         }
     }
 
-    /// Tells a client what was read.
+    /// Sends the result of a get to the client and removes the operation.
     pub(super) fn finish_get(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.in_flight.remove(id) else { return };
         self.slow_log.record(cx.now, &operation, None);
@@ -328,7 +382,7 @@ impl Replicator {
         }
     }
 
-    /// Tells the client, and stays for the owners that have not confirmed yet.
+    /// Acknowledges a put to the client. The operation stays to wait for the remaining owners if there is room for it.
     fn finish_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.in_flight.get_mut(id) else { return };
         self.stats.record_quorum(Verb::Put, cx.now.instant.since(operation.sent_at));
@@ -342,14 +396,16 @@ impl Replicator {
         }
     }
 
-    /// Waits no longer for owners that have not confirmed a write of which its client was told.
+    /// Removes an acknowledged put and schedules anti-entropy with the owners that have not acknowledged it.
     pub(super) fn retire(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         if let Some(operation) = self.in_flight.remove(id) {
             schedule_anti_entropy(cx, &operation);
         }
     }
 
-    /// Ends an operation whose quorum is not met, with the truth so far.
+    /// Ends an operation that missed its quorum or its deadline, and reports to the client how far it got.
+    ///
+    /// Copies that were already written are not rolled back.
     pub(super) fn fail(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.in_flight.remove(id) else { return };
         cx.env.throttle.observe(cx.now.instant, operation.arrived_at);
@@ -359,14 +415,16 @@ impl Replicator {
         self.send_failure(cx, operation.request.verb(), operation.source, operation.correlation, &failure);
     }
 
-    /// Ends an operation that changed nothing.
+    /// Ends an operation with `failure`.
+    ///
+    /// This is meant for operations that have written nothing. Unlike `fail`, it schedules no anti-entropy.
     pub(super) fn reject(&mut self, cx: &mut ShardContext<'_>, id: u64, failure: &Failure) {
         if let Some(operation) = self.in_flight.remove(id) {
             self.send_failure(cx, operation.request.verb(), operation.source, operation.correlation, failure);
         }
     }
 
-    /// Tells a client that its request failed.
+    /// Sends `failure` to the client and counts it in the request stats.
     pub(super) fn send_failure(
         &mut self,
         cx: &mut ShardContext<'_>,

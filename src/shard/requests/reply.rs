@@ -1,4 +1,7 @@
-//! What clients are told of their requests, and what is left to do about owners that did not confirm.
+//! Replies and quorum errors for the client, and anti-entropy for owners that missed a write.
+//!
+//! Both the reply to a successful put and the error for a failed one list the nodes that have a copy, as required by
+//! I7 (acknowledgments are accurate).
 
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::coordinator::{AckedCopy, CopyHolder, PutResponse, Slot};
@@ -8,7 +11,9 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutRep
 use super::operation::{ClientRequest, CoordinatorRole, Operation};
 use crate::local::{ShardContext, ShardEvent};
 
-/// Tells a client what was read, and returns how many live versions that is; none when nothing was.
+/// Sends the live versions that a get has read, with a context token, and returns the number of those versions.
+///
+/// Returns `None` and sends nothing if the operation has no read state.
 pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -> Option<usize> {
     let merged = operation.read.as_ref()?.quorum.merged();
     let visible = merged.visible(cx.now.wall_time).with_policy(cx.env.view.policy(operation.address.table()));
@@ -25,7 +30,9 @@ pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -
     Some(versions)
 }
 
-/// Tells a client that its write has its copies, and who holds them.
+/// Acknowledges a put with its dot, a new context token and the list of nodes that have a copy.
+///
+/// Sends nothing unless the write quorum is met.
 pub(super) fn send_put_reply(cx: &mut ShardContext<'_>, operation: &Operation) {
     let (ClientRequest::Put(put), Some(write)) = (&operation.request, &operation.write) else { return };
     let (Some((dot, token, versions)), PutResponse::Reply { copies: acks }) = (&put.minted, write.response()) else {
@@ -42,9 +49,12 @@ pub(super) fn send_put_reply(cx: &mut ShardContext<'_>, operation: &Operation) {
     cx.env.reply(operation.source, Frame::encode(header, &reply));
 }
 
-/// Owners that did not confirm a write, and for whom nobody keeps it, may lack it: they are compared soon.
+/// Schedules an anti-entropy exchange with every other owner that has not acknowledged the operation's write.
+///
+/// This includes owners for which a fallback holds a hint.
 pub(super) fn schedule_anti_entropy(cx: &mut ShardContext<'_>, operation: &Operation) {
     let Some(write) = &operation.write else { return };
+    // Exchanges run between owners. A fallback coordinator delivers the write through hinted handoff instead.
     if operation.role == CoordinatorRole::Fallback {
         return;
     }
@@ -54,9 +64,12 @@ pub(super) fn schedule_anti_entropy(cx: &mut ShardContext<'_>, operation: &Opera
     }
 }
 
-/// What a client is told whose quorum is not met: how far it came, who is missing, what may still happen.
+/// Builds the error for an operation that missed its quorum or its deadline.
+///
+/// The message says how far the request got, which nodes did not respond and whether a write may still become visible.
 pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Failure {
     let elapsed_ms = cx.now.instant.since(operation.arrived_at).as_millis();
+    // The operation was replicating: either a put or the write-back of a strict get.
     if let Some(write) = &operation.write {
         let PutResponse::Fail { copies: acks } = write.response() else {
             return Failure::new(FailureCode::TimedOut, format!("the answer was not released in {elapsed_ms} ms"));
@@ -81,23 +94,26 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
             }
             ClientRequest::Get { w, .. } => {
                 let message = format!(
-                    "read quorum not met: the replicas' answers differ, and their merge is on {ack_count} of {w} owners \
-                     after {elapsed_ms} ms ({missing} did not confirm it); ask again"
+                    "read quorum not met: the replicas' answers differ, and their merge is on {ack_count} of {w} \
+                     owners after {elapsed_ms} ms ({missing} did not confirm it); ask again"
                 );
                 Failure::new(FailureCode::QuorumNotMet, message)
             }
         };
     }
+    // A put that was still waiting for the local copy.
     let Some(read) = &operation.read else {
         let message = format!("this node's own copy was not read in {elapsed_ms} ms; nothing was written");
         return Failure::new(FailureCode::TimedOut, message);
     };
+    // A put that was still in its pre-read or fetching the versions in its context.
     let ClientRequest::Get { r, .. } = &operation.request else {
         let message = format!(
             "read quorum not met: what the write depends on was not read in {elapsed_ms} ms; nothing was written"
         );
         return Failure::new(FailureCode::QuorumNotMet, message);
     };
+    // A get that did not complete its quorum read.
     let reply_count = read.quorum.answers();
     let unusable = |slot: &Slot| read.quorum.has_replied(*slot) && !read.quorum.is_counted(*slot);
     let unusable = node_names(cx, operation, operation.owners.slots().filter(unusable));
@@ -107,7 +123,7 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
     if !unusable.is_empty() {
         reasons.push(format!("{unusable}: unreachable, unreadable or unverified"));
     }
-    // When enough are useless nobody waits for the others, and they are not to blame.
+    // A read fails early once too many replies are unusable. Owners that had yet to reply then are not at fault.
     if cx.now.instant >= operation.deadline && !unresponsive.is_empty() {
         reasons.push(format!("{unresponsive} did not answer"));
     }
@@ -120,13 +136,16 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
     Failure::new(FailureCode::QuorumNotMet, message)
 }
 
-/// Names of slots for people.
+/// Returns the names of the owners in `slots` as a comma-separated list, for error messages.
 fn node_names(cx: &ShardContext<'_>, operation: &Operation, slots: impl Iterator<Item = Slot>) -> String {
     let names: Vec<String> = slots.map(|slot| cx.env.view.name_of(operation.owners.peer(slot))).collect();
     names.join(", ")
 }
 
-/// Which nodes hold a write.
+/// Converts the acknowledged copies of a write to their wire format.
+///
+/// A copy is `primary` only if it counts for its own owner. A hint is not primary. Neither is a `Lent` copy, which is
+/// on an owner but counts for a different replica set while the partition moves.
 fn stored_copies(operation: &Operation, view: &View, acks: &[AckedCopy]) -> Vec<StoredCopy> {
     let copy = |copy: &AckedCopy| {
         let (holder, primary) = match copy.holder {

@@ -1,15 +1,17 @@
-//! Requests that begin again, because others own their partition now, or because an owner knows only now that they do.
+//! Restarts in-flight requests after a partition's replica configuration changes.
 //!
-//! An answer counts under exactly the name of its question. So a request whose partition has another name asks anew,
-//! under a name of its own by which no answer to its first questions finds it. What it has written stays as it is: the
-//! same record, with the same dot, goes to all present owners, and into this node's own copy if it is not there yet.
+//! All replies in a quorum must be given under the same configuration: H1 (configurations must match). The requests of
+//! a partition are therefore restarted when this node adopts a new configuration, and when a peer that had an outdated
+//! one catches up. A restarted operation gets a new ID, so late replies to its earlier messages are ignored.
 //!
-//! ```text
-//!   not written yet            begins from the start
-//!   written                    goes on with its record
-//!   its client was told        is over: an exchange brings it to whoever lacks it
-//!   this node owns it no more  goes to an owner; a write is known there by its id (rule 3)
-//! ```
+//! The next step depends on the state of the operation:
+//!
+//! - A get, or a put that has no dot yet, starts again from the beginning.
+//! - A put that has its dot keeps it. The same record is sent to all owners of the new configuration, and is merged
+//!   into the local copy if it is not there yet.
+//! - A put that was already acknowledged to the client ends. Anti-entropy delivers it to any owner that lacks it.
+//! - If this node no longer owns the partition, or must defer to the current owners under H7 (joining owners defer),
+//!   the request is forwarded. The owner recognizes a put by its write ID: I3 (retries are idempotent).
 
 use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::replica::decode_verified;
@@ -26,11 +28,11 @@ use super::stats::Verb;
 use crate::env::InjectedBug;
 use crate::local::ShardContext;
 
-/// Requests, to be begun again.
+/// A wrapper around `RequestCoordinator` that restarts its in-flight requests.
 pub(crate) struct RequestRestarter<'a>(pub(crate) &'a mut RequestCoordinator);
 
 impl RequestRestarter<'_> {
-    /// Asks the present owners of a partition, under its present name, whatever is under way there.
+    /// Restarts the operations and forwarded requests of `partition` under its present replica configuration.
     pub(crate) fn restart_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
         for id in self.0.replicator.in_flight.ids_in_partition(partition) {
             self.restart_operation(cx, id);
@@ -40,6 +42,7 @@ impl RequestRestarter<'_> {
         }
     }
 
+    /// Gives an operation a new ID, and then restarts, forwards or ends it as described in the module documentation.
     fn restart_operation(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let RequestCoordinator { replicator, reads, .. } = &mut *self.0;
         let Some(id) = replicator.in_flight.reassign_id(id) else { return };
@@ -81,7 +84,7 @@ impl RequestRestarter<'_> {
         }
     }
 
-    /// Sends a write that has its dot to the present owners, and keeps it here as well.
+    /// Replicates a put that already has its dot to the present owners, and merges it into the local copy.
     fn resend_write(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let RequestCoordinator { replicator, reads, .. } = &mut *self.0;
         let Some(operation) = replicator.operation(id) else { return };
@@ -91,7 +94,7 @@ impl RequestRestarter<'_> {
         replicator.poll_write(cx, id);
     }
 
-    /// Lets an owner coordinate what this node cannot any more.
+    /// Forwards an operation that this node may no longer coordinate.
     fn forward_operation(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let RequestCoordinator { replicator, forwarder, .. } = &mut *self.0;
         let Some(operation) = replicator.operation(id) else { return };
@@ -103,7 +106,7 @@ impl RequestRestarter<'_> {
         }
     }
 
-    /// Lets an owner answer a read whose partition is another's now.
+    /// Turns an in-flight get into a forwarded request with the same options and deadline.
     fn forward_get(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let RequestCoordinator { replicator, forwarder, .. } = &mut *self.0;
         let Some(operation) = replicator.in_flight.remove(id) else { return };
@@ -120,8 +123,10 @@ impl RequestRestarter<'_> {
         }
     }
 
-    /// Others own the partition of a relayed request: they are asked, unless one that was asked before still may answer
-    /// for it.
+    /// Sends a forwarded request to the present owners if a peer has answered it with a different replica
+    /// configuration.
+    ///
+    /// Any other forwarded request is left alone, because an owner that already received it may still reply.
     fn restart_forward(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let RequestCoordinator { replicator, forwarder, .. } = &mut *self.0;
         if !replicator.in_flight.forward_mut(id).is_some_and(|forward| forward.stale_owners) {

@@ -1,19 +1,25 @@
-//! Slow requests: which clients' requests took long, and where their time went.
+//! The slow-request log, which reports gets and puts that took too long and where their time went.
 //!
 //! ```text
-//!   arrived      taken up        own copy at hand                          told
-//!      |--- inbox ---|--- own copy ---|                                     |
-//!                    |-- n2: asked ------------- answered --|               |
-//!                                     |-- own copy written, committed, fsynced --|
+//!   arrived      started                                                 replied
+//!      |-- queued --|-- local read --|                                      |
+//!                   |-- peer: sent ............ replied --|                 |
+//!                                    |-- local write (commit, fsync) --|    |
+//!      |----------------------------- elapsed ------------------------------|
 //! ```
 //!
-//! An operation notes a few instants on its way, plain numbers in its slot. Only when its client is told late does
-//! anything more happen: an account is made, for the caller to log. Accounts are bounded in number, so that a node on
-//! which everything is slow does not fill its disk with saying so; what was left out is counted in the next one.
+//! Every operation records a few timestamps in its `RequestTimings`, which is cheap. Only a request that reaches the
+//! threshold produces a [`SlowRequest`], which the shard's driver collects and logs. A token bucket limits the number
+//! of entries, so that a node on which every request is slow does not fill its disk with them. Each entry reports how
+//! many were suppressed before it.
 //!
-//! *Caveats.* Times are those of the inputs. Within one turn it is the same time, but for its commit. A request that is
-//! refused after it was begun (a conflict, too many copies in memory) has no account, and one for which this node comes
-//! to stand in counts from there.
+//! # Limitations
+//!
+//! - Timestamps come from the `now` that is passed to the shard. All events in one turn have the same time, except for
+//!   the turn's commit.
+//! - A request that is rejected after it has started, for example because of a write ID conflict or the memory limit,
+//!   is not logged.
+//! - If this node forwards a request and then coordinates it as a fallback, the time spent forwarding is not counted.
 
 use core::time::Duration;
 
@@ -29,69 +35,77 @@ use super::stats::Verb;
 use crate::env::{Now, Source};
 use crate::local::ShardContext;
 
-/// Accounts that a shard may give at once.
+/// Maximum number of entries that a shard may log in a burst.
 const BURST: u32 = 10;
-/// And then one in each of these: a few hundred bytes a second on the disk.
+/// Interval at which one more entry is allowed after a burst. This limits the log to a few hundred bytes per second.
 const REFILL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The account of a request whose client was told late. Times count from its arrival at this node.
+/// An entry in the slow-request log. Durations are measured from the request's arrival at this node, unless a field
+/// says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlowRequest {
-    /// What was asked.
+    /// The type of the request.
     pub verb: Verb,
-    /// Of which table.
+    /// The table that the request addressed.
     pub table: TableName,
-    /// Of which key: its place on the ring, not the key itself, which may be nobody's business.
+    /// The key's position on the ring. The key itself is not logged, because it may be sensitive.
     pub hash: KeyHash,
-    /// The partition of that.
+    /// The partition that contains the key.
     pub partition: PartitionId,
-    /// The asker's name for the request.
+    /// The correlation ID that the sender gave the request.
     pub correlation: u64,
-    /// The client's name for a write.
+    /// The write ID, if the request is a put.
     pub write_id: Option<WriteId>,
-    /// Why it failed, if it did.
+    /// The failure code, if the request failed.
     pub failure: Option<FailureCode>,
-    /// Until its client was told.
+    /// Time until the reply was sent.
     pub elapsed: Duration,
-    /// Until this shard took it up; all of the time, when it came too late.
+    /// Time until the shard started the request. Equal to `elapsed` if the request expired in the queue.
     pub queued: Duration,
-    /// From then until this node's own copy was at hand; none when it never was, or was not needed.
+    /// Time from the start of the request until the local copy was read, or `None` if it was never read or was not
+    /// needed.
     pub local_read: Option<Duration>,
-    /// The other owners by their place in the preference list; of a request that was passed on, the one that it was
-    /// passed to last.
+    /// Timings of the other owners, in preference-list order. For a forwarded request, only the last owner that was
+    /// tried.
     pub peers: Vec<PeerTiming>,
-    /// From asking the replicas until this node's own copy was committed, and fsynced where that is asked of it; none
-    /// when nothing was written.
+    /// Time from contacting the replicas until the local write was committed and, with `sync` durability, fsynced.
+    /// `None` if no local write completed.
     pub local_write: Option<Duration>,
-    /// Slow requests since the account before this one of which there is none.
+    /// Number of slow requests that the rate limit suppressed since the previous entry.
     pub suppressed: u64,
 }
 
-/// What another node did for a slow request.
+/// The timing of one peer in a [`SlowRequest`], measured from the request's arrival at this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerTiming {
-    /// The replica that was asked.
+    /// The peer that these times refer to.
     pub peer: PeerIndex,
-    /// When it was asked last; none when it was not.
+    /// Time until the latest request was sent to the peer, or `None` if the peer was not contacted.
     pub sent: Option<Duration>,
-    /// When it answered that; none when it had not.
+    /// Time until the peer replied to that request, or `None` if it had not replied.
     pub replied: Option<Duration>,
 }
 
-/// Which requests are slow, and the accounts that were given of them.
+/// Detects slow requests and buffers a rate-limited number of log entries for them.
 #[derive(Debug, Default)]
 pub(crate) struct SlowLog {
-    /// None: nobody wants to know.
+    /// The latency at which a request counts as slow. `None` disables the log.
     pub(crate) threshold: Option<Duration>,
+    /// Number of tokens taken from the bucket, at most [`BURST`].
     tokens_used: u32,
-    /// When one less was given.
+    /// The time at which the bucket was last refilled.
     refilled_at: Instant,
+    /// Number of slow requests that were not logged since the last entry.
     suppressed: u64,
+    /// Entries that the driver has not yet collected.
     pub(crate) entries: Vec<SlowRequest>,
 }
 
 impl SlowLog {
-    /// Whether a request that arrived then is to be accounted for, and how many before it were not.
+    /// Decides whether to log a request that arrived at `arrived` and finishes now.
+    ///
+    /// Returns `None` if the request is not slow or the rate limit is reached. Otherwise takes a token and returns the
+    /// number of entries that were suppressed since the last one.
     fn try_admit(&mut self, now: Now, arrived: Instant) -> Option<u64> {
         let elapsed = now.instant.since(arrived);
         if self.threshold.is_none_or(|threshold| elapsed < threshold) {
@@ -110,7 +124,7 @@ impl SlowLog {
         Some(std::mem::take(&mut self.suppressed))
     }
 
-    /// An operation's client is told.
+    /// Logs an operation if it was slow. Called when its client is sent the reply.
     pub(crate) fn record(&mut self, now: Now, operation: &Operation, failure: Option<FailureCode>) {
         let Some(suppressed) = self.try_admit(now, operation.arrived_at) else { return };
         let timings = &operation.timings;
@@ -129,6 +143,7 @@ impl SlowLog {
             ClientRequest::Get { .. } => (Verb::Get, None),
             ClientRequest::Put(put) => (Verb::Put, Some(put.request.write_id)),
         };
+        // A fallback coordinator's key is a hint key, which wraps the item key.
         let item_key = operation.key.hint_parts().map(|(_, _, key)| key);
         let item_key: &ItemKey = item_key.as_ref().unwrap_or(&operation.key);
         self.entries.push(SlowRequest {
@@ -148,7 +163,7 @@ impl SlowLog {
         });
     }
 
-    /// A request that was passed on is answered, by the node that it was passed to or in its place.
+    /// Logs a forwarded request if it was slow. Called when this node relays an owner's reply or fails the request.
     pub(super) fn record_forward(
         &mut self,
         cx: &ShardContext<'_>,
@@ -157,7 +172,8 @@ impl SlowLog {
     ) {
         let (source, started_at) = (forward.source, forward.started_at);
         let sent = Some(forward.sent_at.since(source.arrived)).filter(|_| forward.sent_at != Instant::default());
-        // Whoever was asked last and failed it has answered, or was given up; a deadline that passed tells which.
+        // Report a reply time only on success. After a failure, the last owner may have returned an error or may never
+        // have replied. The failure code shows whether the deadline passed.
         let replied = Some(cx.now.instant.since(source.arrived)).filter(|_| failure.is_none());
         let peer = sent.map(|_| PeerTiming { peer: forward.peer, sent, replied });
         self.record_uncoordinated(
@@ -170,7 +186,7 @@ impl SlowLog {
         );
     }
 
-    /// A request came too late to be begun.
+    /// Logs a get or put whose deadline passed before the shard could start it, if it was slow.
     pub(crate) fn record_expired(
         &mut self,
         cx: &ShardContext<'_>,
@@ -183,6 +199,7 @@ impl SlowLog {
         self.record_uncoordinated(cx, source, request, cx.now.instant, None, Some(failure));
     }
 
+    /// Logs a slow request that has no `Operation`, taking the details from its encoded body.
     fn record_uncoordinated(
         &mut self,
         cx: &ShardContext<'_>,
@@ -213,7 +230,7 @@ impl SlowLog {
     }
 }
 
-/// What a client's frame is about.
+/// Decodes the verb, address and write ID of a request. Returns `None` unless it is a well-formed get or put.
 fn decode_summary(kind: Kind, body: &bytes::Bytes) -> Option<(Verb, Address, Option<WriteId>)> {
     match Verb::from_kind(kind)? {
         Verb::Get => GetRequest::decode(body.clone()).ok().map(|request| (Verb::Get, request.address, None)),

@@ -1,17 +1,23 @@
-//! What a shard measures for operators: how long requests and their quorums take, how they end, what reads find.
+//! Per-shard request statistics: latencies, outcomes and the number of siblings that gets return.
+//!
+//! The latencies cover these intervals:
 //!
 //! ```text
-//!   began        copies asked for         R-th or W-th answer      told
-//!     |--- own copy, fetch, turn ---|---------- quorum ---------|-- write-back --|
-//!     |--------------------------------- request -------------------------------|
-//!                                   |--- round trip of each replica ---|
+//!   request arrives        replicas contacted        quorum met           client gets reply
+//!      |--- queueing, preparation ---|--- quorum latency ---|--- write-back ---|
+//!      |--------------------------- request latency ---------------------------|
+//!                                    |--- round trip, per replica ---|
 //! ```
 //!
-//! The times are those of the inputs (`now`), so the rules stay without a clock. Everything here is a plain number of
-//! one thread; `Shard::request_stats` is copied out by the driver.
+//! Preparation is the work that a put does first: reading the local copy and, if needed, other replicas. Only a strict
+//! get whose replies differ has a write-back.
 //!
-//! Invariants: recording allocates nothing, but for a table's first request; the number of tables and peers that are
-//! kept apart is bounded, for each is a label on somebody's disk.
+//! All times come from the `now` that is passed to the shard, so the shard never reads a clock. The values belong to
+//! the shard's thread and need no synchronization. The driver copies them out through `Shard::request_stats`.
+//!
+//! Recording allocates only the first time that a table, peer or failure code is seen. The numbers of tables and peers
+//! that are tracked separately are bounded, because each one becomes a metric label that the monitoring system has to
+//! store.
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -21,22 +27,23 @@ use quorate_protocol::types::{Histogram, Seconds, SiblingCounts, TableName};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{FailureCode, Kind};
 
-/// Tables that a shard counts by name, the first that come; later ones share [`RequestStats::other_tables`].
+/// Maximum number of tables that a shard counts by name. Tables are admitted in the order of their first request, and
+/// the rest share [`RequestStats::other_tables`].
 pub const TABLES_MAX: usize = 32;
-/// Peers whose round trips are kept apart, by their place in the layout; later ones share the last place.
+/// Maximum number of round-trip histograms. Peers whose index is beyond the limit share the last histogram.
 pub const PEERS_MAX: usize = 64;
 
-/// What a client asked for.
+/// The type of a single-item client request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verb {
-    /// To read an item.
+    /// A read.
     Get,
-    /// To write or delete one.
+    /// A write or a delete.
     Put,
 }
 
 impl Verb {
-    /// As operators see it.
+    /// Returns the name used in metrics and logs.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -45,7 +52,7 @@ impl Verb {
         }
     }
 
-    /// What a client's frame asks for; none when it is about no single item.
+    /// Returns the verb for a frame kind, or `None` if the kind is not a single-item client request.
     pub(crate) fn from_kind(kind: Kind) -> Option<Self> {
         match kind {
             Kind::Get => Some(Self::Get),
@@ -55,25 +62,25 @@ impl Verb {
     }
 }
 
-/// What is measured of one verb.
+/// Statistics for the requests of one [`Verb`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VerbStats {
-    /// From the request to its answer, of those that succeeded.
+    /// Time from the arrival of a request to its reply, for successful requests only.
     pub latency: Histogram<Seconds>,
-    /// From asking the replicas to the answer that made the quorum.
+    /// Time from contacting the replicas until the quorum was met.
     pub quorum_latency: Histogram<Seconds>,
-    /// Requests that succeeded.
+    /// Number of successful requests.
     pub succeeded: u64,
-    /// Those that did not, by code.
+    /// Number of failed requests, by failure code.
     pub failed: BTreeMap<&'static str, u64>,
 }
 
-/// Requests of one table.
+/// Request counts for one table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TableRequestStats {
-    /// Reads coordinated.
+    /// Number of gets that this shard coordinated.
     pub gets: u64,
-    /// Writes coordinated.
+    /// Number of puts that this shard coordinated.
     pub puts: u64,
 }
 
@@ -86,25 +93,25 @@ impl TableRequestStats {
     }
 }
 
-/// Everything since the start of the process.
+/// Request statistics of one shard, accumulated since the process started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestStats {
-    /// Reads.
+    /// Statistics for gets.
     pub gets: VerbStats,
-    /// Writes.
+    /// Statistics for puts, including deletes.
     pub puts: VerbStats,
-    /// Live versions that each read found.
+    /// Number of live versions that each get returned.
     pub versions: Histogram<SiblingCounts>,
-    /// From asking a replica to its answer, by peer.
+    /// Time from sending a request to a replica until its reply, indexed by peer (see [`PEERS_MAX`]).
     pub round_trips: Vec<Histogram<Seconds>>,
-    /// Requests by table, for the first [`TABLES_MAX`].
+    /// Request counts for the first [`TABLES_MAX`] tables.
     pub tables: BTreeMap<TableName, TableRequestStats>,
-    /// Requests of all other tables.
+    /// Combined request counts for all other tables.
     pub other_tables: TableRequestStats,
 }
 
 impl RequestStats {
-    /// One of the two.
+    /// Returns the statistics for `verb`.
     #[must_use]
     pub fn verb(&self, verb: Verb) -> &VerbStats {
         match verb {
@@ -120,7 +127,7 @@ impl RequestStats {
         }
     }
 
-    /// A request is coordinated here.
+    /// Counts a request that this shard has started to coordinate.
     pub(crate) fn record_start(&mut self, verb: Verb, table: &TableName) {
         if let Some(counts) = self.tables.get_mut(table) {
             return counts.record(verb);
@@ -128,36 +135,36 @@ impl RequestStats {
         if self.tables.len() >= TABLES_MAX {
             return self.other_tables.record(verb);
         }
-        // A copy of its own: the request's name is a piece of the frame that it came in.
+        // Copy the name. It is a slice of the request's frame, so a clone would keep the whole frame in memory.
         let name = Bytes::copy_from_slice(table.as_bytes());
         if let Ok(name) = TableName::new(name) {
             self.tables.entry(name).or_default().record(verb);
         }
     }
 
-    /// Enough replicas have answered, this long after they were asked.
+    /// Records that a quorum was met, `latency` after the replicas were contacted.
     pub(super) fn record_quorum(&mut self, verb: Verb, latency: Duration) {
         self.verb_mut(verb).quorum_latency.record_time(latency);
     }
 
-    /// The client is told of success, this long after it asked.
+    /// Records a successful reply, sent `latency` after the request arrived.
     pub(crate) fn record_success(&mut self, verb: Verb, latency: Duration) {
         let stats = self.verb_mut(verb);
         stats.succeeded += 1;
         stats.latency.record_time(latency);
     }
 
-    /// The client is told of a failure.
+    /// Counts an error reply to a client.
     pub(crate) fn record_failure(&mut self, verb: Verb, code: FailureCode) {
         *self.verb_mut(verb).failed.entry(code.as_str()).or_default() += 1;
     }
 
-    /// A read found so many live versions.
+    /// Records the number of live versions that a get returned.
     pub(crate) fn record_versions(&mut self, versions: usize) {
         self.versions.record(versions as u64);
     }
 
-    /// A replica answered, this long after it was asked.
+    /// Records the round-trip time of a request to `peer`.
     pub(crate) fn record_round_trip(&mut self, peer: PeerIndex, latency: Duration) {
         let index = peer.as_index().min(PEERS_MAX - 1);
         if self.round_trips.len() <= index {
@@ -178,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_are_counted_by_name_up_to_the_bound_and_none_is_lost() {
+    fn tables_beyond_the_limit_are_counted_in_other_tables() {
         let mut stats = RequestStats::default();
         for round in 0..3 {
             for index in 0..TABLES_MAX + 10 {
@@ -191,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_beyond_the_bound_share_the_last_place() {
+    fn peers_beyond_the_limit_share_the_last_histogram() {
         let mut stats = RequestStats::default();
         for peer in [0, 63, 64, u16::MAX] {
             stats.record_round_trip(PeerIndex::new(peer), Duration::from_millis(1));

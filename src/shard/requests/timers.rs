@@ -1,23 +1,25 @@
-//! When something is to be looked at again, if it is still under way then.
+//! Timers for in-flight requests.
 //!
-//! Nearly every request is over long before its timers are due. One that is over must cost nothing more: it neither
-//! wakes the shard, nor does it stay in the heap until its time. So timers lie in a heap for each kind, whose members
-//! are armed for about the same time ahead: the first of a heap is that of the oldest request, and those whose request
-//! is over are dropped as soon as they come first.
+//! Almost every request finishes long before its timers are due. Such timers should neither wake the shard nor occupy
+//! memory until their due time, but removing an arbitrary entry from a binary heap is expensive. Timers are therefore
+//! canceled lazily: one whose request has finished is dropped when it reaches the top of its heap.
+//!
+//! Each [`TimerKind`] has its own heap so that this happens promptly. Timers of one kind have similar durations, so the
+//! top of a heap usually belongs to the oldest request, which is the one most likely to have finished.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use quorate_protocol::types::Instant;
 
-/// What a timer was armed for.
+/// The event that a timer signals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TimerKind {
-    /// Its client waits no longer.
+    /// The request's deadline has passed.
     Deadline,
-    /// A replica that was asked to read is slow.
+    /// A read is slow: a hedge is due, or a read before a write has used up its time.
     Hedge,
-    /// An owner is silent for longer than it ever is.
+    /// An owner has taken much longer than usual to answer a replicated write or a forwarded request.
     ReplicaTimeout,
 }
 
@@ -25,7 +27,7 @@ impl TimerKind {
     const ALL: [Self; 3] = [Self::Deadline, Self::Hedge, Self::ReplicaTimeout];
 }
 
-/// The timers of all requests.
+/// The timers of all in-flight requests of a shard.
 #[derive(Debug, Default)]
 pub(super) struct RequestTimers {
     deadlines: TimerHeap,
@@ -33,6 +35,7 @@ pub(super) struct RequestTimers {
     replica_timeouts: TimerHeap,
 }
 
+/// A min-heap of due times and request IDs.
 type TimerHeap = BinaryHeap<Reverse<(Instant, u64)>>;
 
 impl RequestTimers {
@@ -40,7 +43,9 @@ impl RequestTimers {
         self.heap_mut(timer).push(Reverse((at, id)));
     }
 
-    /// The first timer whose request is under way, as `is_in_flight` says. Those before it are dropped.
+    /// Returns the due time, request ID and kind of the earliest timer whose request is still in flight.
+    ///
+    /// Timers of finished requests are dropped from the top of each heap along the way.
     pub(crate) fn peek(&mut self, is_in_flight: impl Fn(u64) -> bool) -> Option<(Instant, u64, TimerKind)> {
         let mut earliest = None;
         for timer in TimerKind::ALL {
@@ -54,7 +59,7 @@ impl RequestTimers {
         earliest
     }
 
-    /// Takes the first timer of a kind away.
+    /// Removes the earliest timer of the given kind.
     pub(crate) fn pop(&mut self, timer: TimerKind) {
         self.heap_mut(timer).pop();
     }
@@ -75,9 +80,11 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Against a plain list: living timers come in the order of their times, the dead never.
+        /// Compares the heaps with a sorted list. Timers of finished requests must never be returned.
         #[test]
-        fn living_timers_come_in_order(armed in prop::collection::vec((0..50_u64, 0..20_u64, 0..3_usize), 0..100)) {
+        fn in_flight_timers_are_returned_in_due_order(
+            armed in prop::collection::vec((0..50_u64, 0..20_u64, 0..3_usize), 0..100),
+        ) {
             let is_in_flight = |id: u64| !id.is_multiple_of(3);
             let mut timers = RequestTimers::default();
             let mut expected = Vec::new();
@@ -97,12 +104,12 @@ mod tests {
     }
 
     #[test]
-    fn timers_of_what_is_over_are_not_kept() {
+    fn timers_of_finished_requests_are_dropped_before_they_are_due() {
         let mut timers = RequestTimers::default();
         for id in 0..1_000 {
             timers.set(Instant::from_nanos(2_000 + id), id, TimerKind::Deadline);
             timers.set(Instant::from_nanos(1_000 + id), id, TimerKind::Hedge);
-            // The latest request is under way, the ones before it are over.
+            // Only the newest request is in flight.
             assert_eq!(
                 timers.peek(|candidate| candidate == id),
                 Some((Instant::from_nanos(1_000 + id), id, TimerKind::Hedge))

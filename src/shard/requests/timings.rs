@@ -1,4 +1,4 @@
-//! The instants that a request notes on its way, for the account of a slow one (`slow`).
+//! Timestamps that an operation records as it progresses, for the slow-request log (see `slow_log`).
 
 use quorate_protocol::coordinator::{Slot, SlotSet};
 use quorate_protocol::types::Instant;
@@ -6,15 +6,19 @@ use quorate_protocol::types::limits::REPLICAS_MAX;
 
 use crate::env::Now;
 
-/// When an operation came how far. Zero: not yet.
+/// The times at which an operation reached each stage. A zero `Instant` means that it has not reached that stage.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RequestTimings {
+    /// The time at which the shard started the operation.
     pub(super) started_at: Instant,
+    /// The time at which the local copy was last read.
     pub(crate) local_read_at: Instant,
+    /// The time at which the local write was committed and, with `sync` durability, fsynced.
     pub(crate) stored_at: Instant,
-    /// By slot. Those that a partition has only while it moves are not timed.
+    /// The time of each owner's reply, indexed by slot. Slots from `REPLICAS_MAX` up exist only while a partition
+    /// moves, and are not timed.
     pub(crate) replied_at: [Instant; REPLICAS_MAX],
-    /// Whether it was asked at all.
+    /// The slots to which a request was sent.
     pub(crate) contacted: SlotSet,
 }
 
@@ -31,7 +35,7 @@ impl RequestTimings {
         self.stored_at = now.instant;
     }
 
-    /// An answer to what was asked before counts no more.
+    /// Records that a request was sent to `slot`, and clears the time of its reply to any earlier request.
     pub(crate) fn record_sent(&mut self, slot: Slot) {
         self.contacted.insert(slot);
         self.set_replied_at(slot, Instant::default());

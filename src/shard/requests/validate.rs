@@ -1,11 +1,17 @@
-//! Why a put is refused: for its table, its context, or what it would make of its item.
+//! Checks that can reject a put because of its table, its context or the size of the resulting item.
+//!
+//! All of them run before the coordinator writes anything. The checks on the value, checksum, expiry time and token are
+//! in `write::validate_put`.
 
 use quorate_protocol::types::Address;
 use quorate_protocol::types::limits::{ITEM_BYTES_MAX, VERSIONS_MAX};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, Header, PutRequest};
 
-/// The tables of data models are written by these alone. Whoever passed a request on has seen to it.
+/// Rejects a plain write to a table that belongs to a data model, such as the tables of the object store.
+///
+/// Only the data model itself may write to such a table. A forwarded request is accepted, because the forwarding node
+/// has already checked it and does not pass on the header flag that marks a model write.
 pub(super) fn validate_table(address: &Address, header: &Header) -> Result<(), Failure> {
     let table = address.table();
     if !table.is_model_table() || header.is_model_write() || header.forwarded() {
@@ -18,9 +24,15 @@ pub(super) fn validate_table(address: &Address, header: &Header) -> Result<(), F
     Err(Failure::new(FailureCode::BadInput, message))
 }
 
-/// The context of a write names its client's last write by one dot, seen without the siblings beside it. Replacing it
-/// puts an entry into the vector that covers the earlier dots of its actor too, so whoever does that must hold, or know
-/// replaced, what those are: a coordinator that found the write nowhere would drop a sibling that nobody has seen.
+/// Rejects a put that replaces its client's previous write if the coordinator could not find that write.
+///
+/// The context returned by a put can name the new version by a single dot (`context.own`), because the client has not
+/// seen that version's siblings. Replacing the version adds its dot to the item's version vector, where the entry also
+/// covers all earlier dots of the same actor. The coordinator must therefore hold those earlier versions or know that
+/// they were replaced, which is the case if `item` knows the dot. Otherwise the put could discard a sibling that no
+/// client has seen.
+///
+/// Last-writer-wins tables keep no siblings and are exempt.
 pub(super) fn validate_context(
     item: &Siblings,
     context: &CausalContext,
@@ -38,7 +50,10 @@ pub(super) fn validate_context(
     }
 }
 
-/// Limits bind new client puts only; a merge never refuses.
+/// Rejects a put that would leave the item with more than `VERSIONS_MAX` versions or `ITEM_BYTES_MAX` value bytes.
+///
+/// These limits apply only to new puts. A merge between replicas never enforces them, because replicas must converge.
+/// Last-writer-wins tables keep no siblings and are exempt.
 pub(super) fn validate_item_limits(
     item: &Siblings,
     context: &CausalContext,
