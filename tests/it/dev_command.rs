@@ -10,6 +10,10 @@ use crate::support::http::{HttpClient, item_path};
 use crate::support::process::{Process, Signal};
 use crate::wait_for;
 
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+#[path = "../../src/client/examples/shopping_cart.rs"]
+mod shopping_cart;
+
 /// A development cluster and its directory.
 struct DevProcess {
     process: Process,
@@ -96,11 +100,11 @@ fn ephemeral_cluster_takes_the_commands_that_it_names_and_leaves_nothing() {
     assert_eq!(dev.run(get).expect_code(0).text(), "hello, world");
     let status_text = dev.run(status).expect_code(0).text();
     assert!(["n1", "n2", "n3", "64/64"].iter().all(|needle| status_text.contains(needle)), "{status_text}");
-    let status_text = dev.run(read).expect_code(0).text();
-    assert!(status_text.starts_with("HTTP/1.1 200") && status_text.ends_with("hello, world"), "{status_text}");
-    assert!(status_text.to_lowercase().contains("quorate-context: "), "{status_text}");
-    let status_text = dev.run(write).expect_code(0).json();
-    assert_eq!(status_text["stored"]["fallbacks"], 0, "{status_text}");
+    let response = dev.run(read).expect_code(0).text();
+    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("hello, world"), "{response}");
+    assert!(response.to_lowercase().contains("quorate-context: "), "{response}");
+    let response = dev.run(write).expect_code(0).json();
+    assert_eq!(response["stored"]["fallbacks"], 0, "{response}");
     // Nobody wrote at the same time: the last one is what get shows.
     assert_eq!(dev.run(get).expect_code(0).text(), "from curl");
 
@@ -142,5 +146,17 @@ fn cluster_in_a_directory_keeps_its_data_between_runs() {
     assert_ne!(second.code, Some(0), "{second}");
     second.expect_stderr(&["in use"]);
     assert_eq!(dev.run(&get).expect_code(0).text(), "kept");
+    dev.stop();
+}
+
+#[test]
+fn client_example_merges_siblings_on_a_dev_cluster() {
+    let mut dev = DevProcess::new(&[]);
+    dev.start();
+    let certs = dev.dir.path().join(".quorate/certs");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(shopping_cart::run(dev.ports.control(0), &certs)).unwrap();
+    let cart = HttpClient::new(dev.ports.http(0)).get(&item_path("carts", "alice")).expect(200);
+    assert_eq!(String::from_utf8_lossy(&cart.body), "bread,eggs,milk");
     dev.stop();
 }
