@@ -14,8 +14,9 @@
 //!    Any other request fails when all owners have failed or its deadline passes. Fallback coordination is only for
 //!    owners that cannot be reached, so it is ruled out once an owner has returned an error.
 //!
-//! Sending a put to several owners is safe because it keeps its write ID. An owner that already has the write replies
-//! with the dot that the write was given: I3 (retries are idempotent).
+//! A put that is sent to several owners keeps its write ID. An owner that already has the write replies with the dot
+//! that the write was given: I3 (retries are idempotent). This holds only while the ID is in the change log. An attempt
+//! that is delayed beyond that can overwrite a newer write (see "Known violations" in `src/docs/invariants.md`).
 //!
 //! A node that receives a flagged request although it is not an owner, or is still joining, replies with its replica
 //! configuration, because the two nodes disagree about the owners. If no other owner serves the request, the request
@@ -260,7 +261,9 @@ impl Forwarder {
         cx.env.reply(forward.source, Frame::new(header, frame.body).to_bytes());
     }
 
-    /// Handles an owner's timeout by trying the next owner. A late reply from the slow owner is still accepted.
+    /// Handles an owner's timeout by trying the next owner.
+    ///
+    /// A late reply from the slow owner is still accepted, unless this node has begun to coordinate as a fallback.
     ///
     /// If no other owner is up and fallback coordination is not allowed, the request keeps waiting until its deadline.
     /// Two owners may end up coordinating the same put, but its write ID makes it a single write: I3 (retries are

@@ -53,7 +53,8 @@ enum WriteIdStatus {
     AlreadySeen(Dot),
     /// The ID belongs to a write of a different value.
     DifferentValue,
-    /// The ID belongs to a write of the same value with a different context, and this put would replace more.
+    /// The ID belongs to a write of the same value with a different context, and this put's context covers versions
+    /// that are not known to have been replaced.
     DifferentContext,
 }
 
@@ -127,26 +128,28 @@ fn write_id_status(operation: &Operation, state: Option<&Partition>, item: &Sibl
     let prior_writes: Vec<(Dot, RequestFingerprint)> =
         in_item.chain(in_log.filter(|(dot, _)| is_valid(*dot))).chain(from_peers).collect();
     let has_unreplaced = || item.versions().iter().any(|version| put.client_context.covers(version.dot));
-    let is_applied = || !has_unreplaced() && covers_context(state.map(Partition::clock), item, &put.client_context);
-    classify_write_id(&prior_writes, put.fingerprint(), &put.client_context, is_applied)
+    let has_nothing_to_replace =
+        || !has_unreplaced() && covers_context(state.map(Partition::clock), item, &put.client_context);
+    classify_write_id(&prior_writes, put.fingerprint(), &put.client_context, has_nothing_to_replace)
 }
 
 /// Classifies a request, given the earlier uses of its write ID.
 ///
-/// `is_applied` returns whether every version that `client_context` covers has already been replaced.
+/// `has_nothing_to_replace` returns whether every version that `client_context` covers has already been replaced.
 fn classify_write_id(
     prior_writes: &[(Dot, RequestFingerprint)],
     fingerprint: RequestFingerprint,
     client_context: &CausalContext,
-    is_applied: impl FnOnce() -> bool,
+    has_nothing_to_replace: impl FnOnce() -> bool,
 ) -> WriteIdStatus {
     let unseen = || prior_writes.iter().filter(|(dot, _)| !client_context.covers(*dot));
     // The value can match while the context differs: the client read the item again and did not find its first attempt,
     // or an older release that did not record contexts stored that attempt. This counts as a retry only if there is
     // nothing left to replace. Otherwise a delete could be acknowledged while the versions it targets remain readable.
     let same_value = unseen().find(|(_, prior)| prior.is_same_value(fingerprint));
-    let retried =
-        unseen().find(|(_, prior)| prior.is_same_request(fingerprint)).or_else(|| same_value.filter(|_| is_applied()));
+    let retried = unseen()
+        .find(|(_, prior)| prior.is_same_request(fingerprint))
+        .or_else(|| same_value.filter(|_| has_nothing_to_replace()));
     match (retried, prior_writes.iter().find(|(dot, _)| client_context.covers(*dot))) {
         (Some((dot, _)), _) => WriteIdStatus::Retry(*dot),
         (None, Some((dot, _))) => WriteIdStatus::AlreadySeen(*dot),
@@ -170,15 +173,17 @@ mod tests {
         let prior_write = |counter, value, client_context: &CausalContext| {
             (dot(counter), RequestFingerprint::new(value, client_context.fingerprint()))
         };
-        let classify_with =
-            |prior_writes: &[(Dot, RequestFingerprint)], value, client_context: &CausalContext, is_applied: bool| {
-                classify_write_id(
-                    prior_writes,
-                    RequestFingerprint::new(value, client_context.fingerprint()),
-                    client_context,
-                    || is_applied,
-                )
-            };
+        let classify_with = |prior_writes: &[(Dot, RequestFingerprint)],
+                             value,
+                             client_context: &CausalContext,
+                             has_nothing_to_replace: bool| {
+            classify_write_id(
+                prior_writes,
+                RequestFingerprint::new(value, client_context.fingerprint()),
+                client_context,
+                || has_nothing_to_replace,
+            )
+        };
         let classify = |prior_writes: &[(Dot, RequestFingerprint)], value, client_context: &CausalContext| {
             classify_with(prior_writes, value, client_context, false)
         };

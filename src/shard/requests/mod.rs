@@ -25,6 +25,7 @@
 //!   the partition, and that actor's counter. The coordinator *mints* a dot for each new write.
 //! - **Context**: the set of dots that a client has seen for an item. The client receives it as an opaque token with
 //!   each successful get or put and sends it with its next put, which replaces the versions that the context *covers*.
+//!   An item *knows* a dot if it holds that version or has replaced it.
 //! - **Write ID**: an identifier that the client chooses for a write and repeats in every retry. Each owner keeps the
 //!   recent ones in the partition's *change log*.
 //! - **Pre-read**: a quorum read that the coordinator runs before some puts, to learn which versions to replace and
@@ -186,7 +187,7 @@ pub(crate) struct RequestCoordinator {
     pub(crate) replicator: Replicator,
     reads: ReadCoordinator,
     forwarder: Forwarder,
-    /// The range in which this node's wall clock agrees with those of most members.
+    /// The earliest and latest wall-clock times that agree with most members' clocks, to detect this node's skew.
     pub(crate) clock_bounds: ClockBounds,
 }
 
@@ -534,7 +535,7 @@ impl RequestCoordinator {
             Some(LocalReadPurpose::QuorumRead(id)) => self.reads.on_local_read(&mut self.replicator, cx, id, local),
             Some(LocalReadPurpose::ObsoleteCheck(id)) => self.reads.check_obsolete(&mut self.replicator, cx, id, local),
             Some(LocalReadPurpose::Write(id)) => return self.coordinate_write(cx, id, local),
-            Some(LocalReadPurpose::WriteBack(id)) => return self.replicator.write_back(cx, id, local),
+            Some(LocalReadPurpose::Merge(id)) => return self.replicator.merge_into_local_copy(cx, id, local),
             Some(LocalReadPurpose::ReadRepair { address, merged }) => {
                 return cx.repair(&address, partition, key, merged, local);
             }

@@ -44,7 +44,7 @@ pub(super) fn ignores_unverified_replies(cx: &ShardContext<'_>, operation: &Oper
 /// Returns `false` if the coordinator is a fallback, or if no reply has arrived since the last check.
 pub(super) fn needs_obsolete_check(cx: &ShardContext<'_>, operation: &Operation, read: &ReadState) -> bool {
     let state = cx.local.partitions.get(&operation.partition).filter(|_| operation.role == CoordinatorRole::Owner);
-    let Some(state) = state.filter(|_| read.checked_changes != read.quorum.revision()) else { return false };
+    let Some(state) = state.filter(|_| read.checked_revision != read.quorum.revision()) else { return false };
     let (own, merged) = (read.quorum.copy_of(operation.local_slot), read.quorum.merged());
     let known = |dot: Dot| match cx.env.has_bug(InjectedBug::TrustEarlyCopies) {
         true => own.is_none_or(|own| own.knows(dot)),
@@ -52,8 +52,8 @@ pub(super) fn needs_obsolete_check(cx: &ShardContext<'_>, operation: &Operation,
     };
     let obsolete = |version: &Version| state.clock_of(&operation.key).covers_up_to(version.dot) && !known(version.dot);
     let initial_policy = cx.env.initial_policy(operation.address.table());
-    // The local copy contains no duplicate dots that this replica knows of, so the change log is searched only if the
-    // merged item differs from the local copy.
+    // Known duplicate dots have already been removed from the local copy, so search the change log only if the merged
+    // item differs from that copy.
     let duplicates =
         || duplicates_of_replaced((state, &operation.key), initial_policy, merged, &CausalContext::default());
     let keeps_duplicates = cx.env.has_bug(InjectedBug::KeepTwins);
@@ -80,7 +80,7 @@ pub(super) fn unreadable_copy_failure(cx: &ShardContext<'_>, local: &LocalCopy) 
 /// Returns the local copy if it differs from the local reply that the read quorum holds.
 pub(super) fn retire_obsolete(cx: &ShardContext<'_>, operation: &mut Operation, local: LocalCopy) -> Option<Siblings> {
     let read = operation.read.as_mut()?;
-    read.checked_changes = read.quorum.revision();
+    read.checked_revision = read.quorum.revision();
     let (Ok(local), Some(state)) = (local, cx.state_for(operation.partition, &operation.key)) else { return None };
     let item = local.map(|stored| stored.item).unwrap_or_default();
     let clock = state.clock_of(&operation.key);

@@ -47,7 +47,7 @@ pub(crate) struct Operation {
     pub(crate) arrived_at: Instant,
     /// The time at which the current read or replication phase began.
     pub(super) sent_at: Instant,
-    /// The time of the latest read or merge request to each slot's owner.
+    /// The time of the latest quorum read or merge sent to each slot's owner, not counting value fetches and resends.
     pub(super) slot_sent_at: [Instant; REPLICAS_MAX],
     /// The request's deadline. In the `AwaitingHints` stage, the deadline for the fallbacks' replies.
     pub(crate) deadline: Instant,
@@ -236,7 +236,7 @@ pub(crate) enum LocalReadPurpose {
     /// A put will be applied to the copy.
     Write(u64),
     /// The item that the operation is replicating will be merged into the copy.
-    WriteBack(u64),
+    Merge(u64),
     /// The copy will show which versions read from peers are obsolete.
     ObsoleteCheck(u64),
     /// The result of a get that has already been answered will be merged into the copy.
@@ -277,7 +277,7 @@ pub(crate) struct ReadState {
     /// Whether the read is waiting for the local copy in order to check the merged result for obsolete versions.
     pub(super) checking_obsolete: bool,
     /// The value of `ReadQuorum::revision` at the last check for obsolete versions.
-    pub(super) checked_changes: u32,
+    pub(super) checked_revision: u32,
     /// The time at which a sloppy put stops waiting for the replicas that its pre-read has contacted.
     pub(super) pre_read_deadline: Option<Instant>,
     /// Whether the pre-read has timed out once and has contacted all remaining replicas.
@@ -305,7 +305,7 @@ impl ReadState {
             contacted,
             fallbacks_pending: 0,
             checking_obsolete: false,
-            checked_changes: 0,
+            checked_revision: 0,
             pre_read_deadline: None,
             contacted_all: false,
             is_slow: false,

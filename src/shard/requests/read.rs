@@ -102,6 +102,7 @@ impl ReadCoordinator {
     ) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let initial_policy = cx.env.initial_policy(operation.address.table());
+        // While a partition moves, a sloppy read may count an owner from one replica set as a fallback in another.
         let quorum =
             ReadQuorum::joint(cx.env.quorums(&operation.owners, r, InjectedBug::ReadOldCrewOnly), initial_policy)
                 .with_lending(operation.strictness == Strictness::Sloppy);
@@ -425,15 +426,15 @@ impl ReadCoordinator {
             // A context fetch needs no quorum. It ends when it has found everything that the context covers, when all
             // replicas have replied, or when `hedge` stops it after half of the remaining time.
             (ReadPurpose::FetchContext, _) if read.quorum.all_replied() || read_covers_context(operation, read) => {
-                return finish_pre_read(cx, operation);
+                return finish_read_before_write(cx, operation);
             }
             (ReadPurpose::FetchContext, _) | (_, QuorumStatus::Pending) => {}
             (ReadPurpose::PreRead, QuorumStatus::Failed) if can_skip_read_quorum(operation) => {
-                return finish_pre_read(cx, operation);
+                return finish_read_before_write(cx, operation);
             }
             (_, QuorumStatus::Failed) => replicator.fail(cx, id),
             (_, QuorumStatus::Met) if !read.quorum.is_complete() => return self.fetch_values(replicator, cx, id),
-            (ReadPurpose::PreRead, QuorumStatus::Met) => return finish_pre_read(cx, operation),
+            (ReadPurpose::PreRead, QuorumStatus::Met) => return finish_read_before_write(cx, operation),
             (ReadPurpose::ClientRead, QuorumStatus::Met) if needs_obsolete_check(cx, operation, read) => {
                 return self.start_obsolete_check(replicator, cx, id);
             }
@@ -453,7 +454,7 @@ impl ReadCoordinator {
         };
         read.is_slow = true;
         if read.purpose == ReadPurpose::FetchContext {
-            return finish_pre_read(cx, operation);
+            return finish_read_before_write(cx, operation);
         }
         if read.pre_read_deadline.is_some_and(|deadline| deadline <= cx.now.instant) {
             return self.on_pre_read_timeout(replicator, cx, id);
@@ -499,7 +500,7 @@ impl ReadCoordinator {
             }
         }
         if !keep_waiting {
-            return finish_pre_read(cx, operation);
+            return finish_read_before_write(cx, operation);
         }
         set_pre_read_deadline(replicator, cx, id);
         self.poll_read(replicator, cx, id)
@@ -651,16 +652,16 @@ impl ReadCoordinator {
         let (local_slot, merged) = (operation.local_slot, read.quorum.merged().clone());
         replicator.replicate(cx, id, &merged, &up_to_date);
         if !up_to_date.contains(&local_slot) {
-            self.start_write_back(replicator, cx, id);
+            self.start_local_merge(replicator, cx, id);
         }
         replicator.poll_write(cx, id);
     }
 
     /// Starts merging into the local copy the item that the operation is replicating to the other owners.
-    pub(super) fn start_write_back(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
+    pub(super) fn start_local_merge(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.operation(id) else { return };
-        match self.read_local(cx, operation, LocalReadPurpose::WriteBack(id)) {
-            LocalRead::Ready(local) => replicator.write_back(cx, id, local),
+        match self.read_local(cx, operation, LocalReadPurpose::Merge(id)) {
+            LocalRead::Ready(local) => replicator.merge_into_local_copy(cx, id, local),
             LocalRead::Pending => {}
             LocalRead::QueueFull => {
                 let local_slot = operation.local_slot;
@@ -676,7 +677,7 @@ impl ReadCoordinator {
         let GetFinalAction::Repair(stale) = read.quorum.final_action() else { return };
         let (partition, key, address) = (operation.partition, &operation.key, &operation.address);
         let item = read.quorum.merged();
-        // Handoff ID 0 marks a request whose reply is ignored.
+        // Read repair needs no reply, so use handoff correlation ID 0, whose replies are discarded.
         let correlation = Correlation::handoff(0);
         let header = Header { correlation, ..operation.request_header(cx, Kind::Merge) };
         let bytes = MergeRequest::encode_frame(header, address, item);
@@ -706,7 +707,7 @@ fn read_covers_context(operation: &Operation, read: &ReadState) -> bool {
 }
 
 /// Ends a pre-read or a context fetch and saves its result in the put's state.
-fn finish_pre_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> NextStep {
+fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation) -> NextStep {
     let (Some(mut read), ClientRequest::Put(put)) = (operation.read.take(), &mut operation.request) else {
         return NextStep::Wait;
     };
@@ -722,8 +723,8 @@ fn finish_pre_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> Next
         put.pre_read_vectors.retain(|_| read.is_slow);
         put.pre_read_vectors.iter_mut().for_each(|vector| vector.join(&previous.context()));
     } else if read.purpose == ReadPurpose::PreRead {
-        // A put that brought its own context keeps it, because its pre-read only looked for an earlier attempt. A put
-        // without a context replaces everything that was read.
+        // `Replace` and `DeleteCurrent` replace everything that was read. Other modes keep the client's context, even
+        // an empty one, because their pre-read only looked for an earlier attempt.
         if put.request.mode.reads_first() {
             put.context = CausalContext::of(&merged);
         }

@@ -154,7 +154,7 @@ impl Replicator {
     ///
     /// This serves the write-back of a strict get, and a put that was restarted after its dot was minted. If the local
     /// copy is unreadable or there is no space, the local slot counts as failed.
-    pub(super) fn write_back(&mut self, cx: &mut ShardContext<'_>, id: u64, local: LocalCopy) {
+    pub(super) fn merge_into_local_copy(&mut self, cx: &mut ShardContext<'_>, id: u64, local: LocalCopy) {
         let Some(operation) = self.operation(id) else { return };
         let merged = match &operation.read {
             Some(read) => read.quorum.merged().clone(),

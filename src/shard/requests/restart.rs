@@ -90,7 +90,7 @@ impl RequestRestarter<'_> {
         let Some(operation) = replicator.operation(id) else { return };
         let Ok(item) = decode_verified(&operation.address, &operation.record) else { return replicator.fail(cx, id) };
         replicator.replicate(cx, id, &item, &[]);
-        reads.start_write_back(replicator, cx, id);
+        reads.start_local_merge(replicator, cx, id);
         replicator.poll_write(cx, id);
     }
 

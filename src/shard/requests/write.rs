@@ -153,7 +153,7 @@ pub(super) fn apply_write(
     operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
     // `replicate` encodes the record, which is reused for the local copy. Its messages leave only after the commit.
     let record = replicator.replicate(cx, id, &item, &[]);
-    // Mark the next mutation as coordinated here, so that the storage caches the item: its readers use this node.
+    // Ask the storage to cache this item, because later requests for it are likely to be coordinated here too.
     cx.local.batch.coordinated.push(cx.local.batch.mutations.len());
     cx.store(partition, &key, existing, StoredItem::new(item, record));
     // The item was written in this turn, so it cannot be committed yet. The ticket comes back after the commit (and the
