@@ -28,7 +28,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 # CI runs all tests even after a failure, never updates Cargo.lock, and has no use for incremental state.
 ifneq ($(IN_CI),)
 LOCKED := --locked
-NEXTEST_PROFILE := ci
+export NEXTEST_PROFILE := ci
 export CARGO_INCREMENTAL := 0
 endif
 NEXTEST_PROFILE ?= default
@@ -42,7 +42,7 @@ RELEASE := --release --package quorate --test it
 ALL := --ignore-default-filter
 
 .PHONY: help run test test-system build package soak soak-upgrade soak-s3 bench bench-moves clean \
-	deps deps-test deps-system deps-package fmt clippy build-dev unit doctest build-sim sim process \
+	deps deps-compilers deps-test deps-system deps-package fmt clippy build-dev unit doctest build-sim sim process \
 	deny doc sim-system build-release process-system
 
 help: ## list the targets
@@ -69,10 +69,13 @@ package: deps-package ## build a Debian package in target/debian
 deps: ## install missing compilers and compile RocksDB, once per machine
 	@.ci/deps build
 
-deps-test deps-system deps-package:
+deps-compilers deps-test deps-system deps-package:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.
+
+clippy build-dev unit doctest process build-sim sim doc sim-system build-release: deps-test
+deny process-system: deps-system
 
 fmt:
 	cargo fmt --all --check
@@ -128,7 +131,7 @@ process-system:
 
 # Open-ended runs.
 
-soak: ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
+soak: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
 	@exec cargo run --release $(LOCKED) --package quorate-sim -- --soak $(ARGS)
 
 OLD := 6655903

@@ -10,7 +10,7 @@ const COMMIT: &str = env!("QUORATE_COMMIT");
 // Cargo unifies features across the packages of one build, so building this binary together with the simulator would
 // compile the injected bugs into it.
 const _: () = assert!(
-    cfg!(debug_assertions) || !quorate_shard::FAULT_INJECTION,
+    cfg!(debug_assertions) || !quorate_protocol::FAULT_INJECTION,
     "a release build of `quorate` must not enable `fault-injection`; build `quorate-sim` in a separate command"
 );
 

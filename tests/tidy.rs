@@ -14,6 +14,10 @@ const TOP_LEVEL: &str = "CHANGELOG.md Cargo.lock Cargo.toml LICENSE Makefile REA
 const DETERMINISTIC_DEPENDENCIES: &str = "quorate-protocol base64 bytes hashbrown postcard rand_core rand_xoshiro \
                                           serde siphasher slab thiserror xxhash-rust";
 
+/// Paths that deterministic code must not name. Clippy can disallow items, but not whole modules or crates.
+const NONDETERMINISTIC_PATHS: &str = "std::env std::fs std::net std::process std::thread anyhow:: clap:: getrandom:: \
+                                      indicatif:: rustix:: tokio::";
+
 /// Words that standard terms have replaced (`src/docs/glossary.md`).
 const RETIRED_WORDS: &str = "charter crew desk disappoint door errand guest holdings lane mend pinboard purse rot \
                              rotted rotten rumour somebody stranger tally tenure whoever";
@@ -104,6 +108,32 @@ fn deterministic_crates_have_only_deterministic_dependencies() {
     let names = ["quorate-protocol", "quorate-shard"].into_iter().flat_map(|package| dependencies(package, "1"));
     let is_allowed = |name: &String| DETERMINISTIC_DEPENDENCIES.split(' ').any(|allowed| allowed == name);
     assert_none(&names.filter(|name| !is_allowed(name)).collect::<Vec<_>>());
+}
+
+#[test]
+fn deterministic_crates_name_no_system_module() {
+    let is_below = |path: &str, directories: &[&str]| directories.iter().any(|directory| path.starts_with(directory));
+    let harnesses = ["src/protocol/tests/", "src/sim/benches/", "src/sim/cli/", "src/sim/tests/"];
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        if is_below(&path, &["src/protocol/", "src/shard/", "src/sim/"]) && !is_below(&path, &harnesses) {
+            let named = NONDETERMINISTIC_PATHS.split(' ').filter(|name| text.contains(name));
+            violations.extend(named.map(|name| format!("{path}: {name}")));
+        }
+    }
+    assert_none(&violations);
+}
+
+/// nextest accepts a filter that matches nothing, so a renamed test would silently leave the quick tier.
+#[test]
+fn process_tests_of_the_quick_tier_exist() {
+    let config = read(".config/nextest.toml");
+    let listed = config.split("test(=").skip(1).filter_map(|rest| rest.split(')').next());
+    let is_missing = |test: &&str| {
+        let (module, name) = test.split_once("::").unwrap_or(("main", test));
+        !read(&format!("tests/it/{module}.rs")).contains(&format!("fn {name}("))
+    };
+    assert_none(&listed.filter(is_missing).map(String::from).collect::<Vec<_>>());
 }
 
 #[test]

@@ -34,3 +34,6 @@ pub mod types;
 pub mod version;
 pub mod view;
 pub mod wire;
+
+/// Whether this build contains injected bugs. The feature of the same name in `quorate-shard` implies it.
+pub const FAULT_INJECTION: bool = cfg!(feature = "fault-injection");

@@ -82,9 +82,6 @@ use self::dispatch::Dispatcher;
 use self::env::{ShardEnv, TurnSize};
 use self::local::{LocalState, ShardContext, Waiter};
 
-/// Whether this build can inject bugs. The `quorate` binary asserts that its release build cannot.
-pub const FAULT_INJECTION: bool = cfg!(feature = "fault-injection");
-
 /// One share of a node's partitions.
 #[derive(Debug)]
 pub struct Shard {

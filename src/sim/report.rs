@@ -122,7 +122,7 @@ impl RunReport {
     #[must_use]
     pub fn replay_command(&self) -> String {
         let Overrides { nodes, operations, calm, faults, bug, control, trace: _ } = self.overrides;
-        let mut command = format!("quorate sim --seed {}", self.options.seed);
+        let mut command = format!("cargo run --profile sim -p quorate-sim -- --seed {}", self.options.seed);
         command.push_str(&nodes.map(|count| format!(" --nodes {count}")).unwrap_or_default());
         command.push_str(&operations.map(|count| format!(" --operations {count}")).unwrap_or_default());
         command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());

@@ -1,4 +1,4 @@
-//! The whole story of a run, for whoever has to find out why a seed fails: `quorate sim --seed N --trace`.
+//! The whole story of a run, for whoever has to find out why a seed fails: `quorate-sim --seed N --trace`.
 //!
 //! Each line names its nodes, and its partition and item where it has one, so that grep cuts out what matters. An
 //! answer has the number of its question.

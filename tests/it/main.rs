@@ -25,6 +25,7 @@
 //! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
 //! | `merkle_restart` | Reuse of Merkle trees after a clean stop, and their rebuild after a crash |
 //! | `slow_peer` | A node that is paused but keeps its sockets open |
+//! | `sim_command` | `quorate sim`, which executes `quorate-sim` |
 //! | `clock_skew` | Incorrect wall clocks |
 //! | `corruption` | Corrupt table files |
 //! | `disk_restore` | Data directories that were rolled back or cloned |
@@ -86,6 +87,7 @@ mod records_rows;
 mod s3;
 mod sd_notify;
 mod sets;
+mod sim_command;
 mod slow_peer;
 mod startup_errors;
 mod status_output;

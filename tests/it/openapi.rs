@@ -23,7 +23,8 @@ fn tester_that_believes_the_description_finds_nothing() {
     tester.args(["--phases", "coverage,fuzzing", "--max-examples", EXAMPLES, "--seed", SEED, "--no-shrink"]);
     tester.env("SCHEMATHESIS_HOOKS", test_file("openapi.py")).env("PYTHONDONTWRITEBYTECODE", "1");
     tester.current_dir(cluster.path("."));
-    let output = tester.output().unwrap_or_else(|error| panic!("schemathesis: {error}; `.ci/deps test` installs it"));
+    let output =
+        tester.output().unwrap_or_else(|error| panic!("schemathesis: {error}; `make deps-system` installs it"));
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{stdout}\n{}", String::from_utf8_lossy(&output.stderr));
     let request_count = stdout.lines().find_map(|line| line.trim().split_once(" generated, ")?.0.parse::<u32>().ok());

@@ -4,7 +4,7 @@
 //! in a cluster of three under load: there is no exception among the panels. Alerts must return nothing there, so for
 //! them `promtool` has cases (`grafana/tests/alerts.yml`), and one of them is provoked at the end. What `promtool` has
 //! to say about metrics, rules, their cases and the configuration is heard too. `promtool` and `prometheus` are
-//! Debian's package `prometheus`; `.ci/deps test` installs it.
+//! Debian's package `prometheus`; `make deps-system` installs it.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -40,7 +40,7 @@ impl Prometheus {
             .stdout(log.try_clone().expect("another handle of an open file"))
             .stderr(log)
             .spawn();
-        let child = child.unwrap_or_else(|error| panic!("prometheus: {error}; `.ci/deps test` installs it"));
+        let child = child.unwrap_or_else(|error| panic!("prometheus: {error}; `make deps-system` installs it"));
         let prometheus = Self { child, agent: ureq::Agent::new_with_defaults(), address };
         wait_for("Prometheus is ready", || prometheus.get("/-/ready"));
         prometheus
@@ -136,7 +136,7 @@ fn promtool(arguments: &[&str], input: &str) -> Result<String, String> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .unwrap_or_else(|error| panic!("promtool: {error}; `.ci/deps test` installs it"));
+        .unwrap_or_else(|error| panic!("promtool: {error}; `make deps-system` installs it"));
     child.stdin.take().expect("a pipe").write_all(input.as_bytes()).expect("promtool reads what it is given");
     let output = child.wait_with_output().expect("our own child");
     let result = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

@@ -29,7 +29,7 @@ fn loop_through_ten_thousand_values_finds_each_once_while_nodes_restart() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/set_cursor.py");
     let mut loops = Command::new("python3");
     loops.args([script, &url, "t", "k", TOKEN]).stdout(Stdio::piped());
-    let loops = loops.spawn().unwrap_or_else(|error| panic!("python3: {error}; `.ci/deps test` installs it"));
+    let loops = loops.spawn().unwrap_or_else(|error| panic!("python3: {error}; `make deps-system` installs it"));
     for node in [1, 2] {
         cluster.nodes[node].kill();
         cluster.start_node(node);

@@ -31,7 +31,7 @@ fn units() -> TempDir {
 /// Runs a tool; all that it says.
 fn tool(name: &str, arguments: &[&str]) -> (bool, String) {
     let output = Command::new(name).args(arguments).output();
-    let output = output.unwrap_or_else(|error| panic!("{name}: {error}; `.ci/deps test` installs systemd"));
+    let output = output.unwrap_or_else(|error| panic!("{name}: {error}; `make deps-system` installs systemd"));
     let result = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&result).into_owned())
 }

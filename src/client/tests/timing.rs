@@ -4,7 +4,7 @@
 //! never sleeps, frames batched perfectly, a map for a disk, no replicas asked. It says nothing about a cluster's
 //! throughput.
 //!
-//! `cargo nextest run --release --run-ignored only --no-capture client::tests::speed`
+//! `cargo nextest run --release -p quorate-client --run-ignored only --no-capture timing::`
 
 use std::time::{Duration, Instant};
 

@@ -16,18 +16,18 @@
 //! because the version was replaced; and merges, which find a write's other dots. It is trimmed from its old end by age
 //! (the retry window) and by bytes; a consumer that comes later than that has the hash tree.
 
-#![expect(clippy::disallowed_types, reason = "the hash table is unseeded, and lookup results are sorted")]
-
 use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut, Bytes};
-use hashbrown::HashTable;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::key::KeyKind;
 use super::{ItemKey, ReadError};
 use crate::types::{WallTime, WriteId};
 use crate::version::{Dot, RequestFingerprint, WriteIdUse};
+
+#[expect(clippy::disallowed_types, reason = "the table is unseeded, and lookup results are sorted")]
+type UseIndex = hashbrown::HashTable<u32>;
 
 const FORMAT: u8 = 2;
 /// With writes that were heard of.
@@ -86,7 +86,7 @@ pub struct ChangeLog {
     first_use: u32,
     /// Their numbers, by write id and key: five bytes each, so that a put finds its place in the processor's cache. An
     /// id has several only where several owners coordinated its write, or it was used again.
-    use_index: HashTable<u32>,
+    use_index: UseIndex,
 }
 
 impl ChangeSet {
@@ -168,7 +168,7 @@ impl Default for ChangeLog {
             next: 1,
             uses: VecDeque::new(),
             first_use: 0,
-            use_index: HashTable::new(),
+            use_index: UseIndex::new(),
         }
     }
 }

@@ -5,7 +5,7 @@
 //! the seed and the bytes. `QUORATE_FUZZ_SEED` and `QUORATE_FUZZ_ROUNDS` repeat or lengthen a run:
 //!
 //! ```text
-//!   QUORATE_FUZZ_ROUNDS=50000000 cargo nextest run --release --test fuzz
+//!   QUORATE_FUZZ_ROUNDS=50000000 cargo nextest run --release -p quorate-protocol --test fuzz
 //! ```
 
 #![expect(clippy::disallowed_methods, reason = "the environment selects seed and rounds")]

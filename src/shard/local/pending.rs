@@ -1,12 +1,9 @@
 //! Items in the hands of a shard: what this turn wrote, and who waits for a read.
 
-#![expect(clippy::disallowed_types, reason = "the keys of the hash map are collected into ordered sets")]
-
 use core::hash::{BuildHasherDefault, Hasher};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use hashbrown::HashMap;
 use quorate_protocol::merkle::item_hash;
 use quorate_protocol::replica::{ItemKey, ReadId, RecordDigest, UnreadableCopy};
 use quorate_protocol::ring::partition_of;
@@ -84,7 +81,8 @@ pub(crate) enum LocalRead {
 #[derive(Debug, Default)]
 pub(crate) struct PendingItems {
     /// Written in this turn: reads of the turn see them. Every look asks here, and its memory serves the next turn.
-    pub(super) written: HashMap<ItemKey, StoredItem, BuildHasherDefault<KeyHasher>>,
+    #[expect(clippy::disallowed_types, reason = "the keys are collected into ordered sets")]
+    pub(super) written: hashbrown::HashMap<ItemKey, StoredItem, BuildHasherDefault<KeyHasher>>,
     /// Hints and items removed in this turn: reads of the turn do not see them.
     pub(crate) removed: BTreeSet<ItemKey>,
     /// Items of which this turn logs a write that is in no record: what is said of them waits as if it were.

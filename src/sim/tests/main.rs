@@ -1,6 +1,6 @@
 //! The simulated world, as a test: seeds that must find nothing, and broken rules that must be found.
 //!
-//! A seed that fails prints itself; `quorate sim --seed N` replays it with everything that it drew. A seed that found a
+//! A seed that fails prints itself; `quorate-sim --seed N` replays it with everything that it drew. A seed that found a
 //! defect goes to `REGRESSION_SEEDS` below, and its defect becomes a named test beside the rule.
 
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the harness uses threads, clocks and files")]
@@ -288,108 +288,89 @@ fn collector_takes_what_no_object_names_and_nothing_else() {
     assert!(collected.iter().filter(|chunks| **chunks > 0).count() > 5, "{collected:?}");
 }
 
-/// How a rule is broken, who may find it, and within how many seeds. Measured on seeds from 0; the bound is several
-/// times what was needed.
-const INJECTED_BUGS: &[(SimBug, &[Checker], u64)] = &[
-    (SimBug::ReuseActor, &[Checker::Siblings, Checker::Bounds], 60),
-    (SimBug::NewIdOnRetry, &[Checker::Siblings], 60),
-    (SimBug::ErrorAsAbsent, &[Checker::AckedWrites, Checker::Sessions, Checker::Siblings, Checker::Durability], 200),
-    (SimBug::TrustLostDisk, &[Checker::AckedWrites, Checker::Sessions], 400),
-    (SimBug::JudgeByNewDurability, &[Checker::AckedWrites, Checker::Sessions], 800),
-    (SimBug::OverlookCopies, &[Checker::AckedWrites, Checker::Sessions], 800),
-    (SimBug::Shard(InjectedBug::PassLatch), &[Checker::AckedWrites, Checker::Siblings], 60),
-    (SimBug::Shard(InjectedBug::TrimNeededLog), &[Checker::Convergence], 60),
-    (SimBug::Shard(InjectedBug::KeepActorOfLostRecord), &[Checker::Siblings, Checker::AckedWrites], 800),
-    (SimBug::Shard(InjectedBug::CompareBeforeFsync), &[Checker::Durability], 60),
-    (SimBug::Shard(InjectedBug::SettleOtherLife), &[Checker::Convergence], 60),
-    (SimBug::Shard(InjectedBug::ConfirmUnverified), &[Checker::Deletes], 60),
-    (SimBug::BlessRot, &[Checker::Siblings], 400),
-    (SimBug::RetrySync, &[Checker::Durability], 400),
-    (SimBug::ConfirmUnstored, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 60),
-    (SimBug::DropCommits, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 60),
-    (SimBug::AcknowledgeBeforeCommit, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 60),
-    (SimBug::ReleaseBeforeDurable, &[Checker::Durability], 60),
-    (SimBug::RemintForwarded, &[Checker::Siblings], 60),
-    (SimBug::Shard(InjectedBug::KeepTwins), &[Checker::Siblings], 60),
-    (SimBug::PlanTwoOnOne, &[Checker::Owners], 60),
-    (SimBug::SkipWriteBack, &[Checker::Sessions], 1_000),
-    (SimBug::PanicOnGarbage, &[Checker::Bounds], 60),
-    (SimBug::SendNewVersionOnly, &[Checker::Siblings], 60),
-    (SimBug::DropContextOnMerge, &[Checker::Siblings], 60),
-    (SimBug::SwallowAnswers, &[Checker::Termination], 60),
-    (SimBug::StoreElsewhere, &[Checker::Owners], 60),
-    (SimBug::LoseHint, &[Checker::AckedWrites, Checker::Durability], 60),
-    (SimBug::CountHintsAsOwners, &[Checker::Durability], 60),
-    (SimBug::Shard(InjectedBug::KeepStandInActor), &[Checker::Siblings, Checker::AckedWrites, Checker::Bounds], 200),
-    (SimBug::SkipTreeLeaf, &[Checker::Convergence], 200),
-    (SimBug::Shard(InjectedBug::ReapTooEarly), &[Checker::Deletes], 100),
-    (SimBug::Shard(InjectedBug::ReapDespiteHints), &[Checker::Deletes], 800),
+/// Each injected bug, the checkers that must detect it, a pinned seed on which one of them does, and a search bound.
+///
+/// A protocol change alters the runs. If the pinned seed then misses its bug, the test searches the seeds below the
+/// bound and prints the one to pin instead. The bound is several times what a search has needed.
+const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
+    (SimBug::ReuseActor, &[Checker::Siblings, Checker::Bounds], 0, 60),
+    (SimBug::NewIdOnRetry, &[Checker::Siblings], 0, 60),
+    (SimBug::ErrorAsAbsent, &[Checker::AckedWrites, Checker::Sessions, Checker::Siblings, Checker::Durability], 2, 200),
+    (SimBug::TrustLostDisk, &[Checker::AckedWrites, Checker::Sessions], 10, 400),
+    (SimBug::JudgeByNewDurability, &[Checker::AckedWrites, Checker::Sessions], 10, 800),
+    (SimBug::OverlookCopies, &[Checker::AckedWrites, Checker::Sessions], 52, 800),
+    (SimBug::Shard(InjectedBug::PassLatch), &[Checker::AckedWrites, Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::TrimNeededLog), &[Checker::Convergence], 4, 60),
+    (SimBug::Shard(InjectedBug::KeepActorOfLostRecord), &[Checker::Siblings, Checker::AckedWrites], 230, 800),
+    (SimBug::Shard(InjectedBug::CompareBeforeFsync), &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::SettleOtherLife), &[Checker::Convergence], 2, 60),
+    (SimBug::Shard(InjectedBug::ConfirmUnverified), &[Checker::Deletes], 0, 60),
+    (SimBug::BlessRot, &[Checker::Siblings], 25, 400),
+    (SimBug::RetrySync, &[Checker::Durability], 5, 400),
+    (SimBug::ConfirmUnstored, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 0, 60),
+    (SimBug::DropCommits, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 2, 60),
+    (SimBug::AcknowledgeBeforeCommit, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 2, 60),
+    (SimBug::ReleaseBeforeDurable, &[Checker::Durability], 0, 60),
+    (SimBug::RemintForwarded, &[Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::KeepTwins), &[Checker::Siblings], 0, 60),
+    (SimBug::PlanTwoOnOne, &[Checker::Owners], 0, 60),
+    (SimBug::SkipWriteBack, &[Checker::Sessions], 66, 1_000),
+    (SimBug::PanicOnGarbage, &[Checker::Bounds], 1, 60),
+    (SimBug::SendNewVersionOnly, &[Checker::Siblings], 0, 60),
+    (SimBug::DropContextOnMerge, &[Checker::Siblings], 0, 60),
+    (SimBug::SwallowAnswers, &[Checker::Termination], 0, 60),
+    (SimBug::StoreElsewhere, &[Checker::Owners], 0, 60),
+    (SimBug::LoseHint, &[Checker::AckedWrites, Checker::Durability], 41, 60),
+    (SimBug::CountHintsAsOwners, &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::KeepStandInActor), &[Checker::Siblings, Checker::AckedWrites, Checker::Bounds], 8, 200),
+    (SimBug::SkipTreeLeaf, &[Checker::Convergence], 0, 200),
+    (SimBug::Shard(InjectedBug::ReapTooEarly), &[Checker::Deletes], 0, 100),
+    (SimBug::Shard(InjectedBug::ReapDespiteHints), &[Checker::Deletes], 47, 800),
     // What was stripped comes back as a sibling of what replaced it, what was reaped as a value.
-    (SimBug::Shard(InjectedBug::TakeObsoleteBack), &[Checker::Deletes, Checker::Siblings], 200),
-    (SimBug::Shard(InjectedBug::StripUnproven), &[Checker::Deletes], 400),
-    (SimBug::Shard(InjectedBug::ExpireLocally), &[Checker::Siblings], 60),
-    (SimBug::BelieveStaleTree, &[Checker::Convergence], 400),
-    (SimBug::Shard(InjectedBug::TrustHead), &[Checker::Siblings], 400),
-    (SimBug::Shard(InjectedBug::WriteBesideHead), &[Checker::Siblings], 60),
-    (SimBug::KeepOldHead, &[Checker::AckedWrites, Checker::Siblings, Checker::Sessions], 60),
-    (SimBug::Shard(InjectedBug::ReplaceOwnCopy), &[Checker::Siblings], 60),
-    (SimBug::Shard(InjectedBug::ForgetWrites), &[Checker::Siblings], 400),
-    (SimBug::Shard(InjectedBug::ConsultOnce), &[Checker::Siblings], 400),
-    (SimBug::Shard(InjectedBug::ConfirmNameless), &[Checker::Siblings], 60),
-    (SimBug::Shard(InjectedBug::TrustEarlyCopies), &[Checker::Deletes], 400),
-    (SimBug::Shard(InjectedBug::ShowUnjudged), &[Checker::Deletes], 400),
-    (SimBug::Shard(InjectedBug::ShowBesideUnreadable), &[Checker::Deletes], 400),
-    (SimBug::Shard(InjectedBug::KeepLastWrite), &[Checker::Deletes], 400),
-    (SimBug::Shard(InjectedBug::AskByWholePast), &[Checker::Convergence], 1_500),
-    (SimBug::Shard(InjectedBug::ForgetWholeClock), &[Checker::Deletes], 400),
-    (SimBug::Shard(InjectedBug::CountGoneCopies), &[Checker::Durability], 60),
-    (SimBug::Shard(InjectedBug::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 60),
-    (SimBug::CollectByMajority, &[Checker::AckedWrites], 150),
-    (SimBug::Shard(InjectedBug::ListByOneOwner), &[Checker::AckedWrites], 100),
-    (SimBug::Shard(InjectedBug::TrustOwnPage), &[Checker::AckedWrites, Checker::Sessions], 100),
-    (SimBug::ForgetArrival, &[Checker::Termination], 60),
-    (SimBug::ForgetUnreachable, &[Checker::Detector], 400),
-    (SimBug::RepeatGossip, &[Checker::Detector], 60),
-    (SimBug::KeepReturnsFromShards, &[Checker::Convergence, Checker::Termination], 200),
+    (SimBug::Shard(InjectedBug::TakeObsoleteBack), &[Checker::Deletes, Checker::Siblings], 0, 200),
+    (SimBug::Shard(InjectedBug::StripUnproven), &[Checker::Deletes], 2, 400),
+    (SimBug::Shard(InjectedBug::ExpireLocally), &[Checker::Siblings], 0, 60),
+    (SimBug::BelieveStaleTree, &[Checker::Convergence], 0, 400),
+    (SimBug::Shard(InjectedBug::TrustHead), &[Checker::Siblings], 0, 400),
+    (SimBug::Shard(InjectedBug::WriteBesideHead), &[Checker::Siblings], 0, 60),
+    (SimBug::KeepOldHead, &[Checker::AckedWrites, Checker::Siblings, Checker::Sessions], 0, 60),
+    (SimBug::Shard(InjectedBug::ReplaceOwnCopy), &[Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::ForgetWrites), &[Checker::Siblings], 0, 400),
+    (SimBug::Shard(InjectedBug::ConsultOnce), &[Checker::Siblings], 2, 400),
+    (SimBug::Shard(InjectedBug::ConfirmNameless), &[Checker::Siblings], 0, 60),
+    (SimBug::Shard(InjectedBug::TrustEarlyCopies), &[Checker::Deletes], 113, 400),
+    (SimBug::Shard(InjectedBug::ShowUnjudged), &[Checker::Deletes], 78, 400),
+    (SimBug::Shard(InjectedBug::ShowBesideUnreadable), &[Checker::Deletes], 35, 400),
+    (SimBug::Shard(InjectedBug::KeepLastWrite), &[Checker::Deletes], 45, 400),
+    (SimBug::Shard(InjectedBug::AskByWholePast), &[Checker::Convergence], 49, 1_500),
+    (SimBug::Shard(InjectedBug::ForgetWholeClock), &[Checker::Deletes], 38, 400),
+    (SimBug::Shard(InjectedBug::CountGoneCopies), &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
+    (SimBug::CollectByMajority, &[Checker::AckedWrites], 62, 150),
+    (SimBug::Shard(InjectedBug::ListByOneOwner), &[Checker::AckedWrites], 0, 100),
+    (SimBug::Shard(InjectedBug::TrustOwnPage), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
+    (SimBug::ForgetArrival, &[Checker::Termination], 0, 60),
+    (SimBug::ForgetUnreachable, &[Checker::Detector], 166, 400),
+    (SimBug::RepeatGossip, &[Checker::Detector], 0, 60),
+    (SimBug::KeepReturnsFromShards, &[Checker::Convergence, Checker::Termination], 1, 200),
     // Partitions on the move, by the rules of `protocol::ring::ownership` and `shard::rebalance`.
-    (SimBug::Shard(InjectedBug::AnswerUnderAnyName), &[Checker::Convergence], 60),
-    (SimBug::Shard(InjectedBug::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 1_500),
-    (SimBug::Shard(InjectedBug::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 800),
-    (SimBug::Shard(InjectedBug::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 400),
-    (SimBug::Shard(InjectedBug::CompareSettledCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 400),
-    (SimBug::Shard(InjectedBug::DropBeforeLastExchange), &[Checker::AckedWrites], 100),
-    (SimBug::Shard(InjectedBug::TakeLateSettle), &[Checker::Convergence], 60),
-    (SimBug::Shard(InjectedBug::ForgetHolding), &[Checker::Bounds, Checker::AckedWrites], 60),
-    (SimBug::Shard(InjectedBug::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 400),
-    (SimBug::Shard(InjectedBug::ReadyWithoutClock), &[Checker::Deletes], 400),
-    (SimBug::Shard(InjectedBug::JoinerJudges), &[Checker::Deletes], 100),
+    (SimBug::Shard(InjectedBug::AnswerUnderAnyName), &[Checker::Convergence], 0, 60),
+    (SimBug::Shard(InjectedBug::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 740, 1_500),
+    (SimBug::Shard(InjectedBug::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 755, 800),
+    (SimBug::Shard(InjectedBug::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 25, 400),
+    (SimBug::Shard(InjectedBug::CompareSettledCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 1, 400),
+    (SimBug::Shard(InjectedBug::DropBeforeLastExchange), &[Checker::AckedWrites], 5, 100),
+    (SimBug::Shard(InjectedBug::TakeLateSettle), &[Checker::Convergence], 0, 60),
+    (SimBug::Shard(InjectedBug::ForgetHolding), &[Checker::Bounds, Checker::AckedWrites], 3, 60),
+    (SimBug::Shard(InjectedBug::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 11, 400),
+    (SimBug::Shard(InjectedBug::ReadyWithoutClock), &[Checker::Deletes], 42, 400),
+    (SimBug::Shard(InjectedBug::JoinerJudges), &[Checker::Deletes], 0, 100),
     // It takes over with the value, or never agrees with the owners.
-    (SimBug::Shard(InjectedBug::KeepReaped), &[Checker::Deletes, Checker::Convergence], 200),
-    (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 100),
-    (SimBug::Shard(InjectedBug::LeaveAtOnce), &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes], 400),
-    (SimBug::Shard(InjectedBug::ReapBySettledCrew), &[Checker::Deletes], 400),
-    (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 800),
-];
-
-/// The seeds that found a broken rule last, where that took many: they are tried first. When the world draws otherwise
-/// the search is as long as without them, and prints the new ones.
-const PINNED_BUG_SEEDS: &[(SimBug, u64)] = &[
-    (SimBug::Shard(InjectedBug::ReadOldCrewOnly), 740),
-    (SimBug::Shard(InjectedBug::CountOldCrewOnly), 755),
-    (SimBug::Shard(InjectedBug::KeepActorOfLostRecord), 230),
-    (SimBug::ForgetUnreachable, 166),
-    (SimBug::Shard(InjectedBug::TrustEarlyCopies), 113),
-    (SimBug::Shard(InjectedBug::ShowUnjudged), 78),
-    (SimBug::SkipWriteBack, 66),
-    (SimBug::CollectByMajority, 62),
-    (SimBug::OverlookCopies, 52),
-    (SimBug::Shard(InjectedBug::AskByWholePast), 49),
-    (SimBug::Shard(InjectedBug::ReapDespiteHints), 47),
-    (SimBug::Shard(InjectedBug::LeaveAtOnce), 47),
-    (SimBug::Shard(InjectedBug::KeepLastWrite), 45),
-    (SimBug::Shard(InjectedBug::ReadyWithoutClock), 42),
-    (SimBug::LoseHint, 41),
-    (SimBug::Shard(InjectedBug::ForgetWholeClock), 38),
+    (SimBug::Shard(InjectedBug::KeepReaped), &[Checker::Deletes, Checker::Convergence], 0, 200),
+    (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 2, 100),
+    (SimBug::Shard(InjectedBug::LeaveAtOnce), &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes], 47, 400),
+    (SimBug::Shard(InjectedBug::ReapBySettledCrew), &[Checker::Deletes], 15, 400),
+    (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 12, 800),
 ];
 
 /// Rules that were broken for thousands of seeds without a checker finding it, and what shows them instead. One that is
@@ -409,19 +390,19 @@ const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
 #[test]
 fn every_mutation_has_a_bound() {
     for bug in SimBug::all() {
-        let has_bound = INJECTED_BUGS.iter().any(|(listed, _, _)| *listed == bug);
+        let has_bound = INJECTED_BUGS.iter().any(|(listed, ..)| *listed == bug);
         assert!(has_bound || UNDETECTED_BUGS.iter().any(|(listed, _)| *listed == bug), "{bug} is not in INJECTED_BUGS");
     }
 }
 
 #[test]
 fn every_broken_rule_is_found() {
-    let missed = parallel_map(INJECTED_BUGS, |(bug, checkers, seeds)| {
+    let missed = parallel_map(INJECTED_BUGS, |(bug, checkers, pinned, seeds)| {
         let overrides = Overrides { bug: Some(*bug), ..Overrides::default() };
         let violation = |seed| run(seed, &overrides).violation.map(|violation| (seed, violation));
         // A broken rule may break another promise first; what counts is that its own checker sees it too.
-        let last = PINNED_BUG_SEEDS.iter().filter(|(listed, _)| listed == bug).map(|(_, seed)| *seed);
-        match last.chain(0..*seeds).filter_map(violation).find(|(_, violation)| checkers.contains(&violation.checker)) {
+        let mut violations = [*pinned].into_iter().chain(0..*seeds).filter_map(violation);
+        match violations.find(|(_, violation)| checkers.contains(&violation.checker)) {
             Some((seed, violation)) => {
                 println!("{bug}: seed {seed}: {violation}\n");
                 // A world that fails by itself finds every rule broken, and proves nothing of any.

@@ -1,6 +1,6 @@
 //! What reads and commits cost. No asserts: run it by hand and read it, on a quiet machine.
 //!
-//! `cargo nextest run --release --run-ignored only cost --no-capture`
+//! `cargo nextest run --release -p quorate-storage --run-ignored only --no-capture timing::`
 //!
 //! On two virtual cores that other builds shared, 64 partitions, memtables of many overwrites:
 //!

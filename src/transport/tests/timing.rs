@@ -1,6 +1,6 @@
 //! A measurement, not a check: what a frame of 100 bytes costs there and back.
 //!
-//! `cargo nextest run --release --run-ignored only --no-capture transport::tests::echo`
+//! `cargo nextest run --release -p quorate-transport --run-ignored only --no-capture timing::`
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};

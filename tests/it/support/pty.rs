@@ -1,6 +1,7 @@
 //! A pseudo terminal: what the program draws on one, and how it leaves it.
 //!
-//! Python's standard library makes it, so that no crate and no unsafe code of ours is needed; `.ci/deps test` has it.
+//! Python's standard library makes it, so that no crate and no unsafe code of ours is needed; `make deps-system` has
+//! it.
 
 use std::path::Path;
 
@@ -125,7 +126,7 @@ pub(crate) fn run_on_terminal(
         "signal": signal,
     });
     let output = std::process::Command::new("python3").args(["-c", SCRIPT, &spec.to_string()]).output();
-    let output = output.unwrap_or_else(|error| panic!("python3: {error}; `.ci/deps test` installs it"));
+    let output = output.unwrap_or_else(|error| panic!("python3: {error}; `make deps-system` installs it"));
     let stderr = String::from_utf8_lossy(&output.stderr);
     let report: serde_json::Value =
         serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("python3 said {error}:\n{stderr}"));

@@ -96,7 +96,7 @@ fn scrape_waits_for_no_shard_and_no_disk() {
     }
 }
 
-/// `cargo nextest run --release --lib -E 'test(scrape_of_64_partitions)' --no-capture` prints how long it takes.
+/// `cargo nextest run --release -p quorate-server --no-capture scrape_of_64_partitions` prints how long it takes.
 #[test]
 fn scrape_of_64_partitions_lays_out_what_was_pinned_up() {
     let backend = backend(2);
