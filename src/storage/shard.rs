@@ -3,15 +3,15 @@
 //! **Handles.** RocksDB finds a column family by a handle, and the crate finds the handle by name: a lock, a search
 //! among strings and a reference count, for every lookup and every key of a batch. A shard resolves its handles once,
 //! into a table by partition. A handle borrows the database, so this table borrows it too: [`ShardHandle`] owns a share
-//! of the database and goes to the shard's thread, [`ShardStorage`] borrows the seat there. `timing.rs` among the tests
+//! of the database and goes to the shard's thread, [`ShardStorage`] borrows it there. `timing.rs` among the tests
 //! measures what that saves.
 //!
 //! ```no_run
 //! # use quorate_storage::{Store, ShardCallbacks};
 //! # fn shard(store: &Store, callbacks: ShardCallbacks) {
-//! let seat = store.shard_seat(callbacks);
+//! let handle = store.shard_handle(callbacks);
 //! std::thread::spawn(move || {
-//!     let mut storage = seat.storage();
+//!     let mut storage = handle.storage();
 //!     // turns: storage.read(..), storage.commit(&batch), storage.request_sync(sequence)
 //! });
 //! # }

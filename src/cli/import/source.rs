@@ -41,7 +41,7 @@ impl FileDigest {
 }
 
 /// The name of the write that a line becomes: the same whenever its run goes on
-/// ([`write_id_seed`](super::Progress::write_id_seed)).
+/// (`ImportCheckpoint::write_id_seed`).
 pub(super) fn write_id(write_id_seed: u128, line: u64) -> WriteId {
     let mut bytes = [0; 16 + 8];
     let (front, back) = bytes.split_at_mut(16);
