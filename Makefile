@@ -38,10 +38,13 @@ NEXTEST := cargo nextest run $(LOCKED) --profile $(NEXTEST_PROFILE)
 DEV := --workspace --exclude quorate-sim
 SIM := --cargo-profile sim --package quorate-sim --package quorate-protocol
 RELEASE := --release --package quorate --test it
-# The default filter in .config/nextest.toml selects the quick tier. The system tier runs everything else.
+# The default filter in .config/nextest.toml selects the quick tier. The system tier runs the rest.
 ALL := --ignore-default-filter
+# Tests that do not fit into the system tier's budget. `make soak-system` runs them.
+LONG_SIM := test(/^(changes_beside_one_kind_|more_fixed_seeds_)/)
+LONG_PROCESS := test(/^(bench_report::|bench_run::two_builds_|chaos::.*_in_one_direction_)/)
 
-.PHONY: help run test test-system build package soak soak-upgrade soak-s3 bench bench-moves clean \
+.PHONY: help run test test-system build package soak soak-system soak-upgrade soak-s3 bench bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package fmt clippy build-dev unit doctest build-sim sim process \
 	deny doc sim-system build-release process-system
 
@@ -54,7 +57,7 @@ run: deps ## start three nodes in one process; ARGS go to `quorate dev`, such as
 test: ## the quick tier: lints, unit tests, the simulator and quick process tests
 	@.ci/stages $@ deps-test fmt clippy build-dev unit doctest process build-sim sim
 
-test-system: ## the system tier: all process tests on the release binary, third-party clients, containers; needs root
+test-system: ## the system tier: process tests on the release binary, third-party clients, containers; needs root
 	@.ci/stages $@ deps-system deny doc sim-system build-release process-system
 
 build: deps ## build `quorate` and `quorate-sim` in target/release
@@ -121,18 +124,22 @@ doc:
 	RUSTDOCFLAGS='-D warnings' cargo doc $(LOCKED) --workspace --no-deps
 
 sim-system:
-	$(NEXTEST) $(SIM) $(ALL) -E 'not default()' $(ARGS)
+	$(NEXTEST) $(SIM) $(ALL) -E 'not default() and not $(LONG_SIM)' $(ARGS)
 
 build-release:
 	$(NEXTEST) $(RELEASE) --no-run
 
 process-system:
-	$(NEXTEST) $(RELEASE) $(ALL) $(ARGS)
+	$(NEXTEST) $(RELEASE) $(ALL) -E 'not $(LONG_PROCESS)' $(ARGS)
 
 # Open-ended runs.
 
 soak: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
 	@exec cargo run --release $(LOCKED) --package quorate-sim -- --soak $(ARGS)
+
+soak-system: deps-system ## the tests that are too long for the system tier
+	$(NEXTEST) $(SIM) $(ALL) -E '$(LONG_SIM)'
+	$(NEXTEST) $(RELEASE) $(ALL) -E '$(LONG_PROCESS)'
 
 OLD := 6655903
 soak-upgrade: deps ## build version 0.1 and replace its nodes one by one under load

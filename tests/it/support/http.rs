@@ -1,6 +1,7 @@
 //! A node's HTTP door, as a program that has the bearer token uses it.
 
 use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -17,7 +18,7 @@ const BODY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// One node's door. Clones share connections.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpClient {
-    agent: ureq::Agent,
+    agent: Arc<Mutex<ureq::Agent>>,
     pub(crate) address: SocketAddr,
 }
 
@@ -31,13 +32,17 @@ pub(crate) struct HttpResponse {
 
 impl HttpClient {
     pub(crate) fn new(address: SocketAddr) -> Self {
+        Self { agent: Arc::new(Mutex::new(Self::new_agent())), address }
+    }
+
+    fn new_agent() -> ureq::Agent {
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
             .max_redirects_will_error(false)
             .timeout_global(Some(TIMEOUT))
             .build();
-        Self { agent: config.into(), address }
+        config.into()
     }
 
     /// Sends a request; a body only where HTTP has one. An error is one of the connection.
@@ -54,13 +59,20 @@ impl HttpClient {
             request = request.header(*name, *value);
         }
         let failed = |error: ureq::Error| format!("{method} {target}: {error}");
+        let agent = self.agent.lock().expect("not poisoned").clone();
+        let has_body = !body.is_empty();
         let result = if matches!(method, "PUT" | "POST" | "PATCH") {
-            self.agent.run(request.body(body).map_err(|error| error.to_string())?)
+            agent.run(request.body(body).map_err(|error| error.to_string())?)
         } else {
-            self.agent.run(request.body(()).map_err(|error| error.to_string())?)
+            agent.run(request.body(()).map_err(|error| error.to_string())?)
         };
         let (parts, mut body) = result.map_err(failed)?.into_parts();
         let body = body.with_config().limit(BODY_BYTES_MAX).read_to_vec().map_err(failed)?;
+        // A server that rejects a request before reading its body closes the connection, and the next request would
+        // race with that close. Discard the connection pool.
+        if has_body && parts.status.is_client_error() {
+            *self.agent.lock().expect("not poisoned") = Self::new_agent();
+        }
         Ok(HttpResponse { status: parts.status.as_u16(), headers: parts.headers, body })
     }
 
