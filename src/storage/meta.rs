@@ -71,7 +71,7 @@ impl MetaWriter {
     /// Keeps all of the records or none, with one fsync.
     ///
     /// # Panics
-    /// As [`Meta::put_record`].
+    /// As [`MetaStore::put_record`].
     pub fn put_records(self, records: Vec<(&'static str, Bytes)>) -> Result<(), MetaError> {
         let changes: Vec<MetaChange> = records.into_iter().map(|(name, value)| opaque_change(name, &value)).collect();
         MetaStore::new(&self.0).apply(&changes)
