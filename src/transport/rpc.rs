@@ -93,7 +93,7 @@ impl PendingCalls {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a place, if one of [`CALLS_MAX`] is free.
+    /// Takes a place, if one of `CALLS_MAX` is free.
     pub fn register(self: &Arc<Self>) -> Result<PendingCall, CallError> {
         let mut table = self.lock();
         if table.slots.len() >= CALLS_MAX {
