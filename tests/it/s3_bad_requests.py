@@ -73,7 +73,10 @@ refused(request("PUT", "/vault/a", signed("GET", "/vault/a")), 403, "SignatureDo
 now = datetime.datetime.now(datetime.timezone.utc)
 headers = signed("GET", "/vault/a")
 old = (now - datetime.timedelta(hours=1)).strftime("%Y%m%dT%H%M%SZ")
-refused(request("GET", "/vault/a", headers | {"X-Amz-Date": old}), 403, "RequestTimeTooSkewed")
+# The credential scope must name the same day as the timestamp, which is yesterday during the first hour of a day.
+scope = headers["Authorization"].replace(f"/{headers['X-Amz-Date'][:8]}/", f"/{old[:8]}/")
+stale = headers | {"X-Amz-Date": old, "Authorization": scope}
+refused(request("GET", "/vault/a", stale), 403, "RequestTimeTooSkewed")
 assert request("GET", "/vault/a", headers)[0] == 200
 
 # A link has an end, and nothing can be added to it.
