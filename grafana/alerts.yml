@@ -165,6 +165,22 @@ groups:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} cannot clean up behind objects"
           description: "What was deleted or replaced keeps its space on the disks. Nothing is lost."
           runbook: "Type `quorate status`: chunks go only while a majority of their owners answers. If all do, set `level = \"debug\"` under [log] on {{ $labels.node }}, type `systemctl reload quorate`, and `journalctl -u quorate -g swept` says why."
+      - alert: QuoratePurgeStalled
+        expr: max by (cluster) (quorate_purge_horizon_age_seconds) > 3 * max by (cluster) (quorate_purge_after_seconds)
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: tombstones are not being purged"
+          description: "The purge horizon is more than three times as old as purge_after. Nothing is lost, but deleted items use disk space and slow down range reads."
+          runbook: "Run `quorate status`, which names what holds the horizon back. Bring an absent member back, or remove it with `quorate cluster change --remove NAME --dead`."
+      - alert: QuorateLossyRepair
+        expr: increase(quorate_lossy_repairs_total[1h]) > 0
+        for: 0m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} repaired an item that was corrupt on several nodes"
+          description: "The item was restored from its readable copies, which may lack an acknowledged write."
+          runbook: "Check the disks of all nodes with `smartctl -a /dev/DISK`, and compare important data with a recent `quorate export`."
       - alert: QuorateDamage
         expr: >-
           quorate_damaged_families > 0 or increase(quorate_rot_found_total[1h]) > 0

@@ -843,3 +843,46 @@ tests:
         description: What was deleted or replaced keeps its space on the disks. Nothing is lost.
         runbook: 'Type `quorate status`: chunks go only while a majority of their owners answers. If all do, set `level
           = "debug"` under [log] on n1, type `systemctl reload quorate`, and `journalctl -u quorate -g swept` says why.'
+- name: a stalled purge horizon
+  interval: 1m
+  input_series:
+  - series: quorate_purge_horizon_age_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 3600+60x200
+  - series: quorate_purge_after_seconds{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 3600x200
+  alert_rule_test:
+  - eval_time: 140m
+    alertname: QuoratePurgeStalled
+    exp_alerts: []
+  - eval_time: 160m
+    alertname: QuoratePurgeStalled
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: ticket
+      exp_annotations:
+        summary: 'c: tombstones are not being purged'
+        description: The purge horizon is more than three times as old as purge_after. Nothing is lost, but deleted items use disk space and slow down range reads.
+        runbook: Run `quorate status`, which names what holds the horizon back. Bring an absent member back, or remove it with `quorate cluster change --remove NAME --dead`.
+- name: an item with several corrupt copies
+  interval: 1m
+  input_series:
+  - series: quorate_lossy_repairs_total{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 0x10 1x10
+  alert_rule_test:
+  - eval_time: 5m
+    alertname: QuorateLossyRepair
+    exp_alerts: []
+  - eval_time: 15m
+    alertname: QuorateLossyRepair
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        instance: a:1
+        job: quorate
+        severity: page
+      exp_annotations:
+        summary: 'c: n1 repaired an item that was corrupt on several nodes'
+        description: The item was restored from its readable copies, which may lack an acknowledged write.
+        runbook: Check the disks of all nodes with `smartctl -a /dev/DISK`, and compare important data with a recent `quorate export`.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use quorate_config::server::LogFormat;
+use quorate_config::server::{LogFormat, validate_purge_after};
 use quorate_server::node::dev;
 use quorate_server::node::dev::{DevCluster, DevOptions, NODES_MAX};
 
@@ -37,6 +37,9 @@ pub(crate) struct DevArgs {
     /// When a write counts as safe: sync, interval or os.
     #[arg(long, value_name = "WHEN", default_value = "sync", value_parser = ["sync", "interval", "os"])]
     durability: String,
+    /// The minimum time for which tombstones are kept, 1s to 30days.
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_purge_after)]
+    purge_after: Duration,
     /// How much to log on standard error: error, warn, info or debug.
     #[arg(long, value_name = "LEVEL", default_value = "error", value_parser = ["error", "warn", "info", "debug"])]
     log: String,
@@ -61,6 +64,10 @@ enum DevCommand {
     },
 }
 
+fn parse_purge_after(text: &str) -> Result<Duration, String> {
+    validate_purge_after(humantime::parse_duration(text).map_err(|error| error.to_string())?)
+}
+
 fn node_count_parser() -> clap::builder::RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(1..=i64::from(NODES_MAX))
 }
@@ -83,8 +90,9 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
     quorate_storage::set_private_umask();
     let temporary = args.ephemeral.then(EphemeralDir::new).transpose()?;
     let dir = temporary.as_ref().map_or(args.dir, |temporary| temporary.0.clone());
-    let DevArgs { nodes, base_port, shards, durability, .. } = args;
-    let options = DevOptions { dir: dir.clone(), nodes, base_port, shards, durability, commit: crate::COMMIT };
+    let DevArgs { nodes, base_port, shards, durability, purge_after, .. } = args;
+    let options =
+        DevOptions { dir: dir.clone(), nodes, base_port, shards, durability, purge_after, commit: crate::COMMIT };
     print(&format!("starting a cluster in {} ..\n", dir.display()));
     let ephemeral = temporary.is_some();
     dev::run(&options, |cluster| print(&banner(cluster, &dir, ephemeral)))?;

@@ -5,12 +5,16 @@ use std::process::ExitCode;
 
 use quorate_client::ClientError;
 use quorate_model::objects::ObjectError;
+use quorate_server::node::NodeError;
 
 /// The exit code of a usage error, as clap has it.
 pub(super) const EXIT_USAGE: u8 = 2;
 
 /// The exit code of a request that too few replicas answered.
 const EXIT_QUORUM_NOT_MET: u8 = 5;
+
+/// The exit code of a node whose data directory is stale. The systemd units do not restart the node after it.
+const EXIT_STALE_DIRECTORY: u8 = 6;
 
 /// How a command ended that has said everything it had to say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +56,9 @@ impl UsageError {
 pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if error.chain().any(<dyn std::error::Error>::is::<UsageError>) {
         return EXIT_USAGE;
+    }
+    if matches!(error.downcast_ref(), Some(NodeError::StaleDirectory { .. })) {
+        return EXIT_STALE_DIRECTORY;
     }
     let client = |e: &(dyn std::error::Error + 'static)| {
         let object_error = e.downcast_ref::<ObjectError<ClientError>>().and_then(|error| match error {

@@ -176,6 +176,7 @@ pub(super) mod tests {
             never_in_sync: 0,
             clock_error_ms: 0,
             uptime_s: 7_200,
+            purge: None,
             generation: BootGeneration::new(1),
             peers: Vec::new(),
         }

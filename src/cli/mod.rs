@@ -12,6 +12,7 @@
 //! | 3 | `get` found siblings, and printed each |
 //! | 4 | `get` found nothing |
 //! | 5 | fewer replicas answered than were asked for; a write may still surface |
+//! | 6 | `server` has a data directory that is too old to rejoin its cluster |
 //!
 //! What was asked for goes to standard output, everything else to standard error. Colours only on terminals, and not
 //! with `NO_COLOR`.
@@ -69,7 +70,7 @@ use exit_code::CommandOutcome;
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, arg_required_else_help = true, propagate_version = true)]
 #[command(after_help = "Exit codes: 0 done, 1 failed, 2 usage, 3 get found siblings, 4 get found nothing, \
-                        5 quorum not met (a write may still surface).")]
+                        5 quorum not met (a write may still surface), 6 stale data directory.")]
 struct Cli {
     /// Client profile: where the cluster is and who you are there. Else `QUORATE_PROFILE`, else
     /// `./.quorate/client.toml`.

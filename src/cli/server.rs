@@ -19,8 +19,9 @@ pub(crate) struct ServerArgs {
     /// The node's configuration, TOML.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Let this node's answers count although it may have lost acknowledged writes (after a power loss without `sync`
-    /// durability, or on a new disk). The other nodes' copies are not touched.
+    /// Trust the data directory as it is, for this start only. Its answers count although it may have lost acknowledged
+    /// writes (after a power loss without `sync` durability, or on a new disk), and it is admitted however old it is,
+    /// which can undo deletes on all nodes.
     #[arg(long)]
     accept_loss: bool,
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{AdminClient, ClientError, ClientOptions};
-use quorate_http::NodeCondition;
+use quorate_http::{NodeCondition, PurgeCondition};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
 use serde_json::{Value as Json, json};
@@ -21,6 +21,8 @@ use super::{member_status, output, units};
 
 /// How long one node may take.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The multiple of `purge_after` from which the horizon is late. One restart ages it to about 2.3 times that setting.
+const HORIZON_LATE_FACTOR: u64 = 3;
 
 /// Show nodes, partitions and connections.
 ///
@@ -141,7 +143,7 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
         let text = format!("a wider terminal shows {}; --json has all", omitted.join(", ").to_lowercase());
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(TextStyle::Dim, line)));
     }
-    for (style, text) in problems(view, members) {
+    for (style, text) in horizon_line(members).into_iter().chain(problems(view, members)) {
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(style, line)));
     }
     lines.join("\n") + "\n"
@@ -201,6 +203,26 @@ fn member_row(member: &MemberStatus, all: &[MemberStatus]) -> Vec<TableCell> {
     ]
 }
 
+/// Describes the purge horizon and what holds it back, as seen by the member with the highest epoch.
+fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
+    let conditions = members.iter().filter_map(|member| PurgeCondition::of(member.status.as_ref().ok()?));
+    let purge = conditions.max_by_key(|purge| (purge.admitted, purge.epoch))?;
+    let age = |millis| units::age(Duration::from_millis(millis));
+    let horizon = purge.horizon_age_ms.map_or_else(|| "none yet".to_owned(), |millis| format!("{} old", age(millis)));
+    let is_late = purge.horizon_age_ms.is_some_and(|millis| millis / HORIZON_LATE_FACTOR > purge.purge_after_ms);
+    let blockers: Vec<_> = purge.blocked_by.iter().map(|blocker| blocker.message.as_str()).collect();
+    let cause = match &purge.slowest_clock {
+        _ if !blockers.is_empty() => format!("; held back because {}", blockers.join(", ")),
+        _ if purge.epochs_to_go > 1 => {
+            format!("; advances after {} epochs without a restart, repair or ring change", purge.epochs_to_go)
+        }
+        Some(node) if is_late => format!("; catching up, unless the clock of {node} is behind"),
+        _ => String::new(),
+    };
+    let style = if is_late { TextStyle::Warn } else { TextStyle::Dim };
+    Some((style, format!("purge horizon: {horizon} (purge_after {}){cause}", age(purge.purge_after_ms))))
+}
+
 /// What a glance at the table does not tell: who does not reach whom, and what to do about it.
 fn problems(view: Option<&ViewReply>, members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
     let mut messages = Vec::new();
@@ -235,6 +257,13 @@ fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Ve
         let (free, reserve) = (units::bytes(status.disk_free), units::bytes(status.disk_reserve));
         let text = format!(
             "the disk of {name} is nearly full: {free} are free, {reserve} are its reserve; it takes no new values"
+        );
+        messages.push((TextStyle::Bad, text));
+    }
+    if status.purge.as_ref().is_some_and(|purge| !purge.admitted) {
+        let text = format!(
+            "{name} has an empty or restored data directory: it rejects requests until it reaches a member that kept \
+             its disk, or all members"
         );
         messages.push((TextStyle::Bad, text));
     }
@@ -334,8 +363,10 @@ fn status_json(status: &NodeStatus) -> Json {
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::purge::{PurgeBlocker, PurgeStatus};
     use quorate_protocol::ring::{Layout, Member, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, NodeId};
+    use quorate_protocol::wire::PurgeSummary;
 
     use super::super::member_status::tests::{member, peer, status};
     use super::*;
@@ -417,6 +448,23 @@ mod tests {
         assert!(text.contains("\nthe clock of n2 is 2d behind those of most members: correct it"), "{text}");
         assert!(text.contains("\nthe clock of n3 is 3h ahead of those of most members"), "{text}");
         assert!(!text.contains("the clock of n1"), "{text}");
+    }
+
+    #[test]
+    fn horizon_line_gives_the_age_and_the_cause_of_a_delay() {
+        let line = |hours: u64, epochs_to_go, blocked_by| {
+            let purge = Some(PurgeSummary {
+                admitted: true,
+                purge_after: Duration::from_secs(3_600),
+                horizon_age: Some(Duration::from_secs(hours * 3_600)),
+                status: PurgeStatus { epochs_to_go, blocked_by, ..PurgeStatus::default() },
+            });
+            horizon_line(&[member(1, Ok(NodeStatus { purge, peers: vec![peer(3, "alive")], ..status() }))]).unwrap().1
+        };
+        assert!(!line(1, 1, Vec::new()).contains(';'));
+        assert!(line(2, 7, Vec::new()).contains("; advances after 7 epochs"));
+        let stalled = line(5, 1, vec![(NodeId::new(3), PurgeBlocker::Unreachable)]);
+        assert!(stalled.starts_with("purge horizon: 5h old") && stalled.ends_with("n3 is unreachable"), "{stalled}");
     }
 
     #[test]

@@ -247,6 +247,7 @@ impl<'a> Put<'a> {
             token: self.token,
             value: self.value,
             expires_at,
+            preserved_time: None,
         })
     }
 }

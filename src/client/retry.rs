@@ -232,11 +232,7 @@ impl<'a> RetryingRequest<'a> {
         self.last_failure = Some(format!("{}: {error}", candidate.node.name));
         match error {
             CallError::Rejected(failure) if !failure.code.is_retryable() => {
-                let Some(failure) = failure.of_old_version(self.request_kind.kind, &candidate.node.name) else {
-                    return Err(ClientError::Rejected { node: node(), failure });
-                };
-                self.best_error = Some(ClientError::Rejected { node: node(), failure });
-                self.owner_replied |= candidate.slot.is_some();
+                return Err(ClientError::Rejected { node: node(), failure });
             }
             CallError::Rejected(failure) => {
                 let code = failure.code;

@@ -476,6 +476,7 @@ impl FakeCluster {
                 expires_at: put.expires_at,
                 context_hash: 0,
                 policy_flipped: false,
+                preserved_time: None,
                 checksum,
                 value,
             };
@@ -531,6 +532,7 @@ fn status_of(node: &FakeNode) -> NodeStatus {
         never_in_sync: 0,
         clock_error_ms: 0,
         uptime_s: 1,
+        purge: None,
         generation: BootGeneration::new(1),
         peers: Vec::new(),
     }

@@ -36,6 +36,7 @@ mod checked;
 pub mod effective;
 mod raw;
 
+pub use check::validate_purge_after;
 pub(super) use check::{replicas_max, request_timeout};
 
 /// A configuration from a file and the environment.

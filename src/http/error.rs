@@ -97,7 +97,7 @@ impl ErrorCode {
             Self::Failed(FailureCode::NotAllowed) => StatusCode::FORBIDDEN,
             Self::Failed(FailureCode::Overloaded) => StatusCode::TOO_MANY_REQUESTS,
             Self::Failed(FailureCode::TimedOut) => StatusCode::GATEWAY_TIMEOUT,
-            Self::Failed(FailureCode::Conflict) => StatusCode::CONFLICT,
+            Self::Failed(FailureCode::Conflict | FailureCode::OutcomeUnknown) => StatusCode::CONFLICT,
             Self::Failed(FailureCode::DiskFull) => StatusCode::INSUFFICIENT_STORAGE,
             Self::Failed(
                 FailureCode::QuorumNotMet

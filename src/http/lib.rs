@@ -90,7 +90,7 @@ pub use listener::bind_error::BindError;
 pub use listener::memory_budget::{HttpMemoryBudget, MemoryCharge, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
 pub use listener::unix_socket::SOCKET_MODE;
 pub use listener::{Listeners, bind};
-pub use routes::status::NodeCondition;
+pub use routes::status::{BlockingMember, NodeCondition, PurgeCondition};
 pub use state::Backend;
 pub use stats::{HttpCounters, HttpStats, RouteStats};
 pub use token::TokenError;

@@ -78,7 +78,18 @@ impl QuorumOptions {
     ) -> PutRequest {
         let checksum = checksum(&address, write_id, want.is_delete(), &value);
         let Self { w, strictness, .. } = self;
-        PutRequest { address, write_id, mode: want, w, strictness, token, checksum, value, expires_at }
+        PutRequest {
+            address,
+            write_id,
+            mode: want,
+            w,
+            strictness,
+            token,
+            checksum,
+            value,
+            expires_at,
+            preserved_time: None,
+        }
     }
 }
 

@@ -22,12 +22,14 @@
 //! | [`anti_entropy`] | Exchanges between replicas, and their schedule (Dynamo 4.7) |
 //! | [`membership`] | Failure detection by SWIM with Lifeguard, and clock skew detection |
 //! | [`epoch`] | Detection of data directories that were rolled back, cloned or replaced |
+//! | [`purge`] | Purge epochs, and the horizon below which tombstones are removed |
 
 pub mod anti_entropy;
 pub mod coordinator;
 pub mod epoch;
 pub mod membership;
 pub mod merkle;
+pub mod purge;
 pub mod replica;
 pub mod ring;
 pub mod types;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use quorate_pki::tls::TlsError;
 use quorate_pki::{CredentialsError, Role};
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_storage::{BootError, CloseError, MetaError, OpenError};
 use quorate_transport::BindError;
 
@@ -37,6 +38,12 @@ pub enum NodeError {
     /// The node cannot serve what the cluster gave it.
     #[error("this node cannot take its place in the cluster: {0}")]
     JoinFailed(String),
+    /// The data directory has missed too many purge epochs. Its items are unchanged, and a restart fails in the same way.
+    #[error(
+        "the data directory {} is too old to rejoin the cluster: it is in purge epoch {epoch} and the cluster in \
+         {cluster_epoch}, so it could bring deleted values back; {remedy}", path.display()
+    )]
+    StaleDirectory { path: PathBuf, epoch: PurgeEpoch, cluster_epoch: PurgeEpoch, remedy: StaleRemedy },
     /// The process may open too few files. Nothing was begun.
     #[error(
         "this process may open {limit} files, and needs {needed} at least: raise the limit (LimitNOFILE= in systemd's \
@@ -74,4 +81,27 @@ pub enum NodeError {
     /// A thread panicked: a mistake of ours.
     #[error("the control thread panicked")]
     Panicked,
+}
+
+/// The advice to the operator of a stale data directory.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StaleRemedy {
+    /// All other members are verified, so the directory can be replaced by an empty one.
+    #[error(
+        "the other members have complete copies: empty the directory, start the node and repeat `quorate cluster \
+         create` to refill it"
+    )]
+    Refill,
+    /// The members with these names are not known to have complete data.
+    #[error(
+        "keep the directory, which may hold the last copy of some items (unreachable or unverified: {0}); start the \
+         node again when those members have recovered, or once with --accept-loss, which can undo deletes"
+    )]
+    UnverifiedMembers(String),
+    /// The replication factor is 1.
+    #[error(
+        "keep the directory, which holds the only copy of its items; start the node once with --accept-loss, which \
+         can undo deletes"
+    )]
+    OnlyCopy,
 }

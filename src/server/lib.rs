@@ -11,7 +11,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`node`] | Startup, bootstrap, reload, shutdown and resource limits; `quorate server` and `quorate dev` |
+//! | [`node`] | Startup, bootstrap, purge epochs, reload, shutdown and limits; `quorate server` and `quorate dev` |
 //! | `shard` | Shard threads: the driver, its inbox, links to peers, status and logs |
 //! | [`cluster`] | Control RPCs, authorization, gossip, disk epochs, clock skew and access key replication |
 //! | `limits` | Overload protection: request admission, handshake and session limits, and rate limits |

@@ -15,7 +15,7 @@ use quorate_protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     AccessKeys, Failure, FailureCode, Frame, GetRequest, Header, Hello, Kind, NodeMoves, NodeStatsReply, NodeStatus,
-    PROTOCOL_VERSION, PartitionCopy, PeerStatus, PutRequest, RangeRequest, ScanRequest,
+    PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary, PutRequest, RangeRequest, ScanRequest,
 };
 use quorate_shard::DiskLevel;
 use quorate_storage::SharedStats;
@@ -74,6 +74,7 @@ pub(crate) struct NodeShared {
     /// What the view follows, whole.
     metadata: RwLock<Option<Arc<ClusterMetadata>>>,
     verification: Mutex<Verification>,
+    purge: Mutex<Option<PurgeSummary>>,
     /// Of the S3 door.
     access_keys: RwLock<Arc<AccessKeys>>,
     /// Shared as a whole: whoever looks at them, such as a scrape, holds up nobody who has something to send.
@@ -118,6 +119,7 @@ impl NodeShared {
             view: RwLock::new(None),
             metadata: RwLock::new(None),
             verification: Mutex::new(Verification::Verified),
+            purge: Mutex::default(),
             access_keys: RwLock::default(),
             links: Mutex::default(),
             gossip: OnceLock::new(),
@@ -173,6 +175,15 @@ impl NodeShared {
         for inbox in &self.inboxes {
             inbox.push(ShardInput::Unverified(verification != Verification::Verified));
         }
+    }
+
+    pub(crate) fn set_purge_summary(&self, summary: PurgeSummary) {
+        *self.purge.lock().unwrap_or_else(PoisonError::into_inner) = Some(summary);
+    }
+
+    /// Returns whether the node has learned the purge epoch. Until then, its shards reject requests.
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.purge.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|summary| summary.admitted)
     }
 
     /// Has the shards account for requests that take this long.
@@ -366,6 +377,7 @@ impl NodeShared {
             uptime_s: self.clock.uptime().as_secs(),
             generation: self.generation,
             peers: view.map(|view| self.peers(&view)).unwrap_or_default(),
+            purge: self.purge.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
     }
 

@@ -9,24 +9,18 @@ use quorate_protocol::anti_entropy::{
     RUNNING_MAX, SyncResult,
 };
 use quorate_protocol::merkle::{ListedItem, MerkleTree};
-use quorate_protocol::replica::{
-    ItemKey, ItemPage, ItemRange, KeyKind, PartitionClock, ReadError, ReadId, decode_verified,
-};
+use quorate_protocol::replica::{ItemKey, ItemPage, ItemRange, KeyKind, ReadError, ReadId, decode_verified};
 use quorate_protocol::ring::ReplicaRole;
 use quorate_protocol::types::{Address, Instant, PartitionId};
-use quorate_protocol::version::RetireCounts;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    CompareReply, CompareRequest, Failure, FailureCode, Frame, KeysReply, KeysRequest, Kind, MergeReply, MergeRequest,
-    PageStatus, ReadReply, ReadRequest, ReadResult, SettleRequest, decode_control,
+    CompareReply, CompareRequest, Failure, FailureCode, Frame, KeysReply, KeysRequest, Kind, MergeRequest, PageStatus,
+    ReadReply, ReadRequest, ReadResult, decode_control,
 };
 use rand_core::Rng;
 
 use crate::env::{Now, ShardEnv, Ticket, TicketTable};
-use crate::local::{
-    Clocks, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, ShardEvent, StoredItem, TreePageResult,
-    pairs_of,
-};
+use crate::local::{LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoredItem, TreePageResult, pairs_of};
 
 /// Between the two looks at a leaf: longer than a write is in flight.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
@@ -43,9 +37,6 @@ const UNREADABLE_GRACE: Duration = Duration::from_secs(15);
 /// An owner in doubt for which a move waits is compared with again after so long: it tells nobody when its doubt ends.
 const UNVERIFIED_RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// A settlement that is not answered by then is left to the next exchange.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// An exchange under way.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "facts of which any may come with any other")]
@@ -58,9 +49,11 @@ struct RunningExchange {
     throttled_until: Option<Instant>,
     /// Its steps are being taken: what one of them leads to waits for its turn, however many there are.
     is_driving: bool,
-    clocks: Clocks,
-    /// This replica, for which somebody waits, had taken the other one's clock before it began.
-    has_clock: bool,
+    /// The incarnations of this replica and the other one when the exchange began. It fails if either changes.
+    incarnation: u64,
+    peer_incarnation: Option<u64>,
+    /// The other replica had not entered this purge epoch or was still purging, so the exchange has to be repeated.
+    peer_lags: bool,
     /// The other one may lack acknowledged writes itself.
     peer_unverified: bool,
     /// The other one had no room for something: this replica gets all that it has, but not the other way round.
@@ -73,19 +66,17 @@ enum ExchangeRpc {
     Compare { exchange: u64 },
     Keys { exchange: u64 },
     Fetch { exchange: u64, key: ItemKey },
-    Push { exchange: u64, key: ItemKey, on_success: SyncResult, is_news: bool },
-    Settle { pair: ExchangePair, epoch: u64, clock: PartitionClock, deadline: Instant },
+    Push { exchange: u64, on_success: SyncResult },
 }
 
 impl ExchangeRpc {
     /// The exchange that wants to know.
-    fn exchange(&self) -> Option<u64> {
+    const fn exchange(&self) -> u64 {
         match self {
             Self::Compare { exchange }
             | Self::Keys { exchange }
             | Self::Fetch { exchange, .. }
-            | Self::Push { exchange, .. } => Some(*exchange),
-            Self::Settle { .. } => None,
+            | Self::Push { exchange, .. } => *exchange,
         }
     }
 }
@@ -112,8 +103,6 @@ pub(crate) struct AntiEntropy {
     wake_at: Option<Instant>,
     /// Pairs of which one side could not read something, since when.
     unreadable_since: BTreeMap<ExchangePair, Instant>,
-    /// Owners whose clock this replica has taken while it is in doubt, and in which life of its own.
-    clocked: BTreeMap<ExchangePair, u64>,
 }
 
 impl AntiEntropy {
@@ -144,18 +133,17 @@ impl AntiEntropy {
             TreePageResult::InProgress => {}
             TreePageResult::Built => cx.env.counters.merkle_trees_built += 1,
             TreePageResult::Scrubbed => cx.env.counters.merkle_trees_scrubbed += 1,
-            TreePageResult::Mismatch(partition, leaves) => {
+            TreePageResult::Mismatch(partition) => {
                 cx.env.counters.corruptions_detected += 1;
                 cx.storage.invalidate_cache();
-                // What is gone without a trace is still in the clock, which would call it obsolete.
-                cx.handle_lost_records(partition, Some(&leaves));
+                cx.handle_lost_records(partition);
             }
         }
         self.wake_by(cx.now.instant);
     }
 
     /// Sets the schedule up: every partition with every other owner.
-    pub(crate) fn new(env: &mut ShardEnv, local: &mut LocalState) -> Self {
+    pub(crate) fn new(env: &ShardEnv, local: &mut LocalState) -> Self {
         let now = Instant::from_nanos(0);
         let mut anti_entropy = Self { wake_at: Some(now), ..Self::default() };
         for pair in local.pairs(env) {
@@ -166,7 +154,6 @@ impl AntiEntropy {
         for partition in local.partitions.keys() {
             local.trees.schedule_build(*partition);
         }
-        local.epochs.init(env.rng.next_u64());
         if env.config.unverified {
             local.mark_all_unverified(env);
         }
@@ -194,6 +181,7 @@ impl AntiEntropy {
             self.fail_exchange(cx, exchange_id);
         }
         self.schedule.remove(partition);
+        cx.local.repaired_in_epoch.retain(|pair| pair.partition != partition);
         self.unreadable_since.retain(|pair, _| pair.partition != partition);
         if cx.local.partitions.contains_key(&partition) {
             for pair in pairs_of(cx.env, partition) {
@@ -201,6 +189,17 @@ impl AntiEntropy {
             }
         }
         self.wake_by(cx.now.instant);
+    }
+
+    /// Restarts all exchanges, because only those that begin in the new purge epoch count toward its report.
+    pub(crate) fn handle_new_epoch(&mut self, cx: &mut ShardContext<'_>) {
+        for exchange_id in self.running.keys().copied().collect::<Vec<_>>() {
+            self.fail_exchange(cx, exchange_id);
+        }
+        cx.local.repaired_in_epoch.clear();
+        for pair in cx.local.pairs(cx.env) {
+            self.schedule_soon(cx.now, pair);
+        }
     }
 
     /// A peer's link came up or went down.
@@ -232,13 +231,6 @@ impl AntiEntropy {
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         cx.env.throttle.advance(cx.now.instant);
         self.build_trees(cx);
-        self.rpcs.retain(|_, rpc| match rpc {
-            ExchangeRpc::Compare { .. }
-            | ExchangeRpc::Keys { .. }
-            | ExchangeRpc::Fetch { .. }
-            | ExchangeRpc::Push { .. } => true,
-            ExchangeRpc::Settle { deadline: until, .. } => *until > cx.now.instant,
-        });
         let due: Vec<u64> = self.running.keys().copied().collect();
         for exchange_id in due {
             let Some(running) = self.running.get_mut(&exchange_id) else { continue };
@@ -253,24 +245,18 @@ impl AntiEntropy {
             }
         }
         let running_max = cx.env.throttle.concurrency(RUNNING_MAX);
-        while !cx.env.stopping && self.schedule.running() < running_max {
-            let LocalState { unverified, awaited_exchanges, transfer_cursors, trees, .. } = &*cx.local;
-            // One whose tree is being built is compared as soon as there is something to compare.
-            let is_ready = |partition| trees.is_ready(partition) && !transfer_cursors.contains_key(&partition);
-            let is_eligible =
-                |pair: ExchangePair| cx.env.peers.is_up(PeerIndex::new(pair.peer)) && is_ready(pair.partition);
+        while self.schedule.running() < running_max {
+            let LocalState { unverified, awaited_exchanges, .. } = &*cx.local;
             let urgent =
                 |pair: ExchangePair| unverified.contains_key(&pair.partition) || awaited_exchanges.contains(&pair);
-            let Some(pair) = self.schedule.start_next(cx.now.instant, is_eligible, urgent) else { break };
+            let Some(pair) = self.schedule.start_next(cx.now.instant, |pair| can_start(cx, pair), urgent) else {
+                break;
+            };
             self.start_exchange(cx, pair);
         }
-        let (peers, local, stopping) = (&cx.env.peers, &*cx.local, cx.env.stopping);
-        let is_ready = |partition| local.trees.is_ready(partition) && !local.transfer_cursors.contains_key(&partition);
-        let is_eligible =
-            |pair: ExchangePair| !stopping && peers.is_up(PeerIndex::new(pair.peer)) && is_ready(pair.partition);
         // Where all places are taken, the end of an exchange calls for the next.
         let has_capacity = self.schedule.running() < running_max;
-        let scheduled = has_capacity.then(|| self.schedule.next_due(is_eligible)).flatten();
+        let scheduled = has_capacity.then(|| self.schedule.next_due(|pair| can_start(cx, pair))).flatten();
         let wake_time =
             |running: &RunningExchange| running.pause_until.or(running.throttled_until).unwrap_or(running.deadline);
         let running = self.running.values().map(wake_time);
@@ -284,9 +270,7 @@ impl AntiEntropy {
         cx.env.last_rpc_id += 1;
         let exchange_id = cx.env.last_rpc_id;
         let deadline = cx.now.instant.after(EXCHANGE_TIMEOUT);
-        let clocks = cx.clocks_before(pair.partition);
         let exchange = Exchange::new();
-        let has_clock = self.clocked.get(&pair) == Some(&clocks.our_epoch);
         let (pause_until, throttled_until, is_driving) = (None, None, false);
         let running = RunningExchange {
             pair,
@@ -295,8 +279,9 @@ impl AntiEntropy {
             pause_until,
             throttled_until,
             is_driving,
-            clocks,
-            has_clock,
+            incarnation: cx.local.incarnations.get(pair.partition),
+            peer_incarnation: None,
+            peer_lags: false,
             peer_unverified: false,
             is_one_way: false,
         };
@@ -328,9 +313,8 @@ impl AntiEntropy {
             }
             match step {
                 ExchangeStep::Compare(inner) => {
-                    let clock = running.clocks.fingerprint();
                     let root = cx.local.trees.get(pair.partition).map_or(0, MerkleTree::root);
-                    let request = CompareRequest { partition: pair.partition, clock, root, inner };
+                    let request = CompareRequest { partition: pair.partition, root, inner };
                     let rpc = ExchangeRpc::Compare { exchange: exchange_id };
                     let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Compare, &request);
                     self.rpcs.insert(rpc_id, rpc);
@@ -423,30 +407,15 @@ impl AntiEntropy {
     ) {
         // Rot is repaired by its own way; this exchange cannot say that the two agree.
         let Ok(ours) = copy else { return self.finish_item(cx, exchange_id, SyncResult::Unreadable) };
-        let is_news = self.is_news(exchange_id, ours.as_ref(), theirs.as_ref());
-        let (theirs, retired) = match theirs {
-            Some(theirs) => {
-                let (theirs, retired) = cx.without_obsolete((partition, key), ours.as_ref(), theirs);
-                (Some(theirs), retired)
-            }
-            None => (None, RetireCounts::default()),
-        };
-        // What is left of theirs once the obsolete is out is not what they have.
-        let their_item = theirs.as_ref().filter(|_| retired.versions == 0).map(|theirs| theirs.item.clone());
-        let joined = theirs.and_then(|theirs| match (self.running.get(&exchange_id), &ours) {
-            // Twins wait until that is out: what was reaped there would seem to have replaced them, and be taken back
-            // (`has_lost_a_write`).
-            (Some(running), Some(ours)) if running.clocks.is_refused(&ours.item, &theirs.item) => {
-                cx.joined_keeping_duplicates(address, Some(ours), theirs)
-            }
-            _ => cx.joined((partition, key, address), ours.as_ref(), theirs),
-        });
-        let pair = self.running.get(&exchange_id).map(|running| running.pair);
+        // The exchange may have been canceled by a new purge epoch while the copy was being read.
+        let Some(pair) = self.running.get(&exchange_id).map(|running| running.pair) else { return };
+        let their_item = theirs.as_ref().map(|theirs| theirs.item.clone());
+        let joined = theirs.and_then(|theirs| cx.joined(address, ours.as_ref(), theirs));
         // What it comes to once the other side has all of it.
         let mut on_success = SyncResult::Synced;
         if let Some(joined) = &joined {
             let before = ours.as_ref().map_or(0, |stored| stored.record.len());
-            let takes_over = pair.is_some_and(|pair| cx.awaits_exchange(pair)) && !is_leaving(cx, partition);
+            let takes_over = cx.awaits_exchange(pair) && !is_leaving(cx, partition);
             match cx.check_space_for_merge(before, joined.record.len()) {
                 Ok(()) => cx.store(partition, key, ours.as_ref(), joined.clone()),
                 // Nobody is to rely on a replica that had no room for it.
@@ -456,30 +425,19 @@ impl AntiEntropy {
                 // What it has is given to others all the same.
                 Err(_) => on_success = SyncResult::Unreadable,
             }
+        } else if let Some(ours) = &ours {
+            // The other side may have purged this record, and its index row may be lost here.
+            cx.store_if_due(partition, key, ours);
         }
-        let Some(stored) = joined.or(ours) else {
-            // Nothing is here, and what they have is obsolete: they find that out when they give it to us.
-            let result = if retired.versions > 0 { SyncResult::Obsolete } else { SyncResult::Synced };
-            return self.finish_item(cx, exchange_id, result);
-        };
+        let Some(stored) = joined.or(ours) else { return self.finish_item(cx, exchange_id, SyncResult::Synced) };
         if Some(&stored.item) == their_item.as_ref() {
             return self.finish_item(cx, exchange_id, on_success);
         }
-        let Some(pair) = pair else { return };
         let request = MergeRequest { address: address.clone(), record: stored.record };
-        let rpc = ExchangeRpc::Push { exchange: exchange_id, key: key.clone(), on_success, is_news };
+        let rpc = ExchangeRpc::Push { exchange: exchange_id, on_success };
         cx.env.counters.exchange_items_sent += 1;
         let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Merge, &request);
         self.rpcs.insert(rpc_id, rpc);
-    }
-
-    /// Whether the other side's clock covers no version that only this side has. Any other may be obsolete, and who has
-    /// no room for the rest of the item does not say so.
-    fn is_news(&self, exchange_id: u64, ours: Option<&StoredItem>, theirs: Option<&StoredItem>) -> bool {
-        let clocks = self.running.get(&exchange_id).map(|running| &running.clocks);
-        let Some((_, clock)) = clocks.and_then(|clocks| clocks.theirs.as_ref()) else { return false };
-        let mut dots = ours.iter().flat_map(|stored| stored.item.versions()).map(|version| version.dot);
-        dots.all(|dot| !clock.covers(dot) || theirs.is_some_and(|stored| stored.item.knows(dot)))
     }
 
     /// The other side has no room for an item. Who catches up goes on, for it only has to take, and may be there to
@@ -502,12 +460,12 @@ impl AntiEntropy {
         match rpc {
             ExchangeRpc::Compare { exchange } => {
                 let reply = (kind == Some(Kind::CompareReply)).then(|| CompareReply::decode(body()).ok()).flatten();
-                let Some(reply) = reply.filter(|reply| reply.ready) else {
-                    return self.fail_exchange(cx, exchange);
-                };
+                let Some(reply) = reply else { return self.fail_exchange(cx, exchange) };
                 let Some(running) = self.running.get_mut(&exchange) else { return };
                 running.peer_unverified |= reply.unverified;
-                match cx.local.trees.get(running.pair.partition).filter(|_| running.clocks.handle_reply(&reply)) {
+                running.peer_lags |= !reply.ready || frame.is_some_and(|it| it.header.purge_epoch < cx.env.purge.epoch);
+                let is_same_copy = *running.peer_incarnation.get_or_insert(reply.incarnation) == reply.incarnation;
+                match cx.local.trees.get(running.pair.partition).filter(|_| reply.ready && is_same_copy) {
                     Some(ours) => running.exchange.handle_sums(ours, &reply.sums),
                     None => running.exchange.fail(),
                 }
@@ -533,7 +491,9 @@ impl AntiEntropy {
                         Ok(item) => Some(StoredItem::new(item, record)),
                         Err(_) => return self.finish_item(cx, exchange, SyncResult::Failed),
                     },
-                    Some(ReadResult::Unreadable) => return self.finish_item(cx, exchange, SyncResult::Unreadable),
+                    Some(ReadResult::Unreadable | ReadResult::Corrupt) => {
+                        return self.finish_item(cx, exchange, SyncResult::Unreadable);
+                    }
                     // The whole item was asked for.
                     Some(ReadResult::Header(_) | ReadResult::Partial(_)) | None => {
                         return self.finish_item(cx, exchange, SyncResult::Failed);
@@ -542,36 +502,15 @@ impl AntiEntropy {
                 cx.env.counters.exchange_items_fetched += 1;
                 self.read_and_merge(cx, exchange, partition, &key, &address, theirs);
             }
-            ExchangeRpc::Push { exchange, key, on_success, is_news } => {
-                let reply = (kind == Some(Kind::MergeReply)).then(|| MergeReply::decode(body()).ok()).flatten();
-                let refused = reply.map(|reply| reply.refused).unwrap_or_default();
-                let partition = self.running.get(&exchange).map(|running| running.pair.partition);
-                let recorded = partition.filter(|_| refused.all).map(|partition| cx.note_refused(partition, &key));
+            ExchangeRpc::Push { exchange, on_success } => {
                 let failure = (kind == Some(Kind::Error)).then(|| decode_control::<Failure>(&body(), "error").ok());
                 let result = match (kind, failure.flatten().map(|failure| failure.code)) {
-                    // An exchange after which nobody would know that this is doubtful must not count.
-                    (Some(Kind::MergeReply), _) if recorded == Some(false) => SyncResult::Failed,
-                    (Some(Kind::MergeReply), _) if refused.any && on_success == SyncResult::Synced => {
-                        SyncResult::Obsolete
-                    }
                     (Some(Kind::MergeReply), _) => on_success,
-                    (_, Some(FailureCode::DiskFull)) if is_news => self.continue_one_way(cx, exchange, on_success),
+                    (_, Some(FailureCode::DiskFull)) => self.continue_one_way(cx, exchange, on_success),
                     (_, Some(FailureCode::Unreadable)) => SyncResult::Unreadable,
                     _ => SyncResult::Failed,
                 };
                 self.finish_item(cx, exchange, result);
-            }
-            ExchangeRpc::Settle { pair, epoch, clock, .. } => {
-                // The other side has joined this one's clock, so it was the same all the time: its own is joined here,
-                // unless a record was lost since. That clock covers it.
-                if kind == Some(Kind::Settled) && epoch == cx.local.epochs.get(pair.partition) {
-                    cx.join_clock(pair.partition, &clock);
-                    if cx.awaits_exchange(pair) {
-                        self.clocked.insert(pair, cx.local.epochs.get(pair.partition));
-                        self.schedule.mark_dirty(pair, cx.now.instant);
-                        self.wake_by(cx.now.instant);
-                    }
-                }
             }
         }
     }
@@ -630,18 +569,14 @@ impl AntiEntropy {
     }
 
     /// A replica in doubt was made equal to another owner's: once all that it got is safe, that counts.
-    pub(crate) fn handle_completed(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        pair: ExchangePair,
-        outcome: ExchangeOutcome,
-        peer_unverified: bool,
-    ) {
+    fn handle_completed(&mut self, cx: &mut ShardContext<'_>, running: &RunningExchange, outcome: ExchangeOutcome) {
+        let RunningExchange { pair, peer_unverified, peer_incarnation, .. } = *running;
         if peer_unverified && cx.local.awaited_exchanges.contains(&pair) {
             self.schedule.expedite(pair, cx.now.instant.after(UNVERIFIED_RETRY_DELAY));
         }
         if !self.waits_for_disk(cx.now, pair, outcome) {
-            cx.verify_when_durable(pair, peer_unverified);
+            let incarnation = peer_incarnation.expect("every exchange begins with a comparison");
+            cx.verify_when_durable(pair, incarnation, peer_unverified);
         }
     }
 
@@ -661,57 +596,44 @@ impl AntiEntropy {
         waits
     }
 
-    fn finish_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, outcome: ExchangeOutcome) {
-        let Some(RunningExchange { pair, clocks, exchange, has_clock, peer_unverified, is_one_way, .. }) =
-            self.running.remove(&exchange_id)
-        else {
-            return;
-        };
-        // The other owner finds the same in its own exchange, and looks at its own disk.
-        if exchange.found_corruption() {
+    fn finish_exchange(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, mut outcome: ExchangeOutcome) {
+        let Some(running) = self.running.remove(&exchange_id) else { return };
+        let pair = running.pair;
+        // The other owner finds the same in its own exchange, and scrubs its own disk.
+        if running.exchange.found_corruption() {
             cx.local.trees.schedule_scrub(pair.partition);
         }
-        self.rpcs.retain(|_, rpc| rpc.exchange() != Some(exchange_id));
-        let agrees = !is_one_way && matches!(outcome, ExchangeOutcome::Completed { unreadable: 0, obsolete: 0, .. });
+        self.rpcs.retain(|_, rpc| rpc.exchange() != exchange_id);
+        if running.incarnation != cx.local.incarnations.get(pair.partition) {
+            outcome = ExchangeOutcome::Failed;
+        }
+        let agrees = !running.is_one_way && matches!(outcome, ExchangeOutcome::Completed { unreadable: 0, .. });
         let jitter = u32::try_from(cx.env.rng.next_u64() & 1_023).unwrap_or(0);
         self.schedule.finish(pair, agrees, cx.now.instant, jitter);
+        if running.peer_lags {
+            self.schedule.expedite(pair, cx.env.purge_retry_at(cx.now.instant));
+        } else if agrees {
+            cx.local.repaired_in_epoch.insert(pair);
+        }
         self.wake_by(cx.now.instant);
         if outcome == ExchangeOutcome::Failed {
             cx.env.counters.exchanges_failed += 1;
             return;
         }
         cx.env.counters.exchanges_completed += 1;
-        // Until this replica has the other one's clock it takes whatever comes late, and what was reaped long ago among
-        // it. So it is believed after an exchange that began with that clock; where the two cannot settle, because a
-        // copy is unreadable, nobody waits for it.
-        let is_settled = has_clock || clocks.theirs.as_ref().is_none_or(|(_, theirs)| *theirs == clocks.ours);
-        let can_settle = matches!(outcome, ExchangeOutcome::Completed { unreadable: 0, .. });
-        if cx.awaits_exchange(pair) && (is_settled || !can_settle) {
-            self.clocked.remove(&pair);
-            cx.local.events.push(ShardEvent::ExchangeCompleted { pair, outcome, peer_unverified });
-        }
-        // What was refused as obsolete is covered by the clock that refused it, so it is in nobody's way. Waiting for
-        // it could take for ever: two owners that lost their clocks and hold what all others have reaped need clocks
-        // again before either can end it.
-        if can_settle {
-            self.settle(cx, pair, clocks, is_one_way);
+        if cx.awaits_exchange(pair) {
+            self.handle_completed(cx, &running, outcome);
         }
     }
+}
 
-    /// An exchange left both sides equal, but for what one of them knows to be obsolete, or had no room for.
-    fn settle(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair, clocks: Clocks, is_one_way: bool) {
-        let Some((epoch, theirs)) = clocks.theirs else { return };
-        if theirs == clocks.ours || clocks.our_epoch != cx.local.epochs.get(pair.partition) {
-            return;
-        }
-        // This clock would call obsolete what they had no room for. They only say that they have lost nothing since.
-        let ours = if is_one_way { PartitionClock::default() } else { clocks.ours };
-        let request = SettleRequest { partition: pair.partition, epoch, clock: ours.to_record(0) };
-        let deadline = cx.now.instant.after(SETTLE_TIMEOUT);
-        let rpc = ExchangeRpc::Settle { pair, epoch: clocks.our_epoch, clock: theirs, deadline };
-        let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Settle, &request);
-        self.rpcs.insert(rpc_id, rpc);
-    }
+/// Returns whether the other owner is up and this node's copy is ready to be compared.
+fn can_start(cx: &ShardContext<'_>, ExchangePair { partition, peer }: ExchangePair) -> bool {
+    !cx.env.stopping
+        && cx.env.peers.is_up(PeerIndex::new(peer))
+        && cx.local.trees.is_ready(partition)
+        && !cx.local.transfer_cursors.contains_key(&partition)
+        && !cx.local.due_rows.is_purging(cx.now.instant, partition)
 }
 
 /// Whether this node gives its copy of a partition away, to drop it then.

@@ -10,6 +10,7 @@
 //! No machine knows another. All of them stand on the same [`ShardContext`], which knows none of them.
 
 use bytes::Bytes;
+use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{HintPage, ItemKey, ItemPage, ReadError, ReadId};
 use quorate_protocol::types::{Instant, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
@@ -17,12 +18,12 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
 
 use crate::anti_entropy::AntiEntropy;
 use crate::env::{Correlation, ShardEnv, Source, Ticket};
-use crate::expiry::Expirer;
 use crate::handoff::Handoff;
-use crate::local::{LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
+use crate::local::{CorruptItems, LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
 use crate::orphan_hints::OrphanHintRecovery;
-use crate::reaping::{Confirms, Reaping};
+use crate::purge::{EpochConfirmation, Purger};
 use crate::rebalance::Rebalancer;
+use crate::recheck::Recheck;
 use crate::repair;
 use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans};
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter, Verb};
@@ -39,16 +40,16 @@ pub(crate) struct Dispatcher {
     anti_entropy_server: AntiEntropyServer,
     pub(crate) anti_entropy: AntiEntropy,
     transfer: PartitionTransfer,
-    pub(crate) reaping: Reaping,
-    confirms: Confirms,
-    pub(crate) expirer: Expirer,
+    pub(crate) confirmation: EpochConfirmation,
+    purger: Purger,
+    recheck: Recheck,
     handoff: Handoff,
     orphan_hints: OrphanHintRecovery,
     pub(crate) rebalancer: Rebalancer,
 }
 
 impl Dispatcher {
-    pub(crate) fn new(env: &mut ShardEnv, local: &mut LocalState) -> Self {
+    pub(crate) fn new(env: &ShardEnv, local: &mut LocalState) -> Self {
         Self {
             requests: RequestCoordinator::new(env.config.shards),
             ranges: RangeCoordinator::default(),
@@ -58,9 +59,9 @@ impl Dispatcher {
             anti_entropy_server: AntiEntropyServer::default(),
             anti_entropy: AntiEntropy::new(env, local),
             transfer: PartitionTransfer::default(),
-            reaping: Reaping::default(),
-            confirms: Confirms::default(),
-            expirer: Expirer::default(),
+            confirmation: EpochConfirmation::new(),
+            purger: Purger::default(),
+            recheck: Recheck::default(),
             handoff: Handoff::default(),
             orphan_hints: OrphanHintRecovery::default(),
             rebalancer: Rebalancer::default(),
@@ -81,6 +82,11 @@ impl Dispatcher {
     fn handle_event(&mut self, cx: &mut ShardContext<'_>, event: ShardEvent) {
         match event {
             ShardEvent::ExchangeNeeded(pair) => self.anti_entropy.schedule_soon(cx.now, pair),
+            ShardEvent::ExchangeConfirmed(pair, config_id) => {
+                cx.mark_compared(pair);
+                self.rebalancer.handle_compared(cx, pair, config_id);
+            }
+            ShardEvent::ExchangeVoided(pair) => self.rebalancer.handle_voided(cx, pair),
             ShardEvent::ForwardToOwner { source, frame, partition } => {
                 let correlation = frame.header.correlation;
                 let forwarded = self.requests.forward(cx, source, frame, (partition, Strictness::Strict));
@@ -90,17 +96,30 @@ impl Dispatcher {
             }
             ShardEvent::OwnershipChanged(partition) => {
                 self.anti_entropy.handle_ownership_change(cx, partition);
+                self.recheck.handle_ownership_change(partition);
                 self.transfer.handle_ownership_change(cx.now.instant, partition);
-                self.reaping.handle_ownership_change(cx, partition);
+                cx.env.counters.purge_disturbances += 1;
                 self.restart_requests(cx, partition);
             }
             ShardEvent::PeerConfigUpdated(partition) => self.restart_requests(cx, partition),
-            ShardEvent::ExchangeCompleted { pair, outcome, peer_unverified } => {
-                // What this node has and others call obsolete is looked at before anybody believes it again.
-                if !self.reaping.has_refused(cx.local, pair.partition) {
-                    self.anti_entropy.handle_completed(cx, pair, outcome, peer_unverified);
-                }
-            }
+            ShardEvent::Purged => self.anti_entropy.wake_by(cx.now.instant),
+        }
+    }
+
+    /// Adopts the node's purge state, which admits the shard.
+    pub(crate) fn handle_purge_state(&mut self, cx: &mut ShardContext<'_>, state: PurgeState) {
+        let previous = std::mem::replace(&mut cx.env.purge, state);
+        cx.env.admitted = true;
+        if state.horizon > previous.horizon {
+            cx.local.due_rows.handle_new_horizon(cx.now.instant, state.horizon);
+            self.purger.handle_new_horizon();
+        }
+        if state.epoch > previous.epoch {
+            cx.env.purge_epoch_entered_at = cx.now.instant;
+            // A repair in progress holds copies from the previous epoch. It starts again when the item is next read.
+            cx.local.corrupt = CorruptItems::default();
+            self.anti_entropy.handle_new_epoch(cx);
+            self.confirmation.handle_new_epoch(cx.now.instant);
         }
     }
 
@@ -115,7 +134,7 @@ impl Dispatcher {
     pub(crate) fn handle_request(&mut self, cx: &mut ShardContext<'_>, source: Source, frame: Frame) {
         let header = frame.header;
         let outcome = match cx.env.check_deadline(cx.now, source, &header) {
-            Ok(()) => self.accept(cx, source, frame),
+            Ok(()) => cx.env.check_purge_epoch(&header).and_then(|()| self.accept(cx, source, frame)),
             Err(failure) => {
                 self.requests.replicator.slow_log.record_expired(cx, source, &frame, failure.code);
                 Err(failure)
@@ -144,16 +163,12 @@ impl Dispatcher {
             Some(Kind::Inspect) => self.replica_reads.accept_inspect(cx, source, frame),
             Some(Kind::Read) => self.replica_reads.accept_read(cx, source, frame),
             Some(Kind::PreRead) => self.replica_reads.accept_pre_read(cx, source, frame),
-            Some(Kind::Merge | Kind::Repeat) => self.replica_writes.accept_merge(cx, source, frame),
+            Some(Kind::Merge) => self.replica_writes.accept_merge(cx, source, frame),
             Some(Kind::Hint) => self.replica_writes.accept_hint(cx, source, frame),
             Some(Kind::Compare) => AntiEntropyServer::accept_compare(cx, source, frame),
             Some(Kind::Keys) => self.anti_entropy_server.accept_keys(cx, source, frame),
             Some(Kind::Page) => self.anti_entropy_server.accept_page(cx, source, frame),
-            Some(Kind::Settle) => AntiEntropyServer::accept_settle(cx, source, frame),
-            Some(Kind::Confirm) => self.confirms.accept_confirm(cx, source, frame),
-            Some(Kind::Reap) => self.confirms.accept_reap(cx, source, frame),
             Some(Kind::ReplicaConfig) => self.rebalancer.accept_config(cx, source, frame),
-            Some(Kind::Log) => Rebalancer::accept_log(cx, source, frame),
             _ => Err(Failure::new(
                 FailureCode::Unsupported,
                 format!("a frame of kind {} is no request to a shard", frame.header.kind),
@@ -164,6 +179,11 @@ impl Dispatcher {
     /// Takes a peer's answer to something that this shard asked.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         cx.env.peers.record_response(peer, cx.now.instant);
+        // An error has no data that could be too old, and it may come from a thread that does not know the epoch.
+        if frame.kind() != Some(Kind::Error) && !cx.env.accepts_epoch(frame.header.purge_epoch) {
+            cx.env.counters.frames_fenced += u64::from(cx.env.admitted);
+            return self.handle_send_failed(cx, peer, frame.header.correlation);
+        }
         if frame.kind() == Some(Kind::ReplicaConfigReply) {
             self.rebalancer.handle_config_reply(cx, peer, &frame);
         }
@@ -191,10 +211,8 @@ impl Dispatcher {
     fn handle_rpc_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
         if cx.local.corrupt.has_rpc(rpc_id) {
             repair::handle_response(cx, peer, rpc_id, frame);
-        } else if self.reaping.has_rpc(rpc_id) {
-            self.reaping.handle_response(cx, peer, rpc_id, frame);
-        } else if self.rebalancer.has_rpc(rpc_id) {
-            self.rebalancer.handle_log_reply(cx, rpc_id, frame);
+        } else if self.recheck.has_rpc(rpc_id) {
+            self.recheck.handle_response(cx, rpc_id, frame);
         } else if self.transfer.has_rpc(rpc_id) {
             self.transfer.handle_response(cx, rpc_id, frame);
         } else {
@@ -209,7 +227,6 @@ impl Dispatcher {
         self.rebalancer.handle_peer(cx, peer, up);
         self.anti_entropy.handle_peer(cx, peer, up);
         self.process_events(cx);
-        self.reaping.handle_peer(cx, peer, up);
         if !up {
             self.transfer.handle_peer_down(cx.now.instant, peer);
             self.requests.handle_peer_down(cx, peer);
@@ -219,12 +236,16 @@ impl Dispatcher {
     /// When some machine wants to act.
     pub(crate) fn next_wake(&mut self, env: &ShardEnv, local: &LocalState) -> Option<Instant> {
         let requests = self.requests.replicator.in_flight.next_timer().into_iter().chain(self.ranges.next_wake());
+        let requests = requests.chain(self.scans.next_wake());
+        if !env.admitted {
+            return requests.min();
+        }
         let hints = Handoff::next_wake(env, local).into_iter().chain(self.orphan_hints.next_wake(local));
-        let background = self.anti_entropy.next_wake().into_iter().chain(self.reaping.next_wake(env, local));
-        let background = background.chain(Expirer::next_wake(env, local));
+        let background = self.anti_entropy.next_wake().into_iter().chain(self.confirmation.next_wake());
+        let background = background.chain(self.purger.next_wake());
         let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
-        let moves = moves.chain(self.anti_entropy_server.next_wake());
-        requests.chain(self.scans.next_wake()).chain(hints).chain(background).chain(moves).min()
+        let moves = moves.chain(self.anti_entropy_server.next_wake()).chain(self.recheck.next_wake());
+        requests.chain(hints).chain(background).chain(moves).min()
     }
 
     /// Lets every machine do what is due.
@@ -232,20 +253,23 @@ impl Dispatcher {
         self.requests.handle_tick(cx);
         self.ranges.handle_tick(cx);
         self.scans.handle_tick(cx.env, cx.now.instant);
+        if !cx.env.admitted {
+            return;
+        }
         self.orphan_hints.handle_tick(cx);
         self.handoff.handle_tick(cx);
+        self.recheck.handle_tick(cx);
         self.rebalancer.handle_tick(cx);
         self.transfer.handle_tick(cx);
         self.anti_entropy_server.handle_tick(cx);
         self.process_events(cx);
         if self.anti_entropy.is_due(cx.now) {
             cx.local.corrupt.expire(cx.now);
-            self.reaping.forget_asked();
             self.anti_entropy.handle_tick(cx);
             self.process_events(cx);
         }
-        self.reaping.handle_tick(cx);
-        self.expirer.handle_tick(cx);
+        self.purger.handle_tick(cx);
+        self.confirmation.handle_tick(cx, &self.requests, &self.rebalancer);
         self.process_events(cx);
     }
 
@@ -274,18 +298,16 @@ impl Dispatcher {
         copy: LocalCopy,
     ) {
         match ticket {
-            Ticket::Operation(_) | Ticket::Rebalance(_) => {}
+            Ticket::Operation(_) | Ticket::Rebalance(_) | Ticket::PurgeEpoch(_) => {}
             Ticket::Request(id) => self.requests.handle_local_read(cx, item, id, copy),
-            Ticket::RequestHint(id) => self.requests.handle_hint_read(cx, id, copy),
+            Ticket::RequestHint(id) => self.requests.handle_hint_read(cx, id, item.1, copy),
             Ticket::ReplicaRead(id) => self.replica_reads.handle_local_read(cx, item, id, copy),
             Ticket::ReplicaWrite(id) => self.replica_writes.handle_local_read(cx, item, id, copy),
-            Ticket::ReplicaHint(id) => self.replica_reads.handle_hint_read(cx, id, copy),
+            Ticket::ReplicaHint(id) => self.replica_reads.handle_hint_read(cx, id, item.1, copy),
             Ticket::Exchange(id) => self.anti_entropy.handle_local_read(cx, item, id, copy),
             Ticket::Transfer(id) => self.transfer.handle_local_read(cx, item, id, copy),
-            Ticket::Reaping(id) => self.reaping.handle_local_read(cx, item, id, copy),
-            Ticket::Confirming(id) => self.confirms.handle_local_read(cx, item, id, copy),
+            Ticket::Purge(id) => self.purger.handle_local_read(cx, item.0, id, copy),
             Ticket::OrphanHint(id) => self.orphan_hints.handle_local_read(cx, item, id, copy),
-            Ticket::Expiry => Expirer::handle_local_read(cx, item, copy),
             Ticket::Repair => repair::handle_local_read(cx, item.1, &copy),
         }
     }
@@ -296,15 +318,12 @@ impl Dispatcher {
             match waiter {
                 Waiter::Ticket(Ticket::Operation(id)) => self.requests.replicator.on_local_write_stored(cx, id),
                 Waiter::Ticket(Ticket::Request(id)) => self.requests.handle_durable(cx, id),
-                Waiter::Ticket(Ticket::Reaping(round)) => self.reaping.handle_durable(cx, round),
+                Waiter::Ticket(Ticket::PurgeEpoch(epoch)) => self.confirmation.handle_durable(cx, epoch),
                 Waiter::Ticket(Ticket::Rebalance(id)) => self.rebalancer.handle_durable(cx, id),
                 // Nobody else waits for that.
                 Waiter::Ticket(_) => {}
                 Waiter::Frame(output) => cx.env.outbox.push(output),
-                Waiter::Exchange(pair, config_id) => {
-                    cx.mark_compared(pair);
-                    self.rebalancer.handle_compared(cx, pair, config_id);
-                }
+                Waiter::Exchange(exchange) => self.recheck.handle_exchange(cx, exchange),
             }
             self.process_events(cx);
         }
@@ -320,8 +339,8 @@ impl Dispatcher {
 
     /// Gives a page of items to the one who asked for it.
     pub(crate) fn handle_items(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
-        if self.reaping.scan.awaits_page(id) {
-            self.reaping.scan.handle_page(cx, page.ok());
+        if self.purger.awaits_page(id) {
+            self.purger.handle_page(cx, page);
         } else if self.anti_entropy_server.awaits_page(id) {
             self.anti_entropy_server.handle_page(cx, id, page);
         } else {

@@ -12,7 +12,7 @@
 use core::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{HintPage, HintRange, ItemKey, ReadError, ReadId, decode_verified};
+use quorate_protocol::replica::{HintId, HintPage, HintRange, ItemKey, ReadError, ReadId, decode_verified};
 use quorate_protocol::types::{Instant, PartitionId, backoff};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, MergeReply, MergeRequest};
@@ -154,7 +154,7 @@ impl Handoff {
     }
 
     fn send_hint(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, key: ItemKey, record: &Bytes) {
-        let Some((_, partition, item_key)) = key.hint_parts() else { return };
+        let Some((HintId { partition, .. }, item_key)) = key.hint_parts() else { return };
         let Some((_, address)) = item_key.parts() else { return };
         // Verified before it is sent (I5): what rotted here must not spread.
         if decode_verified(&address, record).is_err() {

@@ -37,29 +37,29 @@
 //! | `orphan_hints` | Recovery of hints that are corrupt or whose target does not own the partition |
 //! | `anti_entropy` | Exchanges with other replicas (Dynamo 4.7) |
 //! | `repair` | Repair of corrupt items from the other owners |
-//! | `expiry` | Replacement of expired values by tombstones |
-//! | `reaping` | Removal of tombstones and pruning of version vectors |
+//! | `purge` | Confirmation of purge epochs, and removal of tombstones and expired values |
 //! | `rebalance` | Changes of partition ownership |
+//! | `recheck` | Recheck of exchange partners before a move or a verification relies on them |
 //! | `transfer` | Bulk copy of a partition to a node that has none of its data |
-//! | `local` | Local state: items, partition clocks, Merkle trees and hints |
+//! | `local` | Local state: items, indexes, Merkle trees and hints |
 //! | `env` | The environment: ownership, peer state, outbox, throttling, counters and injected bugs |
 
 mod anti_entropy;
 mod dispatch;
 mod env;
-mod expiry;
 mod handoff;
 mod local;
 mod orphan_hints;
-mod reaping;
+mod purge;
 mod rebalance;
+mod recheck;
 mod repair;
 mod replica;
 mod requests;
 mod transfer;
 
 pub use env::{CounterMetric, Counters, InjectedBug, Now, Output, REQUEST_KIND_LABELS, ShardConfig, Source, SourceId};
-pub use local::{DiskLevel, DiskSpace, OrphanHint, OrphanReason, REAP_DELAY};
+pub use local::{DiskLevel, DiskSpace, OrphanHint, OrphanReason};
 pub use rebalance::{ABSENT_AFTER, MoveStatus};
 pub use requests::{PEERS_MAX, PeerTiming, RequestStats, SlowRequest, TABLES_MAX, TableRequestStats, Verb, VerbStats};
 
@@ -70,8 +70,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::merkle::MerkleTree;
+use quorate_protocol::purge::{PurgeState, ShardProgress};
 use quorate_protocol::replica::{
-    Batch, HintPage, ItemPage, Partition, PartitionClock, RangePage, ReadError, ReadId, ScanPage, Storage,
+    Batch, ChangeLog, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, Storage,
 };
 use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::types::{Instant, PartitionId};
@@ -94,7 +95,9 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// A shard of a member node. Reads clock and log of its partitions.
+    /// A shard of a member node. Reads the change logs of its partitions.
+    ///
+    /// The shard rejects requests until it is given a purge state by [`Shard::set_purge_state`].
     ///
     /// # Errors
     /// A partition's own state cannot be read; the node must not start over it.
@@ -113,7 +116,7 @@ impl Shard {
         malformed.map_or(Ok(()), Err)?;
         let mut env = ShardEnv::new(config, view, seed, configs);
         let mut local = LocalState::load(&mut env, storage)?;
-        let dispatcher = Dispatcher::new(&mut env, &mut local);
+        let dispatcher = Dispatcher::new(&env, &mut local);
         Ok(Self { env, local, dispatcher, ready: Vec::new(), turn_size: TurnSize::default() })
     }
 
@@ -202,6 +205,7 @@ impl Shard {
         self.env.config.unverified = unverified;
         match unverified {
             true => {
+                self.env.counters.purge_disturbances += 1;
                 self.local.mark_all_unverified(&self.env);
                 self.dispatcher.rebalancer.handle_data_loss(self.env.view.me);
             }
@@ -209,14 +213,30 @@ impl Shard {
         }
     }
 
-    /// Whether any partition's answers do not count toward R yet. A disk that may have lost something may also have
-    /// lost that this node owns a partition: others have to say so first.
+    /// Returns whether any partition's answers do not count toward R yet.
     #[must_use]
     pub fn is_unverified(&self) -> bool {
-        let view = &self.env.view;
-        let is_owner_unknown =
-            |partition| view.layout.is_owner(partition, view.me) && !self.env.replica_config(partition).is_known();
-        !self.local.unverified.is_empty() || self.env.config.unverified && self.env.partitions().any(is_owner_unknown)
+        self.local.has_unverified(&self.env)
+    }
+
+    /// Returns the partitions whose local copies may lack acknowledged writes.
+    pub fn unverified_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.local.unverified.keys().copied()
+    }
+
+    /// Applies a `PurgeOutput::Apply` of the node's purge tracker. With `None`, the shard takes no part in replication.
+    pub fn set_purge_state(&mut self, now: Now, state: Option<PurgeState>, storage: &mut dyn Storage) {
+        match state {
+            Some(state) => self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_purge_state(cx, state)),
+            None => self.env.admitted = false,
+        }
+    }
+
+    /// Returns this shard's input to the node's purge tracker.
+    #[must_use]
+    pub fn purge_progress(&self) -> ShardProgress {
+        let (blocker, disturbances) = (self.dispatcher.confirmation.blocker, self.env.counters.purge_disturbances);
+        ShardProgress { epoch: self.env.purge.epoch, blocker, disturbances }
     }
 
     /// From here on client requests are refused as `Stopping`; what is under way is finished.
@@ -237,7 +257,7 @@ impl Shard {
 
     /// Where this node's wall clock has to be to agree with most members'.
     pub fn set_clock_bounds(&mut self, bounds: ClockBounds) {
-        (self.dispatcher.requests.clock_bounds, self.dispatcher.expirer.clock_bounds) = (bounds, bounds);
+        self.env.clock_bounds = bounds;
     }
 
     /// From here on clients' requests that take this long are accounted for; `None` for none. What that costs a
@@ -345,8 +365,8 @@ impl Shard {
     pub fn take_turn(&mut self, now: Now) -> Batch {
         self.turn_size = TurnSize::default();
         for partition in std::mem::take(&mut self.local.items.dirty_partitions) {
-            if let Some(state) = self.local.partitions.get_mut(&partition) {
-                state.flush_into(now.wall_time, &mut self.local.batch);
+            if let Some(log) = self.local.partitions.get_mut(&partition) {
+                log.flush_into(partition, now.wall_time, &mut self.local.batch);
             }
         }
         let mut batch = std::mem::take(&mut self.local.batch);
@@ -358,6 +378,7 @@ impl Shard {
     /// the fsync of it.
     pub fn handle_committed(&mut self, now: Now, sequence: u64, storage: &mut dyn Storage) -> bool {
         let written = self.local.items.finish_commit();
+        self.local.due_rows.finish_commit();
         self.ready.append(&mut self.env.outbox);
         for waiters in self.local.durability.commit(sequence, written) {
             self.wake_waiters(now, waiters, storage);
@@ -408,7 +429,7 @@ impl Shard {
             return Batch::default();
         }
         let (bits, partitions) = (self.env.view.layout.partition_bits(), &self.local.partitions);
-        let sequence = |partition: PartitionId| partitions.get(&partition).map_or(0, Partition::last_change);
+        let sequence = |partition: PartitionId| partitions.get(&partition).map_or(0, ChangeLog::last);
         self.local.trees.store_batch(bits, sequence)
     }
 
@@ -436,28 +457,10 @@ impl Shard {
         self.local.trees.get(partition).filter(|tree| tree.is_ready())
     }
 
-    /// The clock of a partition that this shard has.
-    #[must_use]
-    pub fn clock(&self, partition: PartitionId) -> Option<&PartitionClock> {
-        self.local.partitions.get(&partition).map(Partition::clock)
-    }
-
     /// Has everything that is stored compared with what should be, in the background and throttled.
     pub fn scrub(&mut self, now: Now) {
         self.local.trees.scrub_all();
         self.dispatcher.anti_entropy.wake_by(now.instant);
-    }
-
-    /// Items that wait to be reaped or stripped.
-    #[must_use]
-    pub fn reapable(&self) -> usize {
-        self.local.reapable.len() + self.dispatcher.reaping.in_round()
-    }
-
-    /// Items with values that will be over some time, as far as they are remembered.
-    #[must_use]
-    pub fn expiring(&self) -> usize {
-        self.local.expiry_queue.len()
     }
 
     /// Who owns a partition of this shard, as far as this node knows.
@@ -480,12 +483,6 @@ impl Shard {
         // With a new disk it does not know what it owns.
         let knows_all_configs = || self.env.partitions().all(|partition| self.env.replica_config(partition).is_known());
         self.env.view.is_leaving() && (is_empty && knows_all_configs() || self.env.has_bug(InjectedBug::LeaveAtOnce))
-    }
-
-    /// Whether something of a partition is being reaped, or waits for others to agree.
-    #[must_use]
-    pub fn is_reaping(&self, partition: PartitionId) -> bool {
-        self.dispatcher.reaping.is_at(partition) || self.local.reapable.will_ask(partition)
     }
 
     /// How many partitions have a place here.
@@ -517,9 +514,6 @@ impl Shard {
     #[cfg(any(test, feature = "fault-injection"))]
     pub fn inject_bug(&mut self, bug: InjectedBug) {
         self.env.injected_bug = Some(bug);
-        if bug == InjectedBug::TrimNeededLog {
-            self.local.partitions.values_mut().for_each(Partition::neglect_clock);
-        }
     }
 }
 

@@ -8,24 +8,18 @@
 //! Each owner gets it, for it counted as a copy beside those that owners had: given to one who has the item already, it
 //! would be one copy less.
 //!
-//! Either kind would block the reaping of its partition for ever: a tombstone goes only when every member has said that
-//! it keeps no hint for it (I8).
+//! Either kind would otherwise stop the purge epoch from advancing. A redirected hint keeps its epoch.
 //!
-//! *Why deletes stay deleted without a damaged hint.* It blocked reaping because it might be delivered one day. What is
-//! kept aside never is. What it held was either replaced by the delete, and is gone for good; or it was not, and then
-//! it is an acknowledged write whose other copies are with owners, who do not confirm a tombstone that lacks it, or in
-//! other hints, which go on blocking. From there it gets home: owners are compared with each other every 10 to 30
-//! seconds (`anti_entropy::Schedule`). The names that this node minted over the hint are gone with it, so its actor
-//! ends (I1); an owner that misses one of them has a gap in its clock, and keeps the tombstone.
+//! # Limitations
 //!
-//! *Caveats.* This is about records. A damaged *block* of the disk hides all hints in it: they are counted until the
-//! node is started again, which rebuilds the column family from the rest (`storage/rebuild.rs`), and until then their
-//! partitions are not reaped. The metric `quorate_damaged_families`, and an alert, ask for that start.
+//! A corrupt disk *block* hides all hints in it. They are counted, and hold back the purge horizon, until the node is
+//! restarted and rebuilds the column family (`storage/rebuild.rs`). The metric `quorate_damaged_families` and an alert
+//! ask for that restart.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::replica::{HintPage, HintRange, ItemKey, ReadError, ReadId, decode_verified};
+use quorate_protocol::replica::{HintId, HintPage, HintRange, ItemKey, ReadError, ReadId, decode_verified};
 use quorate_protocol::types::{Address, Instant, NodeId, PartitionId};
 
 use crate::env::{Ticket, TicketTable};
@@ -127,7 +121,8 @@ impl OrphanHintRecovery {
             }
         }
         for (key, record) in page.hints {
-            let Some((_, partition, item_key)) = key.hint_parts() else { continue };
+            let Some((hint, item_key)) = key.hint_parts() else { continue };
+            let partition = hint.partition;
             let Some((_, address)) = item_key.parts() else { continue };
             if self.scan.removed.contains(&key) || cx.local.hints.orphans.has_changed(&key) {
                 continue;
@@ -140,7 +135,7 @@ impl OrphanHintRecovery {
             if self.redirects.contains_key(&key) || !is_orphaned(cx, &key) {
                 continue;
             }
-            let destinations = Self::destination_keys(cx, partition, &item_key);
+            let destinations = Self::destination_keys(cx, hint, &item_key);
             if destinations.is_empty() {
                 continue;
             }
@@ -172,10 +167,10 @@ impl OrphanHintRecovery {
     }
 
     /// Where a hint without a home goes: into this node's own copy, and to every other owner.
-    fn destination_keys(cx: &ShardContext<'_>, partition: PartitionId, item: &ItemKey) -> Vec<ItemKey> {
+    fn destination_keys(cx: &ShardContext<'_>, hint: HintId, item: &ItemKey) -> Vec<ItemKey> {
         let me = cx.env.view.me;
-        let destination = |owner: NodeId| if owner == me { item.clone() } else { item.hint_key(owner, partition) };
-        cx.env.owner_nodes(partition).map(destination).collect()
+        let destination = |target| if target == me { item.clone() } else { item.hint_key(HintId { target, ..hint }) };
+        cx.env.owner_nodes(hint.partition).map(destination).collect()
     }
 
     /// What an heir has is at hand: the hint is joined into that. Kept for all of them it goes, in the same batch as
@@ -208,7 +203,7 @@ impl OrphanHintRecovery {
 
 /// Whether a hint's home does not own its partition.
 fn is_orphaned(cx: &ShardContext<'_>, hint: &ItemKey) -> bool {
-    hint.hint_parts().is_some_and(|(target, partition, _)| cx.env.hint_target(target, partition).is_none())
+    hint.hint_id().is_some_and(|id| cx.env.hint_target(id.target, id.partition).is_none())
 }
 
 /// Joins an item into what is here of it. False when there is no room, or that cannot be read, or the partition is
@@ -221,8 +216,7 @@ fn merge_into(
 ) -> bool {
     let is_here = key.is_hint() || cx.local.partitions.contains_key(&partition);
     let Some(ours) = copy.ok().filter(|_| is_here) else { return false };
-    let (theirs, _) = cx.without_obsolete((partition, key), ours.as_ref(), theirs);
-    let Some(joined) = cx.joined((partition, key, address), ours.as_ref(), theirs) else { return true };
+    let Some(joined) = cx.joined(address, ours.as_ref(), theirs) else { return true };
     let before = ours.as_ref().map_or(0, |stored| stored.record.len());
     let has_space = cx.check_space_for_merge(before, joined.record.len()).is_ok();
     if has_space {

@@ -24,7 +24,7 @@ use quorate_protocol::ring::{
 };
 use quorate_protocol::types::{Instant, NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Failure, Frame, Kind, LogReply, LogRequest, ReplicaConfigReply, ReplicaConfigRequest};
+use quorate_protocol::wire::{Failure, Frame, Kind, ReplicaConfigReply, ReplicaConfigRequest};
 
 use crate::env::{Correlation, InjectedBug, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{ShardContext, ShardEvent, transfer_cursor_mutation};
@@ -33,8 +33,6 @@ use crate::local::{ShardContext, ShardEvent, transfer_cursor_mutation};
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// A member that was told so often and still goes by an older holding cannot follow now; it asks when it can.
 const RESENDS_MAX: u8 = 10;
-/// An owner that does not tell its log by then is compared with once more.
-const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// An owner that has not answered for so long is not waited for, where others are enough.
 pub const ABSENT_AFTER: Duration = Duration::from_secs(60);
 
@@ -69,13 +67,13 @@ struct MoveState {
     responded: BTreeSet<PeerIndex>,
 }
 
-/// Something that is being written down.
+/// A replica configuration that is being fsynced.
 #[derive(Debug)]
-enum PendingWrite {
-    /// Who owns a partition, and whether this node does so without having caught up.
-    Config(PartitionId, ReplicaConfig, bool),
-    /// Which writes an owner has stored, heard under this name.
-    Log(ExchangePair, LayoutId),
+struct PendingConfig {
+    partition: PartitionId,
+    config: ReplicaConfig,
+    /// Whether it makes this node an owner that has not caught up.
+    is_unverified: bool,
 }
 
 /// A partition on the move, for people.
@@ -93,9 +91,7 @@ pub struct MoveStatus {
 #[derive(Debug, Default)]
 pub(crate) struct Rebalancer {
     moves: BTreeMap<PartitionId, MoveState>,
-    pending_writes: TicketTable<PendingWrite>,
-    /// Owners that are asked which writes they have stored, and until when.
-    log_rpcs: BTreeMap<u64, (ExchangePair, LayoutId, Instant)>,
+    pending_writes: TicketTable<PendingConfig>,
     stale_peers: BTreeMap<(PartitionId, PeerIndex), StalePeer>,
     /// Who cannot be reached, since when.
     down_since: BTreeMap<NodeId, Instant>,
@@ -118,6 +114,11 @@ impl Rebalancer {
             MoveStatus { partition: *partition, role: state.ownership.role(), waits_for }
         };
         self.moves.iter().map(status).collect()
+    }
+
+    /// Returns a partition that is moving, or that may be because the rebalancer has not started yet.
+    pub(crate) fn first_move(&self) -> Option<PartitionId> {
+        self.moves.keys().next().copied().or((!self.started).then_some(PartitionId::new(0)))
     }
 
     /// Where a move needs the word of every member, those who have not given it.
@@ -309,7 +310,6 @@ impl Rebalancer {
         let gone = self.down_since.iter().filter(|(_, since)| now.since(**since) >= cx.env.config.absent_after);
         self.absent = gone.map(|(node, _)| *node).collect();
         self.stale_peers.retain(|_, stale| stale.attempts < RESENDS_MAX);
-        self.log_rpcs.retain(|_, (_, _, deadline)| *deadline > now);
         let mut recipients = Vec::new();
         for ((partition, peer), stale) in &mut self.stale_peers {
             if stale.resend_at <= now {
@@ -382,7 +382,7 @@ impl Rebalancer {
         for action in actions {
             match action {
                 Action::Adopt(config) => self.persist_config(cx, partition, config),
-                Action::Compare(node) => self.request_exchange(cx, partition, node),
+                Action::Compare(node) => Self::request_exchange(cx, partition, node),
                 Action::Announce(claim, nodes) => self.send_claim(cx, partition, claim, &nodes),
                 Action::DropReplica => self.drop_partition(cx, partition),
             }
@@ -456,16 +456,12 @@ impl Rebalancer {
             ));
         }
         cx.notify_when_fsynced(Ticket::Rebalance(self.pending_writes.next_id()));
-        self.pending_writes.insert(PendingWrite::Config(partition, config, is_unverified));
+        self.pending_writes.insert(PendingConfig { partition, config, is_unverified });
     }
 
     /// It is written down who owns a partition: from here on this node goes by that.
     pub(crate) fn handle_durable(&mut self, cx: &mut ShardContext<'_>, id: u64) {
-        let (partition, config, is_unverified) = match self.pending_writes.remove(id) {
-            Some(PendingWrite::Config(partition, config, is_unverified)) => (partition, config, is_unverified),
-            Some(PendingWrite::Log(pair, config_id)) => return self.mark_compared(cx, pair, config_id),
-            None => return,
-        };
+        let Some(PendingConfig { partition, config, is_unverified }) = self.pending_writes.remove(id) else { return };
         let (me, before) = (cx.env.view.me, cx.env.replica_config(partition).owners());
         let state = self.move_state(cx, partition);
         if state.next_config.as_ref() == Some(&config) {
@@ -491,13 +487,9 @@ impl Rebalancer {
     }
 
     /// Has the partition compared with an owner, from now on.
-    fn request_exchange(&self, cx: &mut ShardContext<'_>, partition: PartitionId, node: NodeId) {
+    fn request_exchange(cx: &mut ShardContext<'_>, partition: PartitionId, node: NodeId) {
         let Some(peer) = cx.env.view.peer_of(node) else { return };
         let pair = ExchangePair { partition, peer: peer.as_u16() };
-        // It was, and only has to tell its log.
-        if self.log_rpcs.values().any(|(rpc_pair, _, deadline)| *rpc_pair == pair && *deadline > cx.now.instant) {
-            return;
-        }
         if cx.local.awaited_exchanges.insert(pair) {
             cx.local.events.push(ShardEvent::ExchangeNeeded(pair));
         }
@@ -509,58 +501,20 @@ impl Rebalancer {
         if config_id != cx.env.config_id(pair.partition) || !cx.local.awaited_exchanges.remove(&pair) {
             return;
         }
-        // A client may repeat a write of before to whoever takes over: as a write that was replaced, or deleted, it
-        // must be known here.
-        let has_log = cx.env.replica_config(pair.partition).current().owners().contains(&node);
-        let has_log = has_log && !cx.env.has_bug(InjectedBug::ReadyWithoutClock);
-        if !has_log || !matches!(cx.env.role(pair.partition), ReplicaRole::Joining | ReplicaRole::Owner) {
-            return self.mark_compared(cx, pair, config_id);
-        }
-        let request = LogRequest { partition: pair.partition };
-        let rpc_id = cx.env.send_rpc(cx.now, pair, Kind::Log, &request);
-        self.log_rpcs.insert(rpc_id, (pair, config_id, cx.now.instant.after(LOG_TIMEOUT)));
-    }
-
-    /// Whether an answer is to a question of this machine.
-    pub(crate) fn has_rpc(&self, rpc_id: u64) -> bool {
-        self.log_rpcs.contains_key(&rpc_id)
-    }
-
-    /// An owner told which writes it has stored. Without an answer the two are compared again.
-    pub(crate) fn handle_log_reply(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
-        let Some((pair, config_id, _)) = self.log_rpcs.remove(&rpc_id) else { return };
-        let reply = frame.filter(|frame| frame.kind() == Some(Kind::LogReply));
-        let reply = reply.and_then(|frame| LogReply::decode(frame.body.clone()).ok());
-        let state = cx.local.partitions.get_mut(&pair.partition);
-        let (Some(LogReply { uses }), Some(state)) = (reply, state) else { return self.step(cx, pair.partition) };
-        if !state.record_remote_uses(uses) {
-            return self.mark_compared(cx, pair, config_id);
-        }
-        cx.local.items.dirty_partitions.insert(pair.partition);
-        cx.notify_when_fsynced(Ticket::Rebalance(self.pending_writes.next_id()));
-        self.pending_writes.insert(PendingWrite::Log(pair, config_id));
-    }
-
-    /// A node has given all that it has, and that is on the disk.
-    fn mark_compared(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair, config_id: LayoutId) {
-        let Some(node) = cx.env.view.node_of(PeerIndex::new(pair.peer)) else { return };
-        if let Some(state) = self.moves.get_mut(&pair.partition)
-            && config_id == cx.env.config_id(pair.partition)
-        {
+        if let Some(state) = self.moves.get_mut(&pair.partition) {
             state.ownership.handle_compared(node);
             self.step(cx, pair.partition);
         }
     }
 
-    /// Tells a member that becomes an owner which writes this node has stored.
-    pub(crate) fn accept_log(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let LogRequest { partition } =
-            LogRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        let Some(header) = cx.env.route_peer_partition(source, partition, frame)? else { return Ok(()) };
-        let uses = cx.local.partitions.get(&partition).map(|state| state.uses().collect()).unwrap_or_default();
-        let reply_header = cx.env.response_header(Kind::LogReply, header.correlation);
-        cx.env.reply(source, Frame::encode(reply_header, &LogReply { uses }));
-        Ok(())
+    /// Stops counting the exchange with a partner that failed its recheck, and requests another one.
+    pub(crate) fn handle_voided(&mut self, cx: &mut ShardContext<'_>, pair: ExchangePair) {
+        if let Some(node) = cx.env.view.node_of(PeerIndex::new(pair.peer))
+            && let Some(state) = self.moves.get_mut(&pair.partition)
+        {
+            state.ownership.handle_loss(node);
+            self.step(cx, pair.partition);
+        }
     }
 
     /// Tells others what this node says of itself, at once and then every second.

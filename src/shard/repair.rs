@@ -1,22 +1,13 @@
-//! Rot: a copy whose checksums do not match is restored from the other owners, and kept aside.
+//! The repair of a corrupt record from the other owners: I5 (checksums are end to end).
 //!
-//! ```text
-//!   any look at the item  -> damaged: the others are asked (`shard::local::corrupt`)
-//!   all of them answered  -> looked at once more -> damaged still: replaced by what they have
-//! ```
+//! Any read that finds a corrupt record asks all other owners for the item (see `local::corrupt`). When they have
+//! answered and the record is still corrupt, it is quarantined and replaced by the join of their copies. Whatever only
+//! this node had is lost, as it would be with its disk.
 //!
-//! Only when *all* other owners gave a readable answer that counts: then what this node knew of the item and nobody
-//! else does was confirmed by no other owner, which is the loss of one disk, and W > 1 is made for that. The
-//! partition's actor is rotated first (I1), and its clock forgotten: what they say of the item may be gone with the
-//! record.
-//!
-//! Two damaged copies must not wait for each other. So owners may be unreadable too, as long as they and this one are
-//! fewer than W: a write that was confirmed is with one of the others then.
-//!
-//! *Caveats.* An item with W damaged copies, two of the usual three, stays unreadable on their owners: any of them may
-//! have been the only ones to have a write.
+//! An owner whose copy is corrupt too counts as having nothing, because waiting cannot bring its data back. If W or more
+//! copies are missing from the join, an acknowledged write may be lost, and `quorate_lossy_repairs_total` says so. An
+//! owner whose copy is only unavailable is waited for in that case.
 
-use quorate_protocol::merkle::leaf_of;
 use quorate_protocol::replica::{ItemKey, Mutation, decode_verified};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
@@ -40,17 +31,21 @@ pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id
             decode_verified(&corrupt.address, &record).ok()
         }
         Some(ReadReply { result: ReadResult::Unreadable, .. }) => {
-            corrupt.unreadable += 1;
-            // It is given up when its time is over: until then nobody is asked again, who would ask back.
-            if corrupt.unreadable + 1 >= cx.env.view.write_quorum {
-                return;
-            }
+            corrupt.unavailable += 1;
+            Some(Siblings::default())
+        }
+        Some(ReadReply { result: ReadResult::Corrupt, .. }) => {
+            corrupt.also_corrupt += 1;
             Some(Siblings::default())
         }
         _ => None,
     };
     // Unknown is not absent: the item stays as it is, and is found again.
     let Some(item) = item else { return drop(items.remove(&key)) };
+    // The repair is abandoned at its deadline. Until then, no new one starts.
+    if corrupt.unavailable > 0 && corrupt.missing_copies() >= cx.env.view.write_quorum {
+        return;
+    }
     corrupt.merged.join(&item, initial_policy);
     corrupt.waiting.remove(&peer);
     if !corrupt.waiting.is_empty() {
@@ -72,18 +67,17 @@ pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: 
         return;
     }
     let partition = corrupt.partition;
-    let leaf = leaf_of(key.as_bytes(), cx.env.view.layout.partition_bits());
-    cx.handle_lost_records(partition, Some(&[leaf]));
+    cx.handle_lost_records(partition);
+    cx.env.counters.lossy_repairs += u64::from(corrupt.missing_copies() >= cx.env.view.write_quorum);
     cx.env.counters.corrupt_items_repaired += 1;
     let quarantined = Mutation { partition, key: key.quarantine_key(), value: Some(corrupt.record) };
     cx.local.batch.mutations.push(quarantined);
-    if corrupt.merged.is_empty() {
-        cx.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
-        cx.local.items.record_removal(key);
-    } else {
+    cx.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
+    cx.local.items.record_removal(key);
+    if !corrupt.merged.is_empty() {
         let record = corrupt.merged.to_record();
         cx.store(partition, key, None, StoredItem::new(corrupt.merged, record));
     }
     // What the sums have of the damaged record is not known.
-    cx.local.trees.rebuild_for(partition, leaf);
+    cx.local.trees.rebuild(partition);
 }

@@ -6,7 +6,7 @@
 //!
 //! An exchange makes items equal one by one, which costs some 0.7 ms each: hours for a disk. A page has a quarter of a
 //! megabyte of them, read by one iterator in key order. What came in pages proves nothing: the exchange that follows
-//! finds what was written meanwhile, and takes the clocks. So whatever goes wrong here is left to it. How far a
+//! finds what was written meanwhile. So whatever goes wrong here is left to it. How far a
 //! partition is filled is written down with each page, and a process that is started again goes on from there.
 
 use core::time::Duration;
@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{ItemKey, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED, decode_verified};
 use quorate_protocol::ring::{ReplicaRole, partition_of};
 use quorate_protocol::types::{Address, Instant, PartitionId};
@@ -60,6 +61,7 @@ struct TransferState {
 struct IncomingItem {
     address: Address,
     theirs: StoredItem,
+    purge_epoch: PurgeEpoch,
 }
 
 /// The partitions that are being filled.
@@ -219,14 +221,21 @@ impl PartitionTransfer {
             Duration::ZERO
         });
         let items = if is_ascending { reply.items } else { Vec::new() };
+        let purge_epoch = frame.map(|frame| frame.header.purge_epoch).unwrap_or_default();
         for (key, record) in items {
-            self.apply_item(cx, partition, key, record);
+            self.apply_item(cx, (partition, purge_epoch), key, record);
         }
         self.finish_page(cx, partition);
     }
 
     /// Joins an item into what is here. One that is damaged, or of another partition, is left to the exchange.
-    fn apply_item(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, key: Bytes, record: Bytes) {
+    fn apply_item(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        (partition, purge_epoch): (PartitionId, PurgeEpoch),
+        key: Bytes,
+        record: Bytes,
+    ) {
         let key = ItemKey::from_bytes(key);
         let Some((key, (hash, address))) = key.and_then(|key| Some((key.clone(), key.parts()?))) else { return };
         if partition_of(hash, cx.env.view.layout.partition_bits()) != partition {
@@ -239,7 +248,7 @@ impl PartitionTransfer {
         match cx.read_local((partition, &key, &address), ticket) {
             LocalRead::Ready(copy) => cx.repair(&address, partition, &key, theirs, copy),
             LocalRead::Pending => {
-                self.incoming.insert(IncomingItem { address, theirs });
+                self.incoming.insert(IncomingItem { address, theirs, purge_epoch });
                 if let Some(transfer) = self.transfers.get_mut(&partition) {
                     transfer.pending_reads += 1;
                 }
@@ -256,8 +265,8 @@ impl PartitionTransfer {
         id: u64,
         copy: LocalCopy,
     ) {
-        let Some(IncomingItem { address, theirs }) = self.incoming.remove(id) else { return };
-        if cx.local.partitions.contains_key(&partition) {
+        let Some(IncomingItem { address, theirs, purge_epoch }) = self.incoming.remove(id) else { return };
+        if cx.local.partitions.contains_key(&partition) && cx.env.accepts_epoch(purge_epoch) {
             cx.repair(&address, partition, key, theirs, copy);
         }
         if let Some(transfer) = self.transfers.get_mut(&partition) {

@@ -1,5 +1,6 @@
 //! What a process leaves on its disk beside the data: by that the next one judges whether anything is missing.
 
+use bytes::Bytes;
 use quorate_protocol::epoch::EpochRecords;
 use quorate_protocol::types::Durability;
 
@@ -8,6 +9,10 @@ use quorate_protocol::types::Durability;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BootRecord {
     pub(crate) records: EpochRecords,
+    /// The latest `PurgeOutput::Persist`.
+    pub(crate) purge_record: Option<Bytes>,
+    /// Recovery will find that the write-ahead log has lost fsynced batches.
+    pub(crate) log_damaged: bool,
     /// How many records were written.
     pub(crate) records_written: u64,
     /// The node was made a member on this disk.
@@ -16,8 +21,7 @@ pub(crate) struct BootRecord {
     pub(crate) clean: bool,
     /// An fsync failed under it.
     pub(crate) unsynced: bool,
-    /// A clock or a change log rotted. Whoever opens the store next rebuilds the partition without them, and notes that
-    /// the disk is not whole (`server::node::note_rebuilt`).
+    /// A change log is corrupt. The next process rebuilds the partition without it, and starts unverified.
     pub(crate) lacks_state: bool,
     /// Which files these are: a copy has others.
     pub(crate) dir_identity: u32,

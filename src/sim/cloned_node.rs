@@ -21,18 +21,17 @@
 use crate::cluster::SimCluster;
 use crate::event::{FaultRevert, MS, SimEvent};
 use crate::node::SimNode;
-use crate::process;
+use crate::{damage, process};
 
 /// Clones a node's disk, and starts a second process on the copy.
 pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
-    if sim.cloned_node.is_some() || !sim.may_lose_data(original_idx) {
+    if sim.cloned_node.is_some() || !damage::try_damage(sim, original_idx) {
         return;
     }
     let clone_idx = sim.clone_index();
     let keep_clone = sim.nemesis_rng.chance(500_000);
     sim.log(|| format!("n{} is the second process of n{}, on a copy of its disk", clone_idx + 1, original_idx + 1));
     let original = &mut sim.nodes[usize::from(original_idx)];
-    original.lost_data = true;
     original.cloned = true;
     let (cluster_state, image, kernel_boot) =
         ((original.view.clone(), original.metadata.clone()), original.disk.committed_image(), original.kernel_boot);
@@ -44,10 +43,9 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
     drop(clone.disk.replace(image));
     clone.disk.boot_record = boot_record;
     clone.kernel_boot = kernel_boot;
-    clone.lost_data = true;
+    clone.damaged_at = Some(sim.now);
     clone.cloned = true;
     clone.corrupt = original.corrupt;
-    clone.forgot_clock = original.forgot_clock;
     clone.incarnation = sim.clone_incarnation;
     sim.nodes.push(clone);
     sim.cloned_node = Some(original_idx);
@@ -61,14 +59,11 @@ pub(crate) fn start(sim: &mut SimCluster, original_idx: u16, duration_ns: u64) {
     sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::ClonedNode { keep_clone }));
 }
 
-/// Whether a read at a process may be answered by a disk that reaping has not asked, and by nothing else.
+/// Returns whether a read at this process can be answered solely by a disk that the purge horizon does not wait for.
 ///
-/// Such a read may show what was reaped (seed 9310020073). Of two disks of a node the other confirmed the delete in the
-/// name of both. This one, if it has heard of nobody since, has had the very inputs of a node that was started again
-/// while all others are off: that one has to serve R = 1 (`protocol::epoch`), so no rule can have this one refuse.
-///
-/// So with a node that was given up while it lives (seed 9860005140): nobody asks it before reaping, or tells it.
-pub(crate) fn may_read_reaped(sim: &SimCluster, node_idx: u16) -> bool {
+/// That is a cloned or removed node with R = 1, a limit that `src/docs/deletes.md` states. Such a node cannot tell its
+/// situation from one in which all other members are down, and there it has to serve the read.
+pub(crate) fn may_read_purged(sim: &SimCluster, node_idx: u16) -> bool {
     // A twin that has ended since is no node any more.
     let is_cloned = sim.nodes.get(usize::from(node_idx)).is_none_or(|node| node.cloned);
     sim.options.r == 1 && (is_cloned || sim.declared_dead == Some(node_idx))
@@ -82,6 +77,7 @@ pub(crate) fn stop(sim: &mut SimCluster, keep_clone: bool) {
     let clone = sim.nodes.pop().expect("the twin is the last of the nodes while there is one");
     sim.clone_incarnation = clone.incarnation + 1;
     sim.cloned_node = None;
+    sim.nodes[usize::from(original_idx)].damaged_at = Some(sim.now);
     if !keep_clone {
         return;
     }
@@ -89,6 +85,5 @@ pub(crate) fn stop(sim: &mut SimCluster, keep_clone: bool) {
     let original = &mut sim.nodes[usize::from(original_idx)];
     drop(original.disk.replace(clone.disk.committed_image()));
     original.corrupt |= clone.corrupt;
-    original.forgot_clock |= clone.forgot_clock;
     sim.events.push(sim.now + MS, SimEvent::Start { node: original_idx });
 }

@@ -1,17 +1,18 @@
 //! The world: time, nodes, the network between them, and what was seen of them. All other parts act on it, and it knows
 //! none of them: what one wants of another later is an event, or an input in an inbox.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::membership;
+use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::replica_config_key;
 use quorate_protocol::ring::{ClusterMetadata, Layout, Member, MemberRegistry, ReplicaConfig, RingParameters, Roster};
-use quorate_protocol::types::{ClusterId, Instant, NodeId, WallTime};
+use quorate_protocol::types::{ClusterId, Hlc, Instant, NodeId, WallTime};
 use quorate_protocol::version::{ConflictPolicy, TokenKey, TokenKeys};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{ClusterSpec, Frame, Kind, PutRequest, TableRecord};
+use quorate_protocol::wire::{ClusterSpec, Frame, Header, Kind, PutRequest, TableRecord};
 
 use crate::checkers::history::{ClockRange, ItemHistory};
 use crate::checkers::oracle::Oracle;
@@ -20,7 +21,7 @@ use crate::event::SimEvent;
 use crate::event_queue::EventQueue;
 use crate::input::{ShardInput, SimShardId};
 use crate::mutation::SimBug;
-use crate::network::{ControlMessage, Delivery, SimNetwork};
+use crate::network::{ControlMessage, Delivery, LinkId, SimNetwork};
 use crate::node::{GossipInput, SimNode, WALL_START_MS, node_id, shard_of};
 use crate::options::{Fault, SimOptions};
 use crate::report::SimStats;
@@ -81,8 +82,12 @@ pub(crate) struct SimCluster {
     /// The node of which two processes run, and how many lives their second ones had.
     pub(crate) cloned_node: Option<u16>,
     pub(crate) clone_incarnation: u32,
-    /// Since when each hint has been as it is, by the node that keeps it and its key.
-    pub(crate) hint_times: BTreeMap<(u16, Bytes), u64>,
+    /// The highest epoch and horizon of any node.
+    pub(crate) purge: PurgeState,
+    /// Everything below this timestamp must be purged after the faults have ended.
+    pub(crate) required_horizon: Hlc,
+    /// The smallest replica set of any layout so far. R and W are capped at this size.
+    pub(crate) replicas_min: usize,
 }
 
 impl SimCluster {
@@ -133,7 +138,9 @@ impl SimCluster {
             gossip_rng: SimRng::new(seed, "gossip"),
             cloned_node: None,
             clone_incarnation: 0,
-            hint_times: BTreeMap::new(),
+            purge: PurgeState::default(),
+            required_horizon: Hlc::ZERO,
+            replicas_min: layout.replica_set_size(),
             options,
         }
     }
@@ -267,6 +274,14 @@ impl SimCluster {
         }
     }
 
+    /// Sends a frame on the control connection from one node to another.
+    pub(crate) fn send_control_request(&mut self, from: u16, to: NodeId, kind: Kind, body: Bytes) {
+        let (to, layout) = (self.index_of(to), self.nodes[usize::from(from)].view.layout.id());
+        let bytes = Frame::new(Header::new(kind, 1, 5_000, layout), body).to_bytes();
+        let epoch = self.network.link(LinkId::control(from, to)).epoch;
+        self.send_control(&ControlMessage { from, to, is_response: false, is_datagram: false, epoch, bytes });
+    }
+
     /// The number under which a member's address is dialled.
     pub(crate) fn index_of(&self, node: NodeId) -> u16 {
         let peer = self.nodes[0].view.peer_of(node).expect("a detector speaks of members of its roster only");
@@ -287,22 +302,14 @@ impl SimCluster {
         }
     }
 
-    /// Whether a node may lose what it holds without costing more owners of a partition than the promise allows.
-    pub(crate) fn may_lose_data(&self, node_idx: u16) -> bool {
-        let node = &self.nodes[usize::from(node_idx)];
-        if node.lost_data {
-            return true;
-        }
-        let limit = usize::from(self.options.data_loss_owners_max());
-        // Who owns what changes: any of them may own it together.
-        if self.options.has_rebalancing() {
-            return self.nodes.iter().filter(|node| node.lost_data).count() < limit;
-        }
-        let layout = &node.view.layout;
-        layout.owned_by(node.view.me).all(|partition| {
-            let owners = layout.owner_indices(partition).iter();
-            owners.filter(|owner| self.nodes[usize::from(**owner)].lost_data).count() < limit
-        })
+    /// Returns the layout of the first member that has not been removed.
+    pub(crate) fn layout(&self) -> &Layout {
+        &self.nodes.iter().find(|node| !node.removed).expect("a member remains").view.layout
+    }
+
+    /// Returns the number of copies that every acknowledged write must have: H14 (quorums fit the replica set).
+    pub(crate) fn write_quorum(&self) -> usize {
+        self.replicas_min.min(usize::from(self.options.w))
     }
 
     /// The place of the twin: behind all nodes, while there is one.

@@ -20,13 +20,13 @@ use std::ops::Bound;
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, item_hash, leaf_of};
 use quorate_protocol::replica::{
-    Batch, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage,
-    RANGE_ROWS_MAX, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage, change_sequence,
-    hint_prefix, is_in_hints_family, replica_config_key, verified_header,
+    Batch, DueIndex, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup, Mutation,
+    PartitionImage, RANGE_ROWS_MAX, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage,
+    change_sequence, hint_prefix, is_in_hints_family, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{Layout, ReplicaConfig, ReplicaSet};
-use quorate_protocol::types::{BootGeneration, NodeId, PartitionId};
-use quorate_protocol::version::{Siblings, Version, checksum, first_expiry, has_no_live_value, is_reapable};
+use quorate_protocol::types::{BootGeneration, Hlc, NodeId, PartitionId};
+use quorate_protocol::version::{Siblings, Version, checksum, has_no_live_value};
 
 use crate::boot_record::BootRecord;
 use crate::input::ShardInput;
@@ -35,6 +35,9 @@ use crate::rng::SimRng;
 
 /// Entries of a change log that are deleted together.
 const LOG_TRIM_BATCH: u64 = 16;
+
+/// The number of recent batches that exist only in the write-ahead log.
+const UNDO_BATCHES_MAX: usize = 64;
 
 /// What the partitions of a disk hold.
 type PartitionData = BTreeMap<PartitionId, BTreeMap<Bytes, Bytes>>;
@@ -60,6 +63,8 @@ pub(crate) struct SimDisk {
     /// What lies beside the data, for the next process to judge by.
     pub(crate) boot_record: BootRecord,
     pending: VecDeque<(u64, Vec<Mutation>)>,
+    /// For each recent batch, the purge record of its time and the mutations that revert it.
+    undo_log: VecDeque<(Option<Bytes>, Vec<Mutation>)>,
     /// What the running process may have in memory of items that the disk holds otherwise.
     cached: BTreeMap<Bytes, Bytes>,
     /// The newest committed batch.
@@ -166,6 +171,12 @@ impl SimDisk {
         for mutation in &mutations {
             self.cached.remove(&mutation.key);
         }
+        let undo =
+            mutations.iter().map(|it| Mutation { value: self.stored(it.partition, &it.key).cloned(), ..it.clone() });
+        self.undo_log.push_back((self.boot_record.purge_record.clone(), undo.collect()));
+        if self.undo_log.len() > UNDO_BATCHES_MAX {
+            self.undo_log.pop_front();
+        }
         apply(&mut self.committed, &mutations);
         self.pending.push_back((self.sequence, mutations));
         Some(self.sequence)
@@ -202,6 +213,7 @@ impl SimDisk {
             apply(&mut self.durable, &mutations);
         }
         self.committed = self.durable.clone();
+        self.undo_log.clear();
         self.durable_to = self.sequence;
     }
 
@@ -213,6 +225,7 @@ impl SimDisk {
     /// A process opens the store: what its log holds is made durable. Says which boot it is.
     pub(crate) fn open(&mut self) -> BootGeneration {
         self.boot_generation += 1;
+        self.undo_log.clear();
         self.cached.clear();
         self.make_durable(self.sequence);
         self.sync_requested = self.sequence;
@@ -242,6 +255,7 @@ impl SimDisk {
         self.pending.clear();
         self.cached.clear();
         self.committed = image.partitions.clone();
+        self.undo_log.clear();
         let partitions = std::mem::replace(&mut self.durable, image.partitions);
         let created_partitions = std::mem::replace(&mut self.created_partitions, image.created_partitions);
         let boot_record = image.boot_record.copied_over(&self.boot_record);
@@ -284,6 +298,7 @@ impl SimDisk {
 
     /// Throws the other rows of a partition away for good: neither an fsync nor a power loss brings one back.
     fn retain(&mut self, partition: PartitionId, keep: impl Fn(&Bytes) -> bool) {
+        self.undo_log.clear();
         for image in [&mut self.committed, &mut self.durable] {
             if let Some(map) = image.get_mut(&partition) {
                 map.retain(|key, _| keep(key));
@@ -356,8 +371,7 @@ impl SimDisk {
     /// Lists items and their hashes for a shard.
     pub(crate) fn items(&self, bug: Option<SimBug>, range: &ItemRange) -> ItemPage {
         let Some(map) = self.committed.get(&range.partition) else { return ItemPage::default() };
-        let end = Bytes::from_static(&[KeyKind::Item as u8 + 1]);
-        let until = range.until.clone().map_or(end.clone(), |until| until.min(end));
+        let until = range.until.clone().unwrap_or(Bytes::from_static(&[KeyKind::Item as u8 + 1]));
         let from = range.from.clone().max(range.after.clone());
         if from >= until {
             return ItemPage::default();
@@ -365,12 +379,7 @@ impl SimDisk {
         // Partition bits do not matter here: any share of the items that is the same on all nodes will do.
         let skipped = |key: &Bytes| bug == Some(SimBug::SkipTreeLeaf) && leaf_of(key, 0).is_multiple_of(4);
         let rows = map.range(from..until).filter(|(key, _)| **key > range.after && !skipped(key));
-        let listed = |(key, record): (&Bytes, &Bytes)| ListedItem {
-            key: key.clone(),
-            hash: item_hash(key, record),
-            reapable: is_reapable(record),
-            expires_at: first_expiry(record),
-        };
+        let listed = |(key, record): (&Bytes, &Bytes)| ListedItem { key: key.clone(), hash: item_hash(key, record) };
         let (mut page, mut bytes) = (ItemPage::default(), 0);
         for (key, record) in rows {
             let is_full = range.record_bytes > 0 && bytes > 0 && bytes + record.len() > range.record_bytes;
@@ -434,10 +443,10 @@ impl SimDisk {
         true
     }
 
-    /// Damages what a partition has besides items, or a hint. Of a clock or a log that cannot be read the next process
-    /// has neither, nor a tree: the store rebuilds the column family from its items before a shard sees it.
+    /// Corrupts a change log, a stored Merkle tree or a hint. The store rebuilds a partition with a corrupt log from its
+    /// items, so the next process finds neither log nor tree.
     pub(crate) fn corrupt_state(&mut self, rng: &mut SimRng) -> bool {
-        let kinds = [KeyKind::Clock, KeyKind::Change, KeyKind::Tree, KeyKind::Hint].map(|kind| kind as u8);
+        let kinds = [KeyKind::Change, KeyKind::Tree, KeyKind::Hint].map(|kind| kind as u8);
         let has_kind = |key: &&Bytes| key.first().is_some_and(|kind| kinds.contains(kind));
         let rows =
             self.committed.iter().flat_map(|(at, map)| map.keys().filter(has_kind).map(|key| (*at, key.clone())));
@@ -446,7 +455,7 @@ impl SimDisk {
             return false;
         }
         let (partition, key) = rows[rng.index(rows.len())].clone();
-        if [KeyKind::Clock as u8, KeyKind::Change as u8].contains(&key[0]) {
+        if key[0] == KeyKind::Change as u8 {
             self.retain(partition, |key| key[0] == KeyKind::Hint as u8 || !kinds.contains(&key[0]));
             self.boot_record.lacks_state = true;
             return true;
@@ -459,7 +468,45 @@ impl SimDisk {
         true
     }
 
-    fn random_item(&self, rng: &mut SimRng) -> Option<(PartitionId, Bytes)> {
+    /// Removes a record without leaving a trace.
+    pub(crate) fn lose_record(&mut self, partition: PartitionId, key: &Bytes) {
+        self.cached.remove(key);
+        self.retain(partition, |other| other != key);
+    }
+
+    /// Damages a batch in the middle of the write-ahead log. Recovery stops there, and drops all later batches.
+    pub(crate) fn damage_log(&mut self, rng: &mut SimRng) {
+        let intact = rng.index(self.undo_log.len() + 1);
+        for (purge_record, undo) in self.undo_log.drain(intact..).rev() {
+            apply(&mut self.committed, &undo);
+            self.boot_record.purge_record = purge_record;
+        }
+        self.pending.clear();
+        (self.durable, self.boot_record.log_damaged) = (self.committed.clone(), true);
+    }
+
+    /// Returns the keys of an item's hints, including those whose removal is not fsynced yet.
+    pub(crate) fn hint_keys<'a>(
+        &'a self,
+        partition: PartitionId,
+        item: &'a ItemKey,
+    ) -> impl Iterator<Item = &'a Bytes> {
+        let maps = [&self.committed, &self.durable].into_iter().filter_map(move |image| image.get(&partition));
+        maps.flat_map(|map| rows_of_kind(map, KeyKind::Hint))
+            .map(|(key, _)| key)
+            .filter(|key| key.ends_with(item.as_bytes()))
+    }
+
+    /// Returns whether the purge index lists a record that is due below `horizon`.
+    pub(crate) fn has_purge_rows_below(&self, horizon: Hlc) -> bool {
+        let end = DueIndex::Purge.row_key(horizon.to_bits(), &[]);
+        self.committed
+            .values()
+            .filter_map(|map| rows_of_kind(map, KeyKind::PurgeIndex).next())
+            .any(|(key, _)| *key < end)
+    }
+
+    pub(crate) fn random_item(&self, rng: &mut SimRng) -> Option<(PartitionId, Bytes)> {
         let items = self
             .committed
             .iter()
@@ -613,7 +660,6 @@ impl Storage for ShardDisk<'_> {
             Ok((sequence, value.clone()))
         };
         Ok(PartitionImage {
-            clock: map.get([KeyKind::Clock as u8].as_slice()).cloned(),
             log: rows_of_kind(map, KeyKind::Change).map(entry).collect::<Result<_, ReadError>>()?,
             tree: map.get([KeyKind::Tree as u8].as_slice()).map(|record| self.stored_tree(record, map)),
             transfer_progress: map.get([KeyKind::TransferProgress as u8].as_slice()).cloned(),
@@ -629,7 +675,7 @@ mod tests {
     #[test]
     fn state_that_was_thrown_away_does_not_come_back_with_a_power_loss() {
         let (mut disk, partition) = (SimDisk::new(), PartitionId::new(0));
-        let keys = [KeyKind::Clock, KeyKind::Tree].map(|kind| Bytes::from(vec![kind as u8]));
+        let keys = [KeyKind::Change, KeyKind::Tree].map(|kind| Bytes::from(vec![kind as u8]));
         let write = |key: &Bytes| Mutation { partition, key: key.clone(), value: Some(Bytes::from_static(b"state")) };
         disk.commit(Batch { mutations: keys.iter().map(write).collect(), coordinated: Vec::new() });
         let mut rng = SimRng::new(0, "rot");

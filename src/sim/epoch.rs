@@ -16,7 +16,8 @@
 
 use bytes::Bytes;
 use quorate_protocol::epoch::{DiskStatus, EpochOutput, EpochRecordKind, EpochTracker, Verification};
-use quorate_protocol::types::{Durability, Instant, NodeId};
+use quorate_protocol::purge::DiskOrigin;
+use quorate_protocol::types::{Durability, Instant};
 use quorate_protocol::wire::{Frame, Header, Kind, decode_control, encode_control};
 use quorate_shard::Shard;
 
@@ -25,7 +26,7 @@ use crate::checkers::disk_state;
 use crate::cluster::SimCluster;
 use crate::input::ShardInput;
 use crate::mutation::SimBug;
-use crate::network::{ControlMessage, LinkId};
+use crate::network::ControlMessage;
 use crate::node::{SimNode, node_id};
 
 /// Something that the machine hears on control connections.
@@ -37,8 +38,8 @@ pub(crate) enum EpochInput {
     Frame(ControlMessage, Frame),
 }
 
-/// A process takes a disk over, before it says a word.
-pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
+/// Creates the tracker of a process that is starting, and returns what the process knows about its disk.
+pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) -> DiskOrigin {
     let now = Instant::from_nanos(sim.now);
     let (me, bug, durability) = (sim.identity(node_idx), sim.options.bug, sim.options.durability);
     let node = &mut sim.nodes[usize::from(node_idx)];
@@ -46,7 +47,8 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let others = members.members().iter().map(|member| member.id).filter(|other| *other != node_id(me));
     let (kernel_boot, boot_record) = (node.kernel_boot, &mut node.disk.boot_record);
     let before = boot_record.boot_state;
-    if std::mem::take(&mut boot_record.lacks_state) {
+    let log_damaged = std::mem::take(&mut boot_record.log_damaged) && bug != Some(SimBug::OverlookLogDamage);
+    if std::mem::take(&mut boot_record.lacks_state) || log_damaged {
         let lost = Bytes::from_static(Verification::Lost.as_str().as_bytes());
         boot_record.records.put(EpochRecordKind::Verification, lost);
     }
@@ -72,6 +74,11 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     drain_outputs(sim, node_idx);
     let boot_record = &mut sim.nodes[usize::from(node_idx)].disk.boot_record;
     boot_record.boot_state = Some(BootState { kernel_boot, durability, dir_identity: boot_record.dir_identity });
+    match sim.now {
+        0 => DiskOrigin::Founder,
+        _ if created || status.moved || log_damaged => DiskOrigin::Replaced,
+        _ => DiskOrigin::Resumed,
+    }
 }
 
 /// The control thread's turn, as far as lives go.
@@ -150,7 +157,9 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
                 boot_record.records.put(record, bytes);
                 boot_record.records_written += 1;
             }
-            EpochOutput::SendCheck(to, check) => send_epoch_check(sim, node_idx, to, encode_control(&check)),
+            EpochOutput::SendCheck(to, check) => {
+                sim.send_control_request(node_idx, to, Kind::EpochCheck, encode_control(&check));
+            }
             EpochOutput::SetVerification(verification, reason) => {
                 sim.log(|| format!("n{} is {} {reason:?}", node_idx + 1, verification.as_str()));
                 let unverified = verification != Verification::Verified;
@@ -159,12 +168,4 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
             }
         }
     }
-}
-
-fn send_epoch_check(sim: &mut SimCluster, node_idx: u16, to: NodeId, body: Bytes) {
-    let to = sim.index_of(to);
-    let layout = sim.nodes[usize::from(node_idx)].view.layout.id();
-    let bytes = Frame::new(Header::new(Kind::EpochCheck, 1, 5_000, layout), body).to_bytes();
-    let epoch = sim.network.link(LinkId::control(node_idx, to)).epoch;
-    sim.send_control(&ControlMessage { from: node_idx, to, is_response: false, is_datagram: false, epoch, bytes });
 }

@@ -36,6 +36,8 @@ pub(crate) enum SimEvent {
     Control(ControlMessage),
     /// A detector's turn.
     Gossip { node: u16, incarnation: u32 },
+    /// The purge trackers of all nodes poll their shards.
+    PurgeTick,
     /// A session does its next thing.
     SessionStep { session: usize },
     /// A client's request arrives.
@@ -95,6 +97,7 @@ impl SimEvent {
             Self::InjectFault => (13, 0, 0, &[]),
             Self::RevertFault(_) => (14, 0, 0, &[]),
             Self::Start { node } => (15, u64::from(*node), 0, &[]),
+            Self::PurgeTick => (20, 0, 0, &[]),
             Self::NextPhase => (16, 0, 0, &[]),
             Self::Control(control_msg) => {
                 (17, u64::from(control_msg.from), u64::from(control_msg.to), &control_msg.bytes)

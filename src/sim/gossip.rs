@@ -23,19 +23,19 @@ use bytes::Bytes;
 use quorate_protocol::membership::{DATAGRAM_BYTES_MAX, GossipOutput, MemberIds, MemberState, Membership, SyncTopic};
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{BootGeneration, Instant, NodeId};
-use quorate_protocol::wire::{Frame, Header, Kind};
+use quorate_protocol::wire::{Frame, Header, Kind, decode_control};
 
 use crate::checkers::violation::Checker;
 use crate::cluster::SimCluster;
-use crate::epoch;
 use crate::epoch::EpochInput;
 use crate::event::SimEvent;
 use crate::event_queue::TurnTimer;
 use crate::input::ShardInput;
 use crate::mutation::SimBug;
 use crate::network::{ControlMessage, LinkId, parse_frame};
-use crate::node::{GossipInput, GossipState};
+use crate::node::{GossipInput, GossipState, node_id};
 use crate::report::SimStats;
+use crate::{epoch, purge};
 
 /// With the server's figures: the longest wait between two pings to an unreachable member, 30 s; the time in which the
 /// last verdicts fall, 24 s for ten members; the patience before differing tables are fetched, 30 s.
@@ -68,7 +68,12 @@ pub(crate) fn update_metadata(sim: &mut SimCluster, node_idx: u16) {
     if let Some(epoch_tracker) = &mut node.epoch_tracker {
         epoch_tracker.set_peers(now, members.ids().iter().copied().filter(|id| *id != node.view.me));
     }
+    let peers = purge::peers_of(node);
+    if let Some(purge_tracker) = &mut node.purge_tracker {
+        purge_tracker.set_peers(now, peers);
+    }
     epoch::drain_outputs(sim, node_idx);
+    purge::drain_outputs(sim, node_idx);
 }
 
 /// A process starts: so does its detector.
@@ -106,10 +111,11 @@ pub(crate) fn receive(sim: &mut SimCluster, control_msg: ControlMessage) {
 
 /// A detector's turn: what came, what is due, and what it says.
 pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
+    let (clone_idx, cloned_node) = (sim.clone_index(), sim.cloned_node);
     let node = &mut sim.nodes[usize::from(node_idx)];
     let until = node.paused_until;
     let now = Instant::from_nanos(sim.now);
-    let Some(gossip) = &mut node.gossip else { return };
+    let (Some(gossip), Some(purge_tracker)) = (&mut node.gossip, &mut node.purge_tracker) else { return };
     if !gossip.timer.fire(sim.now) {
         return;
     }
@@ -126,6 +132,9 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
             GossipInput::Link { peer, up } => {
                 gossip.membership.handle_link(now, NodeId::new(u128::from(peer) + 1), up);
                 epoch_inputs.push(EpochInput::Link { peer, up });
+                if up {
+                    purge_tracker.handle_link_up(node_id(peer));
+                }
             }
             GossipInput::Datagram { from, bytes } => gossip.membership.handle_datagram(now, from, &bytes),
             GossipInput::Frame { control_msg } => {
@@ -135,6 +144,11 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
                     Some(Kind::MembersReply) => {
                         let from = NodeId::new(u128::from(control_msg.from) + 1);
                         gossip.membership.handle_table(now, from, &frame.body);
+                    }
+                    Some(Kind::PurgeGossip) => {
+                        let from = cloned_node.filter(|_| control_msg.from == clone_idx).unwrap_or(control_msg.from);
+                        let message = decode_control(&frame.body, "purge gossip").expect("a node's gossip decodes");
+                        purge_tracker.handle_gossip(now, node_id(from), message);
                     }
                     Some(Kind::EpochCheck | Kind::EpochCheckReply) => {
                         epoch_inputs.push(EpochInput::Frame(control_msg, frame));
@@ -168,6 +182,7 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
         handle_output(sim, node_idx, output);
     }
     epoch::take_turn(sim, node_idx, epoch_inputs);
+    purge::drain_outputs(sim, node_idx);
 }
 
 fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
@@ -197,18 +212,7 @@ fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
         }
         GossipOutput::Changed { node, state } => handle_state_change(sim, node_idx, node, state),
         GossipOutput::Fetch { from, topic: SyncTopic::Table } => {
-            let layout = sim.nodes[usize::from(node_idx)].view.layout.id();
-            let bytes = Frame::new(Header::new(Kind::Members, 2, 5_000, layout), Bytes::new()).to_bytes();
-            let to = sim.index_of(from);
-            let epoch = sim.network.link(LinkId::control(node_idx, to)).epoch;
-            sim.send_control(&ControlMessage {
-                from: node_idx,
-                to,
-                is_response: false,
-                is_datagram: false,
-                epoch,
-                bytes,
-            });
+            sim.send_control_request(node_idx, from, Kind::Members, Bytes::new());
         }
         GossipOutput::Fetch { from, topic: SyncTopic::Roster | SyncTopic::Layout }
             if sim.options.has_rebalancing() || sim.options.has_table_changes() =>

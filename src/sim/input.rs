@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage};
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::View;
@@ -65,6 +66,7 @@ pub(crate) enum ShardInput {
         reachable: bool,
     },
     Unverified(bool),
+    Purge(Option<PurgeState>),
     /// There is a place for a partition now.
     Created(PartitionId),
     /// Another layout is wanted.

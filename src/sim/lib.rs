@@ -35,8 +35,9 @@
 //! |---|---|
 //! | `run` | The phases of a run, and event dispatch |
 //! | `nemesis`, `cloned_node` | Fault injection, including two processes that run on copies of one disk |
+//! | `damage` | The limit on faults that destroy data, and the detection of their repair |
 //! | `workload` | Simulated clients and administrators |
-//! | `process`, `gossip`, `epoch`, `links` | Counterparts of the server's shard driver, gossip, disk epochs and links |
+//! | `process`, `gossip`, `epoch`, `purge`, `links` | Counterparts of the server's shard driver and control thread |
 //! | [`checkers`] | The oracle and the other invariant checkers |
 //! | `cluster` | Virtual time and all simulated state |
 //! | `node`, `network` | Models of a node and of the network |
@@ -52,6 +53,7 @@ mod boot_record;
 pub mod checkers;
 mod cloned_node;
 mod cluster;
+mod damage;
 pub mod detector;
 mod disk;
 mod epoch;
@@ -66,6 +68,7 @@ mod network;
 mod node;
 mod options;
 mod process;
+mod purge;
 mod report;
 mod rng;
 mod run;

@@ -5,7 +5,7 @@ use quorate_protocol::types::limits::FRAME_BYTES_MAX;
 use quorate_protocol::types::{ActorId, Durability, Instant, PartitionId};
 use quorate_protocol::version::{Dot, Siblings, VersionVector};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, Refused, decode_any};
+use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, decode_any};
 
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
@@ -14,7 +14,11 @@ use crate::input::{Requester, ShardInput, SimShardId};
 use crate::mutation::SimBug;
 use crate::network::{CLIENT_LATENCY_NS_MAX, Delivery, InFlightFrame, LinkId, LinkKind, NOTICE_NS_MAX, parse_frame};
 use crate::node::{GossipInput, node_id};
+use crate::options::Fault;
 use crate::trace;
+
+/// The number of frames that one `Fault::Replay` delivers.
+const REPLAYED_FRAMES_MAX: usize = 20;
 
 /// A node answers a client.
 fn respond_to_client(sim: &mut SimCluster, operation: u64, attempt: u32, bytes: Bytes) {
@@ -71,7 +75,25 @@ pub(crate) fn send(
         return true;
     }
     transmit(sim, &in_flight);
+    if sim.options.nemesis.kinds.contains(&Fault::Replay)
+        && matches!(parse_frame(&in_flight.bytes).kind(), Some(Kind::Merge | Kind::Hint))
+    {
+        sim.network.recorded.push(in_flight);
+    }
     true
+}
+
+/// Delivers some of the records that were sent to a node again, however old they are. The replies are discarded.
+pub(crate) fn replay(sim: &mut SimCluster, to: u16) {
+    let frames: Vec<_> = sim.network.recorded.iter().filter(|it| it.to == to).cloned().collect();
+    for _ in 0..frames.len().min(REPLAYED_FRAMES_MAX) {
+        let InFlightFrame { from, from_shard, to_shard, bytes, .. } = &frames[sim.nemesis_rng.index(frames.len())];
+        // No connection has this epoch.
+        let requester = Requester::Peer { node: *from, shard: *from_shard, epoch: u32::MAX };
+        let (frame, arrived) = (parse_frame(bytes), Instant::from_nanos(sim.now));
+        sim.trace(|| Some(format!("n{} hears again {}", to + 1, trace::format_frame(&frame))));
+        sim.push_input(SimShardId { node: to, shard: *to_shard }, ShardInput::Request { requester, frame, arrived });
+    }
 }
 
 /// Answers a client or a peer.
@@ -317,7 +339,7 @@ fn inject_bug(sim: &mut SimCluster, in_flight: &mut InFlightFrame) -> bool {
 fn forge_ack(sim: &mut SimCluster, in_flight: &InFlightFrame, frame: &Frame, kind: Kind) {
     let header = Header { kind: kind.as_u8(), ..frame.header };
     let fsynced = sim.options.durability == Durability::Sync;
-    let reply = MergeReply { fsynced, refused: Refused::default() };
+    let reply = MergeReply { fsynced };
     let bytes = Frame::encode(header, &reply);
     sim.events.push(
         sim.now + MS,

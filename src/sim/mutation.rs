@@ -7,6 +7,7 @@
 
 use core::fmt;
 
+use quorate_protocol::purge::PurgeBug;
 use quorate_shard::InjectedBug;
 
 /// A rule that the world breaks.
@@ -14,6 +15,10 @@ use quorate_shard::InjectedBug;
 pub enum SimBug {
     /// The shards themselves break it.
     Shard(InjectedBug),
+    /// A bug in the purge tracker.
+    Purge(PurgeBug),
+    /// I4: recovery drops fsynced batches of a damaged log, and the node still counts toward R.
+    OverlookLogDamage,
     /// I1: a process that starts again on an older disk draws the actors that its predecessor drew.
     ReuseActor,
     /// I3: a retry carries a new write id.
@@ -81,7 +86,8 @@ pub enum SimBug {
 
 impl SimBug {
     /// Those of the world's shims.
-    const HARNESS_BUGS: [Self; 31] = [
+    const HARNESS_BUGS: [Self; 32] = [
+        Self::OverlookLogDamage,
         Self::ReuseActor,
         Self::NewIdOnRetry,
         Self::ErrorAsAbsent,
@@ -117,7 +123,8 @@ impl SimBug {
 
     /// Every mutation there is.
     pub fn all() -> impl Iterator<Item = Self> {
-        Self::HARNESS_BUGS.into_iter().chain(InjectedBug::ALL.map(Self::Shard))
+        let purge_bugs = [PurgeBug::AdmitStaleDisk, PurgeBug::SkipAdmission, PurgeBug::IgnoreDisturbances];
+        Self::HARNESS_BUGS.into_iter().chain(InjectedBug::ALL.map(Self::Shard)).chain(purge_bugs.map(Self::Purge))
     }
 
     /// The rule that the shards themselves break.
@@ -130,6 +137,7 @@ impl fmt::Display for SimBug {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Shard(bug) => write!(f, "{bug:?}"),
+            Self::Purge(bug) => write!(f, "{bug:?}"),
             other => write!(f, "{other:?}"),
         }
     }

@@ -4,7 +4,7 @@
 //! `SimOptions::data_loss_owners_max` may lose what they held. Everything else may happen to everybody at once.
 
 use quorate_protocol::epoch::EPOCH_HISTORY_MAX;
-use quorate_protocol::types::Durability;
+use quorate_protocol::types::{Durability, Hlc};
 use quorate_shard::{DiskLevel, DiskSpace};
 
 use crate::checkers::disk_state;
@@ -13,9 +13,10 @@ use crate::event::{FaultRevert, MS, SimEvent};
 use crate::input::SimShardId;
 use crate::network::LinkId;
 use crate::options::Fault;
+use crate::rng::SimRng;
 use crate::workload::layout_changes;
 use crate::workload::layout_changes::AdminWorkload;
-use crate::{cloned_node, links, process};
+use crate::{cloned_node, damage, links, process};
 
 /// Breaks one thing, and comes again.
 pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
@@ -28,6 +29,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
         return;
     }
     disk_state::check_hint_usage(sim);
+    damage::clear_repaired(sim);
     let kind = sim.nemesis_rng.pick(&sim.options.nemesis.kinds);
     let node_idx = u16::try_from(sim.nemesis_rng.below(u64::from(sim.options.nodes))).expect("at most 50");
     let duration_ns = sim.nemesis_rng.between(1, duration) * MS;
@@ -37,7 +39,8 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
     if !(near_epoch_limit && matches!(kind, Fault::Crash | Fault::PowerLoss | Fault::PowerLossOfAll)) {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
     }
-    let next = sim.nemesis_rng.between(1, interval_ms * 2) * MS;
+    let lull_ms = if sim.nemesis_rng.chance(200_000) { sim.options.nemesis.lull_ms } else { 0 };
+    let next = (sim.nemesis_rng.between(1, interval_ms * 2) + lull_ms) * MS;
     sim.events.push(sim.now + next, SimEvent::InjectFault);
 }
 
@@ -95,6 +98,14 @@ fn inject_fault(sim: &mut SimCluster, admins: &mut AdminWorkload, kind: Fault, n
             let copy = disk.clone_image.take().unwrap_or_else(|| disk.image());
             disk.clone_image = Some(disk.replace(copy));
         }),
+        Fault::DamageLog => {
+            let mut rng = SimRng::new(sim.disk_rng.next_u64(), "log damage");
+            swap_disk(sim, node_idx, duration_ns, |disk| disk.damage_log(&mut rng));
+        }
+        Fault::LoseRecord => damage::lose_record(sim, node_idx),
+        Fault::Replay => links::replay(sim, node_idx),
+        Fault::Shrink => admins.shrink_layout(sim, node_idx),
+        Fault::AcceptLoss => admins.accept_loss(sim, node_idx),
         Fault::Change => admins.change_layout(sim, node_idx),
         Fault::Table => admins.change_table(sim, node_idx),
         Fault::Twin => cloned_node::start(sim, node_idx, duration_ns),
@@ -105,10 +116,7 @@ fn inject_fault(sim: &mut SimCluster, admins: &mut AdminWorkload, kind: Fault, n
         }
         Fault::SyncError => {
             let loses_data = sim.options.durability != Durability::Sync;
-            if !loses_data || sim.may_lose_data(node_idx) {
-                sim.nodes[at].disk.fail_sync = true;
-                sim.nodes[at].lost_data |= loses_data;
-            }
+            sim.nodes[at].disk.fail_sync |= !loses_data || damage::try_damage(sim, node_idx);
         }
         // Half of them are noticed in time, as the server's watch would: then nothing large is taken in.
         Fault::DiskFull => {
@@ -133,7 +141,7 @@ fn inject_fault(sim: &mut SimCluster, admins: &mut AdminWorkload, kind: Fault, n
 
 /// Damages something on a node's disk, if that costs no more than is promised to be survived.
 fn corrupt_disk(sim: &mut SimCluster, kind: Fault, node_idx: u16) {
-    if !sim.may_lose_data(node_idx) {
+    if !damage::try_damage(sim, node_idx) {
         return;
     }
     let (bug, node) = (sim.options.bug, &mut sim.nodes[usize::from(node_idx)]);
@@ -142,7 +150,6 @@ fn corrupt_disk(sim: &mut SimCluster, kind: Fault, node_idx: u16) {
         Fault::StateRot => node.disk.corrupt_state(&mut sim.disk_rng),
         _ => node.disk.corrupt_item(&mut sim.disk_rng, bug).is_some(),
     };
-    node.lost_data |= corrupted;
     node.corrupt |= corrupted;
 }
 
@@ -192,28 +199,19 @@ fn cut_for(sim: &mut SimCluster, cuts: Vec<(u16, u16)>, duration_ns: u64) {
 
 /// Takes a node down and hands its disk over to be changed.
 fn swap_disk(sim: &mut SimCluster, node_idx: u16, duration_ns: u64, change: impl FnOnce(&mut crate::disk::SimDisk)) {
-    if !sim.may_lose_data(node_idx) {
+    if !damage::try_damage(sim, node_idx) {
         return;
     }
     process::stop(sim, node_idx, "its disk is changed");
     let node = &mut sim.nodes[usize::from(node_idx)];
-    node.lost_data = true;
     change(&mut node.disk);
-    // A hint that comes back with a backup was not on the disk of which its keeper has said that it has none.
-    sim.hint_times
-        .iter_mut()
-        .filter(|((hint_holder, _), _)| *hint_holder == node_idx)
-        .for_each(|(_, since)| *since = sim.now);
     sim.events.push(sim.now + duration_ns, SimEvent::Start { node: node_idx });
 }
 
 /// A machine loses its power.
 fn lose_power(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
-    if sim.options.durability != Durability::Sync {
-        if !sim.may_lose_data(node_idx) {
-            return;
-        }
-        sim.nodes[usize::from(node_idx)].lost_data = true;
+    if sim.options.durability != Durability::Sync && !damage::try_damage(sim, node_idx) {
+        return;
     }
     process::stop(sim, node_idx, "power loss");
     sim.nodes[usize::from(node_idx)].kernel_boot += 1;
@@ -224,6 +222,9 @@ fn lose_power(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
 /// Mends everything.
 pub(crate) fn heal(sim: &mut SimCluster) {
     sim.log(|| "all faults are mended".to_owned());
+    // The slowest clock sets the cut. Later timestamps may have to wait for longer than a run lasts.
+    let clocks = sim.nodes.iter().map(|node| Hlc::at(node.clocks(sim.now).wall_time));
+    sim.required_horizon = clocks.min().unwrap_or_default();
     sim.network.disable_faults();
     cloned_node::stop(sim, false);
     layout_changes::converge_metadata(sim);

@@ -11,6 +11,7 @@
 //! lost, late or overtaken at any time.
 
 use bytes::Bytes;
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::wire::{Frame, HEADER_BYTES, Header, Kind};
 
@@ -30,14 +31,6 @@ pub(crate) struct InFlightFrame {
     pub(crate) bytes: Bytes,
     /// It makes no sense, and nobody need understand it.
     pub(crate) garbage: bool,
-}
-
-impl InFlightFrame {
-    /// Whether it tells the first node to reap, or is that node's question whether it may.
-    fn is_first_node_reap(&self) -> bool {
-        let is = |kind| !self.garbage && parse_frame(&self.bytes).kind() == Some(kind);
-        self.to == 0 && is(Kind::Reap) || self.from == 0 && is(Kind::Confirm)
-    }
 }
 
 /// A datagram, or a frame of a control connection, on its way.
@@ -114,6 +107,8 @@ pub(crate) struct SimNetwork {
     stream_arrivals: Vec<u64>,
     /// Requests that wait for the next connection.
     resend_queue: Vec<InFlightFrame>,
+    /// Earlier requests that carry a record, for `Fault::Replay`.
+    pub(crate) recorded: Vec<InFlightFrame>,
     rng: SimRng,
     /// Of datagrams: there are many, and they must not shift the fates of all else.
     datagram_rng: SimRng,
@@ -157,6 +152,7 @@ impl SimNetwork {
             links: vec![SimLink::default(); nodes * nodes * 2],
             stream_arrivals: vec![0; nodes * nodes * STREAMS_PER_PAIR],
             resend_queue: Vec::new(),
+            recorded: Vec::new(),
             rng,
             datagram_rng: SimRng::new(seed, "datagrams"),
         }
@@ -197,7 +193,7 @@ impl SimNetwork {
         let options = &mut self.options;
         (options.loss, options.duplicate, options.reorder) = (0, 0, 0);
         (options.stream_full, options.garbage, options.tail) = (0, 0, 0);
-        (options.resent, options.straggle, options.half_reaped) = (0, 0, 0);
+        (options.resent, options.straggle) = (0, 0);
         self.gossip.disable_faults();
     }
 
@@ -248,9 +244,6 @@ impl SimNetwork {
         let (requester, responder) = if in_flight.is_response { (to, from) } else { (from, to) };
         let link = *self.link(LinkId::data(requester, responder));
         if path.cuts > 0 || !link.alive || link.epoch != in_flight.epoch || self.rng.chance(self.options.loss) {
-            return Delivery::Lost;
-        }
-        if self.options.half_reaped > 0 && in_flight.is_first_node_reap() && self.rng.chance(self.options.half_reaped) {
             return Delivery::Lost;
         }
         // A gigabit a second, a jitter of a quarter, and now and then a retransmission.
@@ -334,6 +327,8 @@ impl SimNetwork {
 fn random_frame(rng: &mut SimRng, body: &[u8]) -> Bytes {
     let kind = rng.pick(Kind::ALL);
     let header = Header::new(kind, rng.next_u64(), 100, LayoutId::new(1, u128::from(rng.next_u64()) << 64));
+    // Half of the frames pass the frame fence and reach a decoder.
+    let header = header.with_purge_epoch(PurgeEpoch::new(rng.pick(&[0, u32::MAX])));
     Frame::new(header, Bytes::copy_from_slice(body)).to_bytes()
 }
 

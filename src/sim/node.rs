@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_protocol::epoch::{EpochTracker, Verification};
 use quorate_protocol::membership::Membership;
+use quorate_protocol::purge::{PurgeEpoch, PurgeTracker};
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::{Instant, NodeId, PartitionId, WallTime};
 use quorate_protocol::view::View;
@@ -27,8 +28,6 @@ pub(crate) struct SimShard {
     pub(crate) waiting: BTreeMap<u64, (Requester, u64)>,
     pub(crate) deadlines: BTreeSet<(u64, u64)>,
     pub(crate) last_source_id: u64,
-    /// How often its shard had joined a clock by its last commit.
-    pub(crate) clocks_joined: u64,
 }
 
 /// A node's detector, and what waits for its turn.
@@ -71,12 +70,13 @@ pub(crate) struct SimNode {
     pub(crate) epoch_tracker: Option<EpochTracker>,
     /// How often its machine has lost its power.
     pub(crate) kernel_boot: u32,
-    /// It lost, or may have lost, something that it held.
-    pub(crate) lost_data: bool,
+    /// The time of the node's latest possible loss of data, until that loss is repaired (see `damage`).
+    pub(crate) damaged_at: Option<u64>,
+    pub(crate) purge_tracker: Option<PurgeTracker>,
+    /// The epoch that the running process has been admitted in, or `PurgeEpoch::NONE`.
+    pub(crate) purge_epoch: PurgeEpoch,
     /// Bytes of its disk changed without a write, on this disk or on the one that it was copied from.
     pub(crate) corrupt: bool,
-    /// It has forgotten what a clock covered.
-    pub(crate) forgot_clock: bool,
     /// Two processes ran under its name: a copy that it confirmed is on one of two disks.
     pub(crate) cloned: bool,
     /// It has left the cluster, or was given up: no process of it ever runs again.
@@ -103,7 +103,6 @@ impl SimNode {
             waiting: BTreeMap::new(),
             deadlines: BTreeSet::new(),
             last_source_id: 0,
-            clocks_joined: 0,
         };
         let half = i64::try_from(wall_ms_max / 2).unwrap_or_default();
         let offset = i64::try_from(rng.between(0, wall_ms_max)).unwrap_or_default() - half;
@@ -121,14 +120,23 @@ impl SimNode {
             drift_ppm: if wall_ms_max == 0 { 0 } else { drift_ppm },
             epoch_tracker: None,
             kernel_boot: 0,
-            lost_data: false,
+            damaged_at: None,
+            purge_tracker: None,
+            purge_epoch: PurgeEpoch::NONE,
             corrupt: false,
-            forgot_clock: false,
             cloned: false,
             removed: false,
             view,
             metadata,
         }
+    }
+
+    pub(crate) const fn is_damaged(&self) -> bool {
+        self.damaged_at.is_some()
+    }
+
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.purge_tracker.as_ref().is_some_and(PurgeTracker::is_admitted)
     }
 
     /// Whether its answers do not count toward R. A process that has ended answers nothing.

@@ -57,8 +57,8 @@ pub struct SimOptions {
     pub hint_bytes_max: u64,
     /// Bytes of the change log that a partition keeps.
     pub log_bytes_max: usize,
-    /// How long a deleted item is left alone before it may be reaped, milliseconds.
-    pub reap_delay_ms: u64,
+    /// The interval at which nodes try to report their purge epoch, in milliseconds. It is the shortest epoch.
+    pub purge_tick_ms: u64,
     /// How long a move waits for an owner that is away. No fault here lasts for the server's minute.
     pub absent_ms: u64,
     /// The work.
@@ -157,9 +157,6 @@ pub struct NetworkOptions {
     /// Chance that a frame is overtaken for seconds: items are deleted and reaped, and partitions move, meanwhile.
     /// Harsher than QUIC.
     pub straggle: u32,
-    /// Chance that a frame vanishes which tells n1 to reap, or by which it asks whether it may. Otherwise owners reap
-    /// within a round trip of each other, and hardly anything meets an item that is half reaped. Harsher than QUIC.
-    pub half_reaped: u32,
 }
 
 /// The detectors' pace, and the faults of their datagrams. Chances are in a million.
@@ -223,6 +220,8 @@ pub struct NemesisOptions {
     pub interval_ms: u64,
     /// Longest duration of one, milliseconds.
     pub duration_ms_max: u64,
+    /// The length of the lull that follows one fault in five, in milliseconds.
+    pub lull_ms: u64,
     /// Which kinds are on.
     pub kinds: Vec<Fault>,
     /// All nodes lose their power at once when the load ends.
@@ -280,11 +279,21 @@ pub enum Fault {
     Change,
     /// An administrator has a table do something else with concurrent versions.
     Table,
+    /// A record vanishes without any error.
+    LoseRecord,
+    /// A process is killed, and its write-ahead log is damaged before its last fsynced batch.
+    DamageLog,
+    /// Old merges and hints are delivered again. Harsher than QUIC.
+    Replay,
+    /// An administrator commits a layout with fewer than N nodes, which lowers the replication factor.
+    Shrink,
+    /// N nodes are destroyed at once, or as many as leave N, and an administrator accepts the loss.
+    AcceptLoss,
 }
 
 impl Fault {
     /// Every kind there is.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 28] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Clog,
@@ -308,6 +317,11 @@ impl Fault {
         Self::StateRot,
         Self::Change,
         Self::Table,
+        Self::LoseRecord,
+        Self::DamageLog,
+        Self::Replay,
+        Self::Shrink,
+        Self::AcceptLoss,
     ];
 }
 
@@ -397,7 +411,7 @@ impl SimOptions {
             hint_bytes_max: rng.pick(&[3_000, 1_000_000, 1_000_000_000]),
             // These came later: a stream of their own leaves the draws of all else what they were.
             log_bytes_max: SimRng::new(seed, "change logs").pick(&[2_000, 20_000, LOG_BYTES_MAX, LOG_BYTES_MAX]),
-            reap_delay_ms: SimRng::new(seed, "settling").pick(&[0, 500, 4_000, 4_000]),
+            purge_tick_ms: SimRng::new(seed, "purge epochs").pick(&[200, 1_000, 5_000]),
             absent_ms: SimRng::new(seed, "absence").pick(&[0, 500, 60_000]),
             load: random_load(&mut rng, seed),
             network: random_network(&mut rng, seed),
@@ -411,6 +425,9 @@ impl SimOptions {
             nemesis: random_nemesis(&mut rng, seed, durability),
             bug: overrides.bug,
         };
+        if nodes <= OBJECT_NODES_MAX && options.bug.is_none() && SimRng::new(seed, "purging").chance(300_000) {
+            options.purge_under_load();
+        }
         options.gossip = random_gossip(&options);
         // Where clocks are farther apart a run is over before anything is swept.
         if options.nemesis.clock_skew_ms_max > CLOCK_SKEW_MS_MAX_WITH_TTL {
@@ -441,6 +458,17 @@ impl SimOptions {
                 u16::try_from(joiner_rng.between(n.into(), nodes.into())).expect("some of the nodes");
         }
         options
+    }
+
+    /// Spreads requests and faults out, so that the horizon advances between them. Otherwise it needs longer than the
+    /// load lasts, and no request or fault would meet a purged record.
+    pub(crate) fn purge_under_load(&mut self) {
+        (self.partitions, self.purge_tick_ms, self.nemesis.lull_ms) = (8, 80, 4_000);
+        (self.network.latency_us_min, self.network.latency_us_max) = (100, 2_000);
+        self.nemesis.clock_skew_ms_max = self.nemesis.clock_skew_ms_max.min(CLOCK_SKEW_MS_MAX_WITH_TTL);
+        let load = &mut self.load;
+        (load.operations, load.keys, load.deleters) = (load.operations / 2, load.keys.min(10), load.deleters + 2);
+        (load.think_us_max, load.batch_max) = (2_000_000, 1);
     }
 
     /// Whether reads and writes need as many owners as those of objects do, who ask for a majority.
@@ -475,14 +503,7 @@ impl SimOptions {
     /// Whether partitions move from owner to owner.
     #[must_use]
     pub fn has_rebalancing(&self) -> bool {
-        self.nemesis.kinds.contains(&Fault::Change)
-    }
-
-    /// Whether nothing else happens: every member can be reached all the time.
-    pub(crate) fn has_only_rebalancing(&self) -> bool {
-        let NetworkOptions { tail, loss, reorder, stream_full, garbage, straggle, .. } = self.network;
-        let chances = [tail, loss, reorder, stream_full, garbage, straggle, self.gossip.loss, self.gossip.late];
-        self.nemesis.kinds == [Fault::Change] && chances == [0; 8]
+        self.nemesis.kinds.iter().any(|kind| matches!(kind, Fault::Change | Fault::Shrink | Fault::AcceptLoss))
     }
 
     /// Whether tables do now this and now that with concurrent versions.
@@ -495,6 +516,10 @@ impl SimOptions {
     /// reads and write-backs still find a quorum of whole ones.
     #[must_use]
     pub fn data_loss_owners_max(&self) -> u8 {
+        // A partition may be down to a single copy.
+        if self.nemesis.kinds.contains(&Fault::Shrink) {
+            return 0;
+        }
         (self.w - 1).min(self.n - self.r).min(self.n - self.w)
     }
 
@@ -504,7 +529,7 @@ impl SimOptions {
         self.nemesis.power_loss_at_end = false;
         self.load.answer_loss = 0;
         let network = &mut self.network;
-        (network.loss, network.duplicate, network.reorder, network.half_reaped) = (0, 0, 0, 0);
+        (network.loss, network.duplicate, network.reorder) = (0, 0, 0);
         (network.stream_full, network.garbage, network.tail, network.straggle) = (0, 0, 0, 0);
         self.gossip.disable_faults();
     }
@@ -588,7 +613,6 @@ fn random_network(rng: &mut SimRng, seed: u64) -> NetworkOptions {
         // This came later: a stream of its own leaves the draws of all else what they were.
         resent: SimRng::new(seed, "resent").pick(&[0, 0, 0, 500_000]),
         straggle: SimRng::new(seed, "stragglers").pick(&[0, 0, 0, 0, 0, 0, 2_000, 30_000]),
-        half_reaped: SimRng::new(seed, "half reaped").pick(&[0, 0, 0, 900_000]),
     }
 }
 
@@ -616,7 +640,10 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
     let changes = SimRng::new(seed, "changes").chance(250_000);
     let tables = SimRng::new(seed, "changes of tables").chance(200_000);
     let is_enabled = |kind: &Fault| match kind {
-        Fault::Twin | Fault::HeaderRot | Fault::StateRot => later_rng.chance(chance),
+        Fault::Twin | Fault::HeaderRot | Fault::StateRot | Fault::LoseRecord | Fault::DamageLog | Fault::Replay => {
+            later_rng.chance(chance)
+        }
+        Fault::Shrink | Fault::AcceptLoss => changes && later_rng.chance(150_000),
         Fault::Change => changes,
         Fault::Table => tables,
         _ => rng.chance(chance),
@@ -627,6 +654,7 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
     let mut options = NemesisOptions {
         interval_ms: rng.pick(&[20, 100, 500]),
         duration_ms_max: rng.pick(&[50, 500, 3_000]),
+        lull_ms: 0,
         kinds: kinds.collect(),
         power_loss_at_end: durability == Durability::Sync && rng.chance(MILLION / 2),
         clock_skew_ms_max: rng.pick(&[0, 50, 5_000, CLOCK_SKEW_MS_MAX]),

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{Batch, KeyKind};
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
-use quorate_protocol::types::{Durability, Instant, PartitionId};
+use quorate_protocol::types::{Durability, Instant};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind};
 use quorate_shard::{Now, Output, Shard, ShardConfig, Source, SourceId};
@@ -23,7 +24,7 @@ use crate::mutation::SimBug;
 use crate::network::parse_frame;
 use crate::node::{SimNode, SimShard};
 use crate::workload::sessions::VALUE_BYTES_LIMIT;
-use crate::{epoch, gossip, links, trace};
+use crate::{epoch, gossip, links, purge, trace};
 
 /// Inputs of one turn at most, as in the driver.
 const INPUTS_PER_TURN: usize = 512;
@@ -50,7 +51,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let node = &mut sim.nodes[at];
     node.incarnation += 1;
     node.running = true;
-    epoch::start(sim, node_idx);
+    let origin = epoch::start(sim, node_idx);
     let node = &mut sim.nodes[at];
     let unverified = node.is_unverified() && !trust;
     let generation = node.disk.open();
@@ -74,7 +75,6 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             unverified,
             hint_bytes_max: sim.options.hint_bytes_max,
             log_bytes_max: sim.options.log_bytes_max,
-            reap_delay: Duration::from_millis(sim.options.reap_delay_ms),
             accept_loss: false,
             absent_after: Duration::from_millis(sim.options.absent_ms),
             skew_max: Duration::from_millis(sim.options.nemesis.clock_skew_ms_max),
@@ -106,9 +106,9 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
         let after = sim.options.disk.interval_ms * 1_000_000;
         sim.events.push(sim.now + after, SimEvent::SyncTick { node: node_idx, incarnation });
     }
-    disk_state::check_loaded_clock(sim, node_idx);
     sim.exchange_clocks();
     gossip::start(sim, node_idx, generation);
+    purge::start(sim, node_idx, origin);
     links::dial_all_peers(sim, node_idx);
 }
 
@@ -152,11 +152,11 @@ pub(crate) fn stop(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     node.incarnation += 1;
     node.gossip = None;
     node.epoch_tracker = None;
+    (node.purge_tracker, node.purge_epoch) = (None, PurgeEpoch::NONE);
     node.disk.delayed_batch = None;
     for sim_shard in &mut node.shards {
         sim_shard.shard = None;
         sim_shard.inbox.clear();
-        sim_shard.clocks_joined = 0;
         sim_shard.waiting.clear();
         sim_shard.deadlines.clear();
         sim_shard.timer = TurnTimer::default();
@@ -189,10 +189,6 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
             break;
         }
         let batch = shard.take_turn(now);
-        let has_joined =
-            std::mem::replace(&mut sim_shard.clocks_joined, shard.counters().clocks_joined) != sim_shard.clocks_joined;
-        let clocks = batch.mutations.iter().filter(|write| has_joined && write.key[..] == [KeyKind::Clock as u8]);
-        let joined: Vec<PartitionId> = clocks.map(|write| write.partition).collect();
         sim.oracle.newest.clear();
         let Some(sequence) = commit(sim, shard_id.node, batch) else {
             if let Some(shard) = sim.nodes[index].shards[usize::from(shard_id.shard)].shard.as_mut() {
@@ -201,10 +197,6 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
             handle_disk_failure(sim, shard_id.node, "a commit failed: the disk is full");
             return false;
         };
-        // What is kept back on purpose is for other checkers to miss.
-        if has_joined && bug.is_none_or(|bug| bug.shard_bug().is_some()) {
-            disk_state::check_joined_clocks(sim, shard_id.node, &joined);
-        }
         let SimNode { shards: sim_shards, disk, .. } = &mut sim.nodes[index];
         let Some(shard) = &mut sim_shards[usize::from(shard_id.shard)].shard else { return false };
         let mut shard_disk = ShardDisk { disk, rng: &mut sim.disk_rng, reads: &mut reads, async_read_chance, bug };
@@ -270,6 +262,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
                 shard.handle_reachability(now, PeerIndex::new(peer), reachable, &mut shard_disk);
             }
             ShardInput::Unverified(unverified) => shard.set_unverified(unverified),
+            ShardInput::Purge(state) => shard.set_purge_state(now, state, &mut shard_disk),
             ShardInput::Created(partition) => {
                 shard.handle_created(now, partition, &mut shard_disk).expect("the simulated disk reads states");
             }
@@ -321,11 +314,9 @@ fn commit(sim: &mut SimCluster, node_idx: u16, mut batch: Batch) -> Option<u64> 
 
 fn commit_now(sim: &mut SimCluster, node_idx: u16, batch: Batch) -> Option<()> {
     for mutation in &batch.mutations {
-        deletes::check_heir(sim, node_idx, mutation);
         disk_state::record_unsafe_partition(sim, node_idx, mutation);
         sim.trace(|| Some(format!("n{} writes {}", node_idx + 1, trace::format_write(mutation)?)));
     }
-    let identity = sim.identity(node_idx);
     let disk = &mut sim.nodes[usize::from(node_idx)].disk;
     let kinds = [KeyKind::Item as u8, KeyKind::Hint as u8];
     let item = |at: &&quorate_protocol::replica::Mutation| at.key.first().is_some_and(|kind| kinds.contains(kind));
@@ -338,7 +329,7 @@ fn commit_now(sim: &mut SimCluster, node_idx: u16, batch: Batch) -> Option<()> {
     disk.commit(batch)?;
     for mutation in item_writes {
         let before = before.insert(mutation.key.clone(), mutation.value.clone()).flatten();
-        if let Err(violation) = deletes::committed(sim, identity, &mutation, before) {
+        if let Err(violation) = deletes::check_commit(sim, node_idx, &mutation, before) {
             sim.violation.get_or_insert(violation);
         }
     }
@@ -374,7 +365,7 @@ pub(crate) fn start_sync(sim: &mut SimCluster, node_idx: u16) {
         return;
     }
     disk.syncing = true;
-    let fails = std::mem::take(&mut disk.fail_sync);
+    let fails = disk.fail_sync;
     let elapsed = sim.disk_rng.between(100, sim.options.disk.sync_us_max) * 1_000 * disk.slowdown;
     let event = SimEvent::Synced { node: node_idx, incarnation: node.incarnation, to: disk.sequence, fails };
     sim.events.push(sim.now + elapsed, event);
@@ -385,6 +376,7 @@ pub(crate) fn handle_synced(sim: &mut SimCluster, node_idx: u16, to: u64, fails:
     let disk = &mut sim.nodes[usize::from(node_idx)].disk;
     disk.syncing = false;
     if fails && sim.options.bug == Some(SimBug::RetrySync) {
+        disk.fail_sync = false;
         disk.drop_pending(to);
     } else if fails {
         // What was to be written is gone from the cache, and nobody knows what of it reached the platter. Without
@@ -425,7 +417,6 @@ fn finish_turn(sim: &mut SimCluster, shard_id: SimShardId) {
     let (corrupt, slowdown) = (node.corrupt, node.slowdown);
     let Some(sim_shard) = node.shards.get_mut(usize::from(shard_id.shard)) else { return };
     let Some(shard) = &mut sim_shard.shard else { return };
-    node.forgot_clock |= shard.counters().clocks_reset > 0;
     if shard.counters().corruptions_detected > 0 && !corrupt {
         let message = format!(
             "shard {} of n{} found that bytes changed without a write, on a disk where none did",
@@ -464,9 +455,6 @@ fn drain_outputs(sim: &mut SimCluster, shard_id: SimShardId) -> Vec<(PeerIndex, 
     for output in outputs {
         match output {
             Output::Send { peer, partition, correlation, bytes } => {
-                if sim.options.has_rebalancing() {
-                    deletes::asked(sim, shard_id.node, &parse_frame(&bytes));
-                }
                 if !links::send(sim, shard_id, peer, partition, bytes) {
                     failed.push((peer, correlation));
                 }
@@ -489,7 +477,6 @@ fn drain_outputs(sim: &mut SimCluster, shard_id: SimShardId) -> Vec<(PeerIndex, 
             Output::Drop(partition) => {
                 sim.trace(|| Some(format!("n{} drops {partition}", shard_id.node + 1)));
                 sim.nodes[usize::from(shard_id.node)].disk.drop_partition(partition);
-                deletes::given_back(sim, shard_id.node, partition);
             }
             Output::Forward { shard, source, frame } => {
                 let Some(requester) = take_requester(sim, shard_id, source) else { continue };

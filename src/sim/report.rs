@@ -52,8 +52,16 @@ pub struct SimStats {
     pub clones_admitted: u64,
     /// Connections of theirs that a peer refused.
     pub clones_rejected: u64,
-    /// Items reaped.
-    pub reaped: u64,
+    /// Records that were purged entirely.
+    pub purged: u64,
+    /// Those of them that were purged while requests and faults went on.
+    pub purged_under_load: u64,
+    /// Data directories that were refused as too old.
+    pub fenced_disks: u64,
+    /// Nodes whose losses were repaired during the load.
+    pub repaired_nodes: u64,
+    /// Losses that an administrator accepted.
+    pub accepted_losses: u64,
     /// Values whose time was over, by their tombstones.
     pub expired: u64,
     /// Vectors stripped.
@@ -88,7 +96,11 @@ impl SimStats {
         self.clones += run.clones;
         self.clones_admitted += run.clones_admitted;
         self.clones_rejected += run.clones_rejected;
-        self.reaped += run.reaped;
+        self.purged += run.purged;
+        self.purged_under_load += run.purged_under_load;
+        self.fenced_disks += run.fenced_disks;
+        self.repaired_nodes += run.repaired_nodes;
+        self.accepted_losses += run.accepted_losses;
         self.expired += run.expired;
         self.batches += run.batches;
         self.pruned += run.pruned;
@@ -152,7 +164,7 @@ impl RunReport {
             durability,
             hint_bytes_max,
             log_bytes_max,
-            reap_delay_ms,
+            purge_tick_ms,
             absent_ms,
             load,
             network,
@@ -165,7 +177,7 @@ impl RunReport {
         let cluster = format!(
             "nodes: {nodes} of which {initial_nodes} begin, n: {n}, r: {r}, w: {w}, durability: {durability:?}, \
              partitions: {partitions}, hint_bytes_max: {hint_bytes_max}, log_bytes_max: {log_bytes_max}, \
-             settling_ms: {reap_delay_ms}, absent_ms: {absent_ms}, \
+             purge_tick_ms: {purge_tick_ms}, absent_ms: {absent_ms}, \
              shards of each node: {shards:?}"
         );
         append_wrapped(&mut text, "cluster", &cluster);

@@ -16,7 +16,7 @@ use crate::report::SimStats;
 use crate::workload::layout_changes::{AdminWorkload, PROPAGATION_MS_MAX};
 use crate::workload::objects::ObjectWorkload;
 use crate::workload::{layout_changes, objects, requests, responses};
-use crate::{gossip, links, nemesis, process};
+use crate::{gossip, links, nemesis, process, purge};
 
 /// A load that is not over by then is cut off: slow networks, long pauses.
 const LOAD_NS_MAX: u64 = 300_000 * MS;
@@ -39,8 +39,6 @@ pub(crate) struct Simulation {
     pub(crate) hash: u64,
     /// The counts when everybody had become equal.
     stats_at_convergence: SimStats,
-    /// Deleted items that were still to be reaped then, when clocks have passed their stamps.
-    stamped_ahead: u64,
     heal_deadline: u64,
 }
 
@@ -51,7 +49,6 @@ impl Simulation {
             object_workload: ObjectWorkload::new(options.seed),
             hash: options.seed,
             stats_at_convergence: SimStats::default(),
-            stamped_ahead: 0,
             heal_deadline: 0,
             sim: SimCluster::new(options),
         }
@@ -66,6 +63,7 @@ impl Simulation {
         }
         self.sim.events.push(100 * MS, SimEvent::InjectFault);
         self.sim.events.push(100 * MS, SimEvent::NextPhase);
+        self.sim.events.push(100 * MS, SimEvent::PurgeTick);
         while self.sim.violation.is_none() && self.sim.phase != RunPhase::Done && self.step() {}
         self.sim.stats.virtual_ms = self.sim.now / MS;
         self.sim.stats.items = self.sim.oracle.items.len() as u64;
@@ -147,6 +145,7 @@ impl Simulation {
                     layout_changes::receive_metadata(sim, node, &metadata);
                 }
             }
+            SimEvent::PurgeTick => purge::tick(sim),
             SimEvent::NextPhase => self.next_phase(),
         }
     }
@@ -178,8 +177,6 @@ impl Simulation {
                 // First: whoever is held unreachable is not compared with, nor given its hints.
                 gossip::check_detectors(sim, CONVERGENCE_NS_MAX);
                 convergence::check_convergence(sim);
-                // What is not waited for now is reaped later, also if the clocks pass its stamp before it is quiet.
-                self.stamped_ahead = convergence::count_stamped_ahead(sim);
                 sim.phase = RunPhase::Cooldown;
                 COOLDOWN_NS
             }
@@ -189,7 +186,7 @@ impl Simulation {
                 QUIET_NS
             }
             RunPhase::Quiet => {
-                convergence::check_quiet(sim, &self.stats_at_convergence, self.stamped_ahead);
+                convergence::check_quiet(sim, &self.stats_at_convergence);
                 gossip::check_idle_rate(sim, &self.stats_at_convergence);
                 sim.phase = RunPhase::PowerLoss;
                 if sim.options.nemesis.power_loss_at_end {
@@ -221,10 +218,8 @@ impl Simulation {
 /// yet (seed 1797740956968); and those that hear of it last still probe it for a while (seed 144).
 fn is_converging(sim: &SimCluster) -> bool {
     sim.now - sim.metadata_changed_at <= PROPAGATION_MS_MAX * MS
-            || gossip::detector_divergence(sim).is_some()
-            // Part of the difference, asked first: it is what lasts longest, and cheap to see.
-            || convergence::pending_reap(sim).is_some()
-            || convergence::find_divergence(sim).is_some()
+        || gossip::detector_divergence(sim).is_some()
+        || convergence::find_divergence(sim).is_some()
 }
 
 /// Everything was read that is read at the end.

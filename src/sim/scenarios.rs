@@ -85,17 +85,6 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_faults(options, &[Fault::BitRot, Fault::HeaderRot, Fault::Reset], options.durability);
             (options.nemesis.interval_ms, options.load.keys, options.load.blind_writers) = (20, 3, 4);
         }
-        // A settlement that was meant for one process reaches the next, on an older disk.
-        InjectedBug::SettleOtherLife => {
-            with_faults(options, &[Fault::RestoreBackup, Fault::Clog, Fault::Reset], options.durability);
-            (options.network.resent, options.network.loss) = (1_000_000, 20_000);
-            (options.nemesis.interval_ms, options.nemesis.duration_ms_max, options.load.think_us_max) =
-                (100, 500, 300_000);
-        }
-        InjectedBug::ObsoleteOverGaps => {
-            with_faults(options, &[Fault::OneWayCut, Fault::Clog, Fault::Reset], options.durability);
-            (options.load.keys, options.load.blind_writers) = (3, 4);
-        }
         // Writes that wait for an answer for so long that another owner is asked, and the next write is made.
         InjectedBug::ConsultOnce => {
             with_stragglers(options, &[], 300_000);
@@ -105,7 +94,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             options.load.batch_max = 1;
         }
         // First attempts that reach no other owner, and are replaced before their retries come.
-        InjectedBug::ConfirmNameless => {
+        InjectedBug::OmitReceipts | InjectedBug::AcceptFirstAttemptReply => {
             options.disable_faults();
             with_faults(options, &[], options.durability);
             (options.log_bytes_max, options.nemesis.clock_skew_ms_max, options.network.loss) =
@@ -121,84 +110,9 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.n, options.r, options.w) = (5, 3, 3);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (1_000, 3_000);
         }
-        InjectedBug::ExpireLocally => {
-            (options.load.expiring, options.load.ttl_ms_max, options.nemesis.clock_skew_ms_max) = (500_000, 1_000, 50);
-        }
         InjectedBug::KeepStandInActor => {
             with_faults(options, &[Fault::Partition, Fault::OneWayCut, Fault::Crash], options.durability);
             (options.load.keys, options.load.sloppy) = (3, 1_000_000);
-        }
-        _ => delete_scenario(options, shard_bug),
-    }
-}
-
-/// The same for rules by which what is deleted stays so.
-fn delete_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
-    match shard_bug {
-        // Items that are deleted while something old is on its way, or kept for somebody.
-        InjectedBug::ReapTooEarly | InjectedBug::ReapDespiteHints | InjectedBug::TakeObsoleteBack => {
-            with_faults(options, &[Fault::Clog, Fault::OneWayCut, Fault::Crash], options.durability);
-            options.reap_delay_ms = 0;
-            (options.load.keys, options.load.deleters) = (10, 4);
-            options.load.sloppy = if shard_bug == InjectedBug::ReapDespiteHints { 1_000_000 } else { 0 };
-        }
-        // Reads that wait for their second copy for longer than it takes to reap a delete.
-        InjectedBug::TrustEarlyCopies => {
-            with_stragglers(options, &[], 500_000);
-            (options.reap_delay_ms, options.nemesis.clock_skew_ms_max) = (0, 0);
-            with_sessions(options, (100, 6, 6));
-            let load = &mut options.load;
-            (load.keys, load.hot, load.think_us_max, load.operations, load.batch_max) = (3, 0, 1_500_000, 3_000, 1);
-        }
-        // Values that are on their way for longer than it takes to delete and reap them, to owners whose disks rot.
-        InjectedBug::ForgetWholeClock => {
-            with_stragglers(options, &[Fault::BitRot], 100_000);
-            (options.reap_delay_ms, options.nemesis.clock_skew_ms_max, options.nemesis.interval_ms) = (0, 0, 100);
-            with_sessions(options, (30, 6, 6));
-            let load = &mut options.load;
-            (load.keys, load.hot, load.think_us_max, load.operations, load.sloppy) = (40, 0, 300_000, 3_000, 1_000_000);
-            options.partitions = 8;
-        }
-        // Hints that come after their keeper was asked whether it has any, read by owners whose disks fail.
-        InjectedBug::ShowBesideUnreadable => {
-            with_stragglers(options, &[Fault::ReadErrors, Fault::OneWayCut], 100_000);
-            (options.nodes, options.initial_nodes, options.shards) = (4, 4, vec![1; 4]);
-            (options.n, options.r, options.w, options.partitions) = (2, 2, 2, 8);
-            (options.reap_delay_ms, options.nemesis.clock_skew_ms_max, options.network.loss) = (0, 0, 0);
-            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (1_000, 2_000);
-            with_sessions(options, (30, 6, 6));
-            let load = &mut options.load;
-            (load.keys, load.hot, load.think_us_max, load.operations, load.sloppy) =
-                (3, 0, 1_500_000, 3_000, 1_000_000);
-        }
-        // Last writes on old disks, deleted as siblings, of which one owner still has the tombstones.
-        InjectedBug::KeepLastWrite => {
-            options.disable_faults();
-            with_faults(options, &[Fault::RestoreBackup, Fault::Clog, Fault::Table], options.durability);
-            with_immediate_reaping(options);
-            with_sessions(options, (2, 6, 6));
-            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (700, 1_000);
-            (options.load.keys, options.load.think_us_max, options.load.operations) = (20, 1_000_000, 1_500);
-            options.network.half_reaped = 1_000_000;
-        }
-        // Hints of writes that were made again elsewhere, which get home while a round of reaping waits for an fsync.
-        InjectedBug::AskByWholePast => {
-            with_stragglers(options, &[Fault::Partition, Fault::OneWayCut], 0);
-            with_immediate_reaping(options);
-            with_sessions(options, (0, 6, 3));
-            (options.n, options.durability, options.disk.interval_ms) = (2, Durability::Interval, 1_500);
-            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (500, 1_000);
-            let load = &mut options.load;
-            (load.keys, load.think_us_max, load.operations, load.sloppy) = (40, 100_000, 2_000, 1_000_000);
-            (load.budget_ms_min, load.budget_ms_max, load.attempts_max) = (300, 600, 3);
-        }
-        // Two old disks with the same value, which was deleted and reaped since: each is the other's witness.
-        InjectedBug::ConfirmUnverified | InjectedBug::ShowUnjudged => {
-            with_faults(options, &[Fault::RestoreBackup], options.durability);
-            (options.nodes, options.initial_nodes, options.shards) = (5, 5, vec![1; 5]);
-            (options.n, options.r, options.w, options.partitions) = (5, 3, 3, 8);
-            (options.reap_delay_ms, options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (0, 1_000, 3_000);
-            (options.load.keys, options.load.deleters, options.load.think_us_max) = (10, 6, 1_000_000);
         }
         _ => rebalance_scenario(options, shard_bug),
     }
@@ -240,12 +154,6 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             let load = &mut options.load;
             (load.keys, load.blind_writers, load.think_us_max, load.operations) = (40, 20, 300_000, 3_000);
         }
-        // A partition is given back and taken again while an exchange with its earlier copy is on a slow way.
-        InjectedBug::TakeLateSettle => {
-            with_stragglers(options, &[], 150_000);
-            with_single_replica_rebalancing(options, &[Fault::Change]);
-            (options.nemesis.interval_ms, options.load.keys, options.load.blind_writers) = (200, 200, 20);
-        }
         InjectedBug::KeepActorOnMove => {
             with_rebalancing(options, &[Fault::Change, Fault::Partition, Fault::OneWayCut, Fault::Crash]);
             (options.nemesis.interval_ms, options.load.keys, options.load.sloppy) = (200, 3, 1_000_000);
@@ -264,27 +172,6 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_rebalancing(options, &[Fault::Change, Fault::Crash, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys) = (500, 10);
         }
-        // Values that are deleted, and left so, between a guest's copy and the moment at which it counts.
-        InjectedBug::JoinerJudges | InjectedBug::KeepReaped => {
-            if shard_bug == InjectedBug::KeepReaped {
-                with_rebalancing(options, &[Fault::Change, Fault::Clog]);
-            } else {
-                // A strict read learns of it when its write-back is refused. A sloppy one has this rule alone.
-                options.disable_faults();
-                with_rebalancing(options, &[Fault::Change]);
-                options.load.sloppy = 1_000_000;
-            }
-            (options.nemesis.interval_ms, options.reap_delay_ms, options.partitions) = (500, 0, 8);
-            let load = &mut options.load;
-            (load.keys, load.hot, load.think_us_max, load.operations) = (5, 0, 200_000, 2_000);
-            (load.readers, load.deleters, load.rmw_writers, load.chain_writers, load.blind_writers) = (12, 2, 0, 0, 1);
-        }
-        InjectedBug::ReadyWithoutClock | InjectedBug::ReapBySettledCrew => {
-            with_rebalancing(options, &[Fault::Change, Fault::Clog, Fault::OneWayCut]);
-            options.reap_delay_ms = 0;
-            (options.nemesis.interval_ms, options.load.keys, options.load.deleters) = (500, 10, 4);
-            options.load.late_retries = 200_000;
-        }
         _ => {}
     }
 }
@@ -300,13 +187,6 @@ fn with_single_replica_rebalancing(options: &mut SimOptions, kinds: &[Fault]) {
     with_rebalancing(options, kinds);
     (options.n, options.r, options.w, options.partitions) = (1, 1, 1, 8);
     (options.load.sloppy, options.load.think_us_max, options.load.batch_max) = (0, 100_000, 1);
-}
-
-/// Three nodes that reap at once.
-fn with_immediate_reaping(options: &mut SimOptions) {
-    (options.nodes, options.initial_nodes, options.shards) = (3, 3, vec![1; 3]);
-    (options.partitions, options.reap_delay_ms, options.nemesis.clock_skew_ms_max) = (8, 0, 0);
-    options.load.hot = 0;
 }
 
 /// So many readers, deleters and blind writers, and nobody else who writes.

@@ -3,12 +3,10 @@
 //! Each line names its nodes, and its partition and item where it has one, so that grep cuts out what matters. An
 //! answer has the number of its question.
 
-use quorate_protocol::replica::{ItemKey, KeyKind, Mutation, PartitionClock};
+use quorate_protocol::replica::{ItemKey, KeyKind, Mutation};
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
-use quorate_protocol::version::{Siblings, Version};
-use quorate_protocol::wire::{
-    ConfirmReply, Failure, Frame, Kind, MergeReply, MergeRequest, ReadRequest, decode_control,
-};
+use quorate_protocol::version::Siblings;
+use quorate_protocol::wire::{Failure, Frame, Kind, MergeRequest, ReadRequest, decode_control};
 
 /// What a node writes, unless it only follows from other writes.
 pub(crate) fn format_write(Mutation { partition, key, value }: &Mutation) -> Option<String> {
@@ -17,8 +15,8 @@ pub(crate) fn format_write(Mutation { partition, key, value }: &Mutation) -> Opt
     let description = match *key.first()? {
         kind if kind == KeyKind::Item as u8 => format!("{:?} {}", ItemKey::from_bytes(key.clone())?.parts()?.1, copy()),
         kind if kind == KeyKind::Hint as u8 => {
-            let (target, _, item) = ItemKey::from_hint_bytes(key.clone())?.hint_parts()?;
-            format!("{:?} {} for n{}", item.parts()?.1, copy(), target.as_u128())
+            let (hint, item) = ItemKey::from_hint_bytes(key.clone())?.hint_parts()?;
+            format!("{:?} {} for n{} of epoch {}", item.parts()?.1, copy(), hint.target.as_u128(), hint.epoch)
         }
         kind if kind == KeyKind::ReplicaConfig as u8 => {
             let format_replica_set = |format_replica_set: &ReplicaSet| {
@@ -30,7 +28,6 @@ pub(crate) fn format_write(Mutation { partition, key, value }: &Mutation) -> Opt
                 ReplicaConfig::from_record(&record).ok()?.replica_sets().map(format_replica_set).collect::<String>()
             )
         }
-        kind if kind == KeyKind::Clock as u8 => format!("{:?}", PartitionClock::from_record(&record).ok()?.0),
         _ => return None,
     };
     Some(format!("{partition} {description}"))
@@ -44,9 +41,7 @@ pub(crate) fn format_frame(frame: &Frame) -> String {
         Kind::Merge => MergeRequest::decode(body).ok().and_then(|MergeRequest { address, record }| {
             Some(format!("{address:?} {}", format_item(&Siblings::decode(&record).ok()?)))
         }),
-        Kind::MergeReply => MergeReply::decode(body).ok().map(|reply| format!("{:?}", reply.refused)),
         Kind::Read => ReadRequest::decode(body).ok().map(|read| format!("{:?}", read.address)),
-        Kind::ConfirmReply => ConfirmReply::decode(body).ok().map(|reply| format!("{reply:?}")),
         Kind::Error => decode_control::<Failure>(&body, "error").ok().map(|failure| failure.message),
         _ => None,
     };
@@ -54,8 +49,10 @@ pub(crate) fn format_frame(frame: &Frame) -> String {
 }
 
 fn format_item(item: &Siblings) -> String {
-    let format_version = |version: &Version| {
-        format!("{} {} of {}, ", if version.tombstone { "delete" } else { "value" }, version.dot, version.write_id)
-    };
-    format!("{}past {:?}", item.versions().iter().map(format_version).collect::<String>(), item.vector())
+    let versions = item.versions().iter().map(|it| {
+        let kind = if it.tombstone { "delete" } else { "value" };
+        format!("{kind} {} of {} at {}", it.dot, it.write_id, it.hlc.to_bits())
+    });
+    let receipts = item.receipts().entries().iter().map(|it| format!("receipt {}", it.dot));
+    versions.chain(receipts).chain([format!("past {:?}", item.vector())]).collect::<Vec<_>>().join(", ")
 }

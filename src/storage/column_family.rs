@@ -96,7 +96,7 @@ impl ColumnFamily {
 /// The key of the format record: kind 0, before every other kind.
 pub(crate) const FORMAT_KEY: &[u8] = &[0];
 /// The format that this version writes, and the only one that it reads.
-pub(crate) const FORMAT: u16 = 1;
+pub(crate) const FORMAT: u16 = 2;
 
 /// The format in a format record; `None` when the record is none.
 pub(crate) fn parse_format(record: &[u8]) -> Option<u16> {

@@ -1,6 +1,6 @@
 //! A node's storage engine: one RocksDB database with a column family per partition.
 //!
-//! A shard needs few operations: look up an item without blocking, list item keys, load a partition's clock and change
+//! A shard needs few operations: look up an item without blocking, list item keys, load a partition's change
 //! log, and commit a turn as one batch. This crate provides them, and implements `quorate_protocol::replica::Storage`.
 //!
 //! # Data directory

@@ -10,6 +10,7 @@
 //!   damaged       names of column families that need a rebuild, one a line
 //!   rebuilt       those that had one which nobody has taken note of: name, items kept, gaps
 //!   verification, lives, members-lives, reset-secret    the control thread's own: `server::node`, `protocol::epoch`
+//!   purge-epoch   opaque: the record of `protocol::purge`
 //!   access-keys   opaque: who may use the S3 door
 //!   creation      opaque: how the cluster was created
 //!   charter       opaque: who is a member, and who is to own what, `server::node::bootstrap`

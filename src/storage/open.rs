@@ -37,6 +37,12 @@ pub enum OpenError {
          wrote it: use that version or a later one", path.display()
     )]
     FormatUnknown { path: PathBuf, family: String, found: u16 },
+    /// The directory has an older format, which is not converted.
+    #[error(
+        "{} has storage format {found}, which is not supported (this quorate reads format {FORMAT}); export the data \
+         with the version that wrote it, and import it into a new cluster", path.display()
+    )]
+    FormatOutdated { path: PathBuf, found: u16 },
     /// There is data, and nothing says in which format.
     #[error(
         "column family {family} in {} has no valid format record, so it is damaged or not quorate's; {}",
@@ -137,14 +143,14 @@ fn rebuild_corrupt_families(database: &Database) -> Result<(), OpenError> {
     rebuild.run(&unreadable).map_err(|source| OpenError::Rebuild { path: data_dir.to_owned(), source })
 }
 
-/// Whether everything can be read that a shard wants to know of a family before it serves: a partition's clock and
+/// Whether everything can be read that a shard wants to know of a family before it serves: a partition's
 /// change log, and all hints. It is read twice at a start for this, the second time from memory; a shard that met
 /// the damage itself could only end the node.
 fn is_startup_state_readable(database: &Database, name: CfName) -> bool {
     let (from, until) = match name {
         CfName::Meta => return true,
         CfName::Hints => (KeyKind::Hint as u8, KeyKind::Hint as u8 + 1),
-        CfName::Partition(_) => (KeyKind::Clock as u8, KeyKind::Change as u8 + 1),
+        CfName::Partition(_) => (KeyKind::Change as u8, KeyKind::Change as u8 + 1),
     };
     let Some(handle) = database.cf_handle(name) else { return true };
     let mut options = ReadOptions::default();
@@ -187,6 +193,7 @@ fn check_format(database: &Database, name: CfName) -> Result<bool, OpenError> {
     };
     match record.as_deref().map(parse_format) {
         Some(Some(FORMAT)) => Ok(true),
+        Some(Some(found)) if found < FORMAT => Err(OpenError::FormatOutdated { path, found }),
         Some(Some(found)) => Err(OpenError::FormatUnknown { path, family, found }),
         None if empty => Ok(false),
         None | Some(None) => Err(OpenError::FormatMissing { path, family }),

@@ -12,7 +12,7 @@
 //!   1 find     the stretches of keys that can be read
 //!   2 stage    them as table files in <data>/rebuild/p0007.part/, synced, then renamed to p0007/
 //!   3 set aside  hard links of the damaged files in <data>/quarantine/p0007/
-//!   4 swap     drop the family, create it empty, ingest copies of the staged files
+//!   4 swap     drop the family, create it empty, ingest copies of the staged files, index the items
 //!   5 record   "damaged" without it and "rebuilt" with it, one synced batch
 //!   6 retire   p0007/ renamed back to p0007.part/, synced, then removed
 //! ```
@@ -22,7 +22,7 @@
 //! The record `rebuilt` stays until the caller has noted, on the disk, that these partitions are incomplete
 //! ([`crate::Store::clear_rebuild_reports`]).
 //!
-//! Why not under running shards: they hold the family's handle, have reads in flight, and trust the partition clock in
+//! Why not under running shards: they hold the family's handle, have reads in flight, and trust the Merkle tree in
 //! memory, which a rebuilt partition must not have. A restart of the node drops all of that by the one way that is
 //! tested every day; until then the damaged part is answered as unreadable, which other replicas make up for.
 //!
@@ -32,9 +32,9 @@
 //! is what can be walked, forwards from a key until it breaks and backwards from another; and the gap that is left
 //! between the two is halved, probed in its middle, and halved again, a bounded number of times.
 //!
-//! **What is not taken over** when there are gaps: a partition's clock, change log and hash tree. The clock says "I
-//! have stored this dot, or know it to be obsolete". After a loss it would have exchanges refused what they bring back
-//! (I8). Without it the partition starts as a new replica with some items, which the exchanges complete.
+//! **Only items are kept** of a partition with gaps. Its change log and Merkle tree describe writes that may be gone, so
+//! it starts as a new replica with some items, which the exchanges complete. The expiry and purge indexes are derived
+//! from the items again, because a tombstone without an index row would never be purged.
 //!
 //! *Caveats.* `meta` is not rebuilt: it is who the node is, and without it the directory is lost. Hints are taken over
 //! as they are, and those that are missing are gone; their writes have other copies, as many as were acknowledged.
@@ -44,12 +44,13 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::replica::KeyKind;
+use quorate_protocol::replica::{DueIndex, KeyKind};
 use quorate_protocol::types::PartitionId;
-use rocksdb::{DBRawIterator, IngestExternalFileOptions, ReadOptions, SstFileWriter};
+use quorate_protocol::version::Siblings;
+use rocksdb::{DBRawIterator, IngestExternalFileOptions, ReadOptions, SstFileWriter, WriteBatch, WriteOptions};
 
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY};
-use crate::database::Database;
+use crate::database::{Database, DiskFailure};
 use crate::meta;
 use crate::meta::{MetaError, MetaStore};
 
@@ -203,7 +204,7 @@ impl<'a> Rebuilder<'a> {
             let again = self.find_readable(name)?;
             probed.readable = again.readable;
             probed.errors.extend(again.errors);
-            // If all can be read this time, the gap stays: such a disk is not asked for a clock (see the head).
+            // If all can be read this time, the gap stays: such a disk is trusted for its items only.
             if !again.gaps.is_empty() {
                 probed.gaps = again.gaps;
             }
@@ -392,7 +393,30 @@ impl<'a> Rebuilder<'a> {
         // Copies: the staged files are what a repetition starts from.
         options.set_move_files(false);
         db.ingest_external_file_cf_opts(&handle, &options, files)?;
-        Ok(())
+        self.index_items(name)
+    }
+
+    /// Writes the expiry and purge index rows of all items of a family. Step 5 fsyncs them.
+    fn index_items(&self, name: CfName) -> Result<(), RebuildError> {
+        let missing_cf = || RebuildError::RocksDb(format!("column family {name} is gone"));
+        let (handle, family) = self.database.cf_handle(name).zip(self.database.family(name)).ok_or_else(missing_cf)?;
+        let mut iter = self.iter_range(name, &[KeyKind::Item as u8], &[KeyKind::Item as u8 + 1])?;
+        iter.seek_to_first();
+        let mut batch = WriteBatch::default();
+        while let Some((key, record)) = iter.item() {
+            // A corrupt record gets its rows when it is repaired.
+            let due = Siblings::decode_copied(record).map(|item| item.due_times()).unwrap_or_default();
+            for row in DueIndex::ALL.into_iter().filter_map(|index| Some(index.row_key(index.position(due)?, key))) {
+                batch.put_cf(&handle, row, b"");
+            }
+            iter.next();
+            if batch.len() >= INDEX_BATCH_ROWS || !iter.valid() && !batch.is_empty() {
+                let written = self.database.write(std::mem::take(&mut batch), &WriteOptions::default());
+                written.map_err(|DiskFailure(message)| RebuildError::RocksDb(message))?;
+                family.mark_dirty(self.database.tick());
+            }
+        }
+        Ok(iter.status()?)
     }
 
     /// Steps 5 and 6.
@@ -529,6 +553,8 @@ const REASONS_FILE: &str = "reasons.txt";
 const PROBES_MAX: u32 = 4096;
 /// Copies of one family that are begun, when blocks that were found readable are not any more.
 const ATTEMPTS_MAX: u32 = 3;
+/// Index rows per write: a few megabytes with the longest keys.
+const INDEX_BATCH_ROWS: usize = 1024;
 /// A staged file is ended above this: RocksDB handles files of this size every day.
 const STAGED_FILE_BYTES: u64 = 256 << 20;
 

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, item_hash};
 use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError, ScanPage, ScanRange};
 use quorate_protocol::types::PartitionId;
-use quorate_protocol::version::{first_expiry, is_reapable};
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 use rocksdb::{DBRawIterator, ReadOptions};
 
@@ -155,12 +154,7 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
             if range.record_bytes > 0 {
                 page.records.push(Bytes::copy_from_slice(record));
             }
-            page.items.push(ListedItem {
-                key: Bytes::copy_from_slice(key),
-                hash: item_hash(key, record),
-                reapable: is_reapable(record),
-                expires_at: first_expiry(record),
-            });
+            page.items.push(ListedItem { key: Bytes::copy_from_slice(key), hash: item_hash(key, record) });
         }
         iter.next();
     }
@@ -170,8 +164,8 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
     Ok(page)
 }
 
-/// What a memtable has at most when it is listed and stays: some 2,000 records, each with its part of the change log
-/// and of the clock. Their size does not matter, for it is pointers that are sorted.
+/// What a memtable has at most when it is listed and stays: some 2,000 records, each with its part of the change log.
+/// Their size does not matter, for it is pointers that are sorted.
 pub(crate) const SCAN_MEMTABLE_ENTRIES_MAX: u64 = 4000;
 /// Up to here it costs less to sort them than to go through the memtable's buckets, which no flush spares.
 const SCAN_MEMTABLE_ENTRIES_CHEAP: u64 = 100;

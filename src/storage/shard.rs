@@ -318,9 +318,7 @@ impl Storage for ShardStorage<'_> {
     fn load(&mut self, partition: PartitionId) -> Result<PartitionImage, ReadError> {
         let database = self.database;
         let writer = self.writer(partition).ok_or_else(|| missing_partition(partition))?;
-        let clock = database.db().get_pinned_cf(&writer.handle, [KeyKind::Clock as u8]);
         let name = CfName::Partition(partition);
-        let clock = clock.map_err(|error| database.read_error(name, error))?;
         let tree = database.db().get_pinned_cf(&writer.handle, [KeyKind::Tree as u8]);
         // A tree that cannot be read is built again; what is beside it is what counts.
         let tree = tree.ok().flatten().map(|record| Bytes::copy_from_slice(&record));
@@ -332,12 +330,7 @@ impl Storage for ShardStorage<'_> {
         let transfer_cursor = database.db().get_pinned_cf(&writer.handle, [KeyKind::TransferProgress as u8]);
         // Without it the partition is copied from the beginning.
         let transfer_cursor = transfer_cursor.ok().flatten().map(|key| Bytes::copy_from_slice(&key));
-        Ok(PartitionImage {
-            clock: clock.map(|record| Bytes::copy_from_slice(&record)),
-            log: log?,
-            tree,
-            transfer_progress: transfer_cursor,
-        })
+        Ok(PartitionImage { log: log?, tree, transfer_progress: transfer_cursor })
     }
 }
 

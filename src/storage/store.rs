@@ -160,7 +160,7 @@ impl Store {
     }
 
     /// The column families that were rebuilt because they were damaged, by this open or by earlier ones, and of which
-    /// nobody has taken note. A partition with gaps lacks acknowledged writes, and has lost its clock: its answers
+    /// nobody has taken note. A partition with gaps lacks acknowledged writes: its answers
     /// do not count toward R until exchanges have completed it (I4).
     pub fn rebuild_reports(&self) -> Result<Vec<RebuildReport>, MetaError> {
         Ok(self.meta().record(meta::REBUILT)?.map(|record| parse_reports(&record)).unwrap_or_default())

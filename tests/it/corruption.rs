@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::replica::{ItemKey, KeyKind};
+use quorate_protocol::replica::{HintId, ItemKey, KeyKind};
 use quorate_protocol::types::NodeId;
 use rocksdb::{ColumnFamilyDescriptor, DB, IteratorMode, Options};
 
@@ -37,7 +37,7 @@ fn assert_intact_via(http: &HttpClient) {
     }
 }
 
-fn stop(cluster: &mut TestCluster, node: usize) {
+pub(crate) fn stop(cluster: &mut TestCluster, node: usize) {
     cluster.nodes[node].signal(Signal::TERM);
     assert_eq!(cluster.nodes[node].wait().code(), Some(0), "{}", cluster.nodes[node].log());
 }
@@ -184,14 +184,20 @@ enum HintCorruption {
     Block,
 }
 
-/// Changes the records of hints, as a program that has the database open. How many there are.
-fn corrupt_hint_records(path: &Path) -> usize {
+/// Opens the database of a stopped node. Also returns the names of its column families.
+pub(crate) fn open_database(path: &Path) -> (DB, Vec<String>) {
     let mut options = Options::default();
     // As the node has it.
     options.set_track_and_verify_wals_in_manifest(true);
     let names = DB::list_cf(&options, path).expect("a database");
     let families = names.iter().map(|name| ColumnFamilyDescriptor::new(name, Options::default()));
     let db = DB::open_cf_descriptors(&options, path, families).expect("nobody else has it open");
+    (db, names)
+}
+
+/// Changes the records of hints, as a program that has the database open. How many there are.
+fn corrupt_hint_records(path: &Path) -> usize {
+    let (db, _) = open_database(path);
     let hints = db.cf_handle("hints").expect("every node has hints");
     let rows = db.iterator_cf(&hints, IteratorMode::From(&[KeyKind::Hint as u8], rocksdb::Direction::Forward));
     let rows: Vec<_> = rows.map(|row| row.expect("a readable row")).collect();
@@ -200,9 +206,9 @@ fn corrupt_hint_records(path: &Path) -> usize {
     *corrupt.last_mut().expect("a record") ^= 1;
     db.put_cf(&hints, corrupted, corrupt).expect("a write");
     let key = ItemKey::from_hint_bytes(orphan.to_vec().into()).expect("the key of a hint");
-    let (_, partition, of) = key.hint_parts().expect("the key of a hint");
+    let (id, of) = key.hint_parts().expect("the key of a hint");
     db.delete_cf(&hints, orphan).expect("a write");
-    db.put_cf(&hints, of.hint_key(NodeId::new(999), partition).as_bytes(), kept).expect("a write");
+    db.put_cf(&hints, of.hint_key(HintId { target: NodeId::new(999), ..id }).as_bytes(), kept).expect("a write");
     db.flush_cf(&hints).expect("a flush");
     rows.len()
 }
@@ -222,7 +228,9 @@ fn sum(http_clients: &[HttpClient], name: &str) -> f64 {
 /// read at a start ended the node, every time.
 fn check_undeliverable_hint(corruption: HintCorruption) {
     const ITEMS: usize = 60;
-    let mut cluster = TestCluster::start(ClusterOptions::FIVE_NODES);
+    let mut cluster = TestCluster::prepare(ClusterOptions::FIVE_NODES);
+    cluster.set_purge_after("3s");
+    cluster.launch();
     cluster.nodes[3].kill();
     cluster.nodes[4].kill();
     for key in 0..ITEMS {
@@ -288,22 +296,22 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
         Ok(())
     });
     // And what is deleted goes, in every partition.
-    let before = sum(&http_clients, "quorate_reaped_total");
+    let before = sum(&http_clients, "quorate_tombstones_purged_total");
     for key in 0..ITEMS {
         cluster.http(key % 5).request("DELETE", &item_path("kept", &key.to_string()), &[], &[]).expect(200);
     }
-    wait_for("every tombstone is reaped by its three owners", || {
-        let reaped = sum(&http_clients, "quorate_reaped_total") - before;
-        if reaped >= 3.0 * ITEMS as f64 { Ok(()) } else { Err(format!("{reaped} of {}", 3 * ITEMS)) }
+    wait_for("every tombstone is purged by its three owners", || {
+        let purged = sum(&http_clients, "quorate_tombstones_purged_total") - before;
+        if purged >= 3.0 * ITEMS as f64 { Ok(()) } else { Err(format!("{purged} of {}", 3 * ITEMS)) }
     });
 }
 
 #[test]
-fn hint_that_rotted_or_has_no_home_blocks_no_reaping() {
+fn hint_that_rotted_or_has_no_home_blocks_no_purging() {
     check_undeliverable_hint(HintCorruption::Records);
 }
 
 #[test]
-fn damaged_block_of_hints_neither_ends_a_start_nor_blocks_reaping() {
+fn damaged_block_of_hints_neither_ends_a_start_nor_blocks_purging() {
     check_undeliverable_hint(HintCorruption::Block);
 }

@@ -51,7 +51,7 @@ fn assert_all_readable(http: &HttpClient, acked: &Acknowledged) {
 }
 
 /// Copies a directory of files and directories, but for the lock of the process that has it.
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory of our own");
     for entry in fs::read_dir(from).expect("a data directory") {
         let entry = entry.expect("an entry of it");
@@ -155,15 +155,11 @@ fn second_process_on_a_clone_of_a_disk_is_refused_and_told_why() {
     let status = http_client.get("/v1/cluster/status").json();
     assert_eq!(generation(&status), generation(&cluster.status(1)), "only the process tells them apart");
     // It sees that its files are copies, so it does not believe them either.
-    http_client.get("/readyz").expect_error(503, "not_ready", &["may have lost acknowledged writes"]);
-    // It can make no quorum, so nothing is acknowledged that the others do not have.
-    let target = format!("{}?timeout_ms=500", item_path(TABLE, "clone"));
-    http_client.put(&target, None, b"x").expect_error(503, "quorum_not_met", &["of 2"]);
-    http_client.get(&format!("{}?timeout_ms=500", item_path(TABLE, "key 0"))).expect_error(
-        503,
-        "quorum_not_met",
-        &["of 2"],
-    );
+    http_client.get("/readyz").expect_error(503, "not_ready", &["restored data directory"]);
+    // No member tells it the purge epoch, so it takes no part.
+    let target = item_path(TABLE, "key 0");
+    http_client.put(&target, None, b"x").expect_error(503, "unreadable", &["purge epoch"]);
+    http_client.get(&target).expect_error(503, "unreadable", &["purge epoch"]);
     // The others and the first process go on.
     write(&cluster.http(1), 100..140, &mut acked);
     cluster.wait_all_ready();

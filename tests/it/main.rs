@@ -18,6 +18,7 @@
 //! | `s3` | The S3 API with boto3, aws, rclone and restic |
 //! | `openapi` | Conformance of the HTTP API to its `OpenAPI` description |
 //! | `import_export` | Import and export of real data |
+//! | `deletes` | Late attempts of writes, lost records, purging and stale data directories |
 //! | `ttl` | Expiry of values |
 //! | `tables` | Creating, changing and dropping tables while a node is down |
 //! | `chaos` | Crashes, pauses and network partitions under load: no data is lost, and replicas converge |
@@ -65,6 +66,7 @@ mod config;
 mod corruption;
 mod crash_recovery;
 mod dashboards;
+mod deletes;
 mod dev_command;
 mod disk_restore;
 mod file_permissions;

@@ -49,8 +49,19 @@ fn put(correlation: u64, budget_ms: u32, key: &str, value: Vec<u8>) -> Frame {
     let checksum = checksum(&address, write_id, false, &value);
     let (want, strictness, token) = (WriteMode::Put, Strictness::Strict, Bytes::new());
     let mut body = Vec::new();
-    PutRequest { address, write_id, mode: want, w: 2, strictness, token, checksum, value, expires_at: Expiry::NEVER }
-        .encode(&mut body);
+    PutRequest {
+        address,
+        write_id,
+        mode: want,
+        w: 2,
+        strictness,
+        token,
+        checksum,
+        value,
+        expires_at: Expiry::NEVER,
+        preserved_time: None,
+    }
+    .encode(&mut body);
     frame_of(Kind::Put, correlation, budget_ms, body)
 }
 

@@ -108,9 +108,7 @@ fn values_that_come_and_go_by_http_and_by_the_client_are_one_plain_set() {
 /// More values were removed than one page looks at. Clients of other stores stopped there.
 #[test]
 fn empty_page_is_not_the_end() {
-    let (mut cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
-    // Nothing is reaped without it.
-    cluster.nodes[2].kill();
+    let (cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
     let client = cluster.client(&runtime);
     let values = client.values("default".into(), "k".into()).expect("a short key");
     let (removed, writing): (Vec<String>, _) = ((0..5_000).map(|at| at.to_string()).collect(), values.clone());

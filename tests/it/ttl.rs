@@ -20,6 +20,7 @@ fn restart_with_advanced_clocks(cluster: &mut TestCluster) {
     for node in 0..3 {
         cluster.nodes[node].kill();
     }
+    cluster.set_purge_after("3s");
     for node in 0..3 {
         set_clock(cluster, node, CLOCK_ADVANCE_SECS);
         cluster.start_node(node);
@@ -80,12 +81,12 @@ fn value_is_shown_until_its_end_and_leaves_every_disk_after_it() {
 
     wait_for_within(
         Duration::from_secs(120),
-        "all that is over is a tombstone, and reaped by its three owners",
+        "all that is over is a tombstone, and purged by its three owners",
         || {
             let sum = |name: &str| cluster.http_clients().iter().map(|http| http.metric(name)).sum::<f64>();
-            let (expired, reaped) = (sum("quorate_swept_total"), sum("quorate_reaped_total"));
-            let done = expired >= EXPIRING_VALUES as f64 && reaped >= 3.0 * EXPIRING_VALUES as f64;
-            if done { Ok(()) } else { Err(format!("{expired} swept, {reaped} reaped")) }
+            let (expired, purged) = (sum("quorate_values_expired_total"), sum("quorate_tombstones_purged_total"));
+            let done = expired >= EXPIRING_VALUES as f64 && purged >= 3.0 * EXPIRING_VALUES as f64;
+            if done { Ok(()) } else { Err(format!("{expired} expired, {purged} purged")) }
         },
     );
     assert_eq!(run(&["get", "stays"]).expect_code(0).text(), "b");

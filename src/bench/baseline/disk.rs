@@ -4,16 +4,17 @@
 //! touched, an entry of the change log. Turns are laid out before the clock starts, and gone through in a circle. The
 //! keys fit into memtables and block cache; that is what a floor is.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_protocol::replica::{Batch, Change, ChangeLog, ChangeSet, ItemKey, Lookup, Mutation, ReadId, Storage as _};
+use quorate_protocol::replica::{Batch, ChangeLog, ItemKey, Lookup, Mutation, ReadId, Storage as _};
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{ActorId, Durability, PartitionId, WallTime, WriteId};
-use quorate_protocol::version::{Dot, RequestFingerprint};
+use quorate_protocol::types::{Durability, PartitionId, WallTime};
+use quorate_protocol::version::Siblings;
 use quorate_storage::{ShardCallbacks, ShardStorage, Store, StoreOptions};
 
 use super::error::{BaselineError, check_not_stopped};
@@ -159,34 +160,21 @@ fn item_locations(plan: &BaselinePlan) -> Result<Vec<ItemLocation>, BaselineErro
 
 /// The turns that write every item once, so many at a time.
 fn prepare_batches(locations: &[ItemLocation], record: &Bytes, size: usize) -> Vec<PreparedBatch> {
-    let mut logs: Vec<ChangeLog> = Vec::new();
+    let item = Siblings::decode(record).expect("the sample record is valid");
+    let new_log = || ChangeLog::load(&[], usize::MAX).expect("an empty log is valid");
+    let mut logs = BTreeMap::new();
     let numbered: Vec<usize> = (0..locations.len()).collect();
     let prepared = |indexes: &[usize]| {
         let mut batch = Batch::default();
-        let mut changed: Vec<(PartitionId, ChangeSet)> = Vec::new();
-        for (index, location) in indexes.iter().filter_map(|index| Some((*index, locations.get(*index)?))) {
+        for location in indexes.iter().filter_map(|index| locations.get(*index)) {
             let (partition, key) = (location.partition, location.key.clone());
             let value = Some(record.clone());
             batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value });
-            let change = Change {
-                dot: Dot::new(ActorId::new(u64::MAX / 2), index as u64 + 1),
-                write_id: WriteId::new(index as u128),
-                fingerprint: RequestFingerprint::new(u64::MAX / 3, 0),
-                key,
-            };
-            match changed.iter_mut().find(|(known, _)| *known == partition) {
-                Some((_, set)) => set.stored.push(change),
-                None => changed.push((partition, ChangeSet { stored: vec![change], ..ChangeSet::default() })),
-            }
+            let log = logs.entry(partition).or_insert_with(new_log);
+            item.versions().iter().for_each(|version| log.record(&key, version));
         }
-        for (partition, set) in changed {
-            if logs.len() <= partition.as_index() {
-                logs.resize_with(partition.as_index() + 1, ChangeLog::default);
-            }
-            if let Some(log) = logs.get_mut(partition.as_index()) {
-                let (key, value) = log.append(&set, WallTime::from_millis(1));
-                batch.mutations.push(Mutation { partition, key, value: Some(value) });
-            }
+        for (partition, log) in &mut logs {
+            log.flush_into(*partition, WallTime::from_millis(1), &mut batch);
         }
         PreparedBatch { items: indexes.to_vec(), batch }
     };
@@ -201,7 +189,7 @@ mod tests {
     fn turns_write_every_item_once_and_log_each_partition_once() {
         let plan = BaselinePlan { partitions: 4, keys: 100, ..BaselinePlan::default() };
         let locations = item_locations(&plan).unwrap();
-        let batches = prepare_batches(&locations, &Bytes::from_static(b"record"), 30);
+        let batches = prepare_batches(&locations, &SampleMessages::new(10).unwrap().record, 30);
         assert_eq!(batches.iter().map(|prepared| prepared.items.len()).collect::<Vec<_>>(), [30, 30, 30, 10]);
         for prepared in &batches {
             let mut partitions: Vec<_> = prepared.batch.mutations.iter().map(|mutation| mutation.partition).collect();

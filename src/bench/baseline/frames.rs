@@ -58,6 +58,7 @@ impl SampleMessages {
                 expires_at,
                 context_hash: seen,
                 policy_flipped: turned,
+                preserved_time: None,
                 checksum,
                 value: value.clone(),
             };
@@ -116,6 +117,7 @@ fn put(address: &Address, version: &Version, token: &Bytes) -> RoundTrip {
         checksum: version.checksum,
         value: version.value.clone(),
         expires_at: version.expires_at,
+        preserved_time: None,
     };
     let copy = |node| StoredCopy { node: NodeId::new(node), primary: true, fsynced: false };
     let reply = PutReply {
@@ -130,7 +132,7 @@ fn put(address: &Address, version: &Version, token: &Bytes) -> RoundTrip {
 
 fn merge(address: &Address, record: &Bytes) -> RoundTrip {
     let request = MergeRequest { address: address.clone(), record: record.clone() };
-    let reply = MergeReply { fsynced: false, refused: quorate_protocol::wire::Refused::default() };
+    let reply = MergeReply { fsynced: false };
     RoundTrip { request: (Kind::Merge, request.to_body()), response: (Kind::MergeReply, reply.to_body()) }
 }
 

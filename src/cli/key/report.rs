@@ -313,6 +313,7 @@ mod tests {
             expires_at: Expiry::NEVER,
             context_hash: 0,
             policy_flipped: false,
+            preserved_time: None,
             checksum: 0,
             value: Bytes::new(),
         };

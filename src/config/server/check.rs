@@ -22,6 +22,11 @@ use crate::units::ByteSize;
 
 const INTERVAL_DEFAULT: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
+const PURGE_AFTER_DEFAULT: Duration = Duration::from_secs(3_600);
+/// The control thread ticks ten times a second, so shorter purge epochs are not possible.
+const PURGE_AFTER_MIN: Duration = Duration::from_secs(1);
+/// Three times the default of Cassandra's `gc_grace_seconds`. A longer time is probably a wrong unit.
+const PURGE_AFTER_MAX: Duration = Duration::from_secs(30 * 86_400);
 const QUORUM_DEFAULT: u8 = 2;
 /// Far above what a healthy cluster takes, and below what people wait for.
 const SLOW_REQUESTS_DEFAULT: Duration = Duration::from_millis(500);
@@ -56,6 +61,7 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
         read_quorum: quorum(document, file.read_quorum.as_ref())?,
         write_quorum: quorum(document, file.write_quorum.as_ref())?,
         request_timeout: request_timeout(document, &file.request_timeout)?,
+        purge_after: purge_after(document, &file.purge_after)?,
         tls: tls(document, file.tls)?,
         http: http(document, &file.http)?,
         s3: s3(document, &file.s3)?,
@@ -173,6 +179,24 @@ pub(crate) fn duration_in_range(
 /// The time that a request may take, of a server or of a client.
 pub(crate) fn request_timeout(document: &ConfigDocument, value: &Time) -> Result<Duration, ConfigError> {
     duration_in_range(document, value, REQUEST_TIMEOUT_DEFAULT, Duration::from_millis(u64::from(BUDGET_MS_MAX)))
+}
+
+fn purge_after(document: &ConfigDocument, value: &Time) -> Result<Duration, ConfigError> {
+    let Some(value) = value else { return Ok(PURGE_AFTER_DEFAULT) };
+    validate_purge_after(value.get_ref().0).map_err(|reason| document.reject(value.span(), reason))
+}
+
+/// Returns `time` if it is a valid `purge_after`.
+///
+/// # Errors
+///
+/// Otherwise fails with a message that gives the valid range.
+pub fn validate_purge_after(time: Duration) -> Result<Duration, String> {
+    if (PURGE_AFTER_MIN..=PURGE_AFTER_MAX).contains(&time) {
+        return Ok(time);
+    }
+    let [min, max] = [PURGE_AFTER_MIN, PURGE_AFTER_MAX].map(humantime::format_duration);
+    Err(format!("use \"{min}\" to \"{max}\""))
 }
 
 /// The answers that a request needs when it does not say.

@@ -68,6 +68,8 @@ pub struct ServerConfig {
     /// `request_timeout`: time for a request which names none itself, `"1ms"` to `"60s"`. Default `"2s"`. Shorter fails
     /// sooner when a node is slow; longer keeps more requests in memory meanwhile.
     pub request_timeout: Duration,
+    /// `purge_after`: the minimum time for which tombstones are kept, `"1s"` to `"30days"`. Default `"1h"`.
+    pub purge_after: Duration,
     /// `[tls]`: who this node is.
     pub tls: CredentialFiles,
     /// `[http]`: metrics, health, status and, when asked for, data.

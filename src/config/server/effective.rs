@@ -40,6 +40,7 @@ impl ServerConfig {
             ("read_quorum", Some(self.read_quorum.to_string())),
             ("write_quorum", Some(self.write_quorum.to_string())),
             ("request_timeout", Some(time(self.request_timeout))),
+            ("purge_after", Some(time(self.purge_after))),
             ("tls.certificate", Some(path(&self.tls.certificate))),
             ("tls.key", Some(path(&self.tls.key))),
             ("tls.ca", Some(path(&self.tls.ca))),

@@ -102,6 +102,11 @@ section! {
         /// Time for a request that does not say, "1ms" to "60s".
         request_timeout: Time = Default "\"2s\"",
 
+        /// The minimum time for which tombstones are kept and retries are recognized, "1s" to "30days". The longest
+        /// setting among the members applies. A shorter time frees disk space sooner and cannot undo a delete, but all
+        /// partitions are compared 12 times in it, and a copy of a data directory is only usable for a twelfth of it.
+        purge_after: Time = Default "\"1h\"",
+
         + tls: Tls,
         + http: Http,
         + s3: S3,

@@ -34,6 +34,7 @@ value_bytes_max = "4 MiB"
 read_quorum = 1
 write_quorum = 3
 request_timeout = "1m"
+purge_after = "10m"
 
 [tls]
 certificate = "n2.crt"
@@ -109,6 +110,7 @@ fn small_file_takes_every_default() {
         read_quorum: 2,
         write_quorum: 2,
         request_timeout: Duration::from_secs(2),
+        purge_after: Duration::from_secs(3_600),
         tls: CredentialFiles {
             certificate: "/etc/quorate/n1.crt".into(),
             key: "/etc/quorate/n1.key".into(),
@@ -149,6 +151,7 @@ fn whole_file_sets_every_field() {
         read_quorum: 1,
         write_quorum: 3,
         request_timeout: Duration::from_secs(60),
+        purge_after: Duration::from_secs(600),
         tls: CredentialFiles {
             certificate: "/etc/quorate/n2.crt".into(),
             key: "/etc/quorate/n2.key".into(),
@@ -284,6 +287,9 @@ fn numbers_outside_their_limits_are_refused_with_them() {
     assert_rejected(&with_line("shards = -1"), "1: shards = -1: use 1 to 64");
     assert_rejected(&with_line("read_quorum = 8"), "1: read_quorum = 8: use 1 to 7");
     assert_rejected(&with_line("write_quorum = 0"), "1: write_quorum = 0: use 1 to 7");
+    for line in ["purge_after = \"999ms\"", "purge_after = \"31days\""] {
+        assert_rejected(&with_line(line), &format!("1: {line}: use \"1s\" to \"30days\""));
+    }
     assert_rejected(&with_line("request_timeout = \"61s\""), "1: request_timeout = \"61s\": use \"1ms\" to \"1m\"");
     assert_rejected(&with_line("request_timeout = \"0s\""), "1: request_timeout = \"0s\": use \"1ms\" to \"1m\"");
     let value = "use 1 B to 8 MiB; split larger values over several sort keys";

@@ -273,7 +273,18 @@ impl OperationFields<'_> {
         let (address, strictness) = (self.address()?, self.strictness()?);
         let expires_at = expiry_from_ttl(is_delete, self.ttl_ms.map(Duration::from_millis))?;
         let checksum = checksum(&address, write_id, is_delete, &value);
-        Ok(PutRequest { address, write_id, mode: want, w, strictness, token, checksum, value, expires_at })
+        Ok(PutRequest {
+            address,
+            write_id,
+            mode: want,
+            w,
+            strictness,
+            token,
+            checksum,
+            value,
+            expires_at,
+            preserved_time: None,
+        })
     }
 
     fn address(&self) -> Result<Address, ApiError> {

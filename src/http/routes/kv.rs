@@ -127,6 +127,7 @@ async fn write_with_id<D: Backend>(
         mode: want,
         token,
         expires_at,
+        preserved_time: None,
     };
     let reply = put(state, client, &request, parameters.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))

@@ -3,7 +3,11 @@
 //! Ids are texts here, as everywhere that people meet them: a 128-bit number in JSON is silently rounded by half of
 //! the world's parsers.
 
+use std::time::Duration;
+
+use quorate_protocol::purge::PurgeBlocker;
 use quorate_protocol::ring::Member;
+use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
 use schemars::JsonSchema;
@@ -57,11 +61,14 @@ pub struct NodeCondition {
     clock_error_ms: i64,
     uptime_s: u64,
     generation: u64,
+    /// Null until the node is a member.
+    purge: Option<PurgeCondition>,
 }
 
 impl From<NodeStatus> for NodeCondition {
     fn from(status: NodeStatus) -> Self {
         Self {
+            purge: PurgeCondition::of(&status),
             version: status.version,
             role: status.role,
             partitions: status.partitions,
@@ -81,6 +88,81 @@ impl From<NodeStatus> for NodeCondition {
             generation: status.generation.as_u64(),
         }
     }
+}
+
+/// The state of the purge horizon, below which tombstones are removed.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Purge")]
+pub struct PurgeCondition {
+    /// False while the node has an empty or restored data directory and has not learned the epoch.
+    pub admitted: bool,
+    /// The node's purge epoch.
+    pub epoch: u32,
+    /// The `purge_after` setting, which is the normal age of the horizon.
+    pub purge_after_ms: u64,
+    /// The age of the horizon; null until the cluster has one.
+    pub horizon_age_ms: Option<u64>,
+    /// The number of undisturbed epochs until the horizon advances: 1, or more after a restart, repair or ring change.
+    pub epochs_to_go: u32,
+    /// The members that hold up the next epoch.
+    pub blocked_by: Vec<BlockingMember>,
+    /// The name of the member that reported the lowest wall time. The horizon cannot pass its clock.
+    pub slowest_clock: Option<String>,
+}
+
+/// A member that has not confirmed the purge epoch.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct BlockingMember {
+    /// The member's name.
+    pub node: String,
+    /// `unreachable`, `not_admitted`, `member_list`, `unverified`, `rebalancing`, `exchange`, `hints` or `requests`.
+    pub reason: &'static str,
+    /// A description for operators.
+    pub message: String,
+}
+
+impl PurgeCondition {
+    /// Returns the state of a node's horizon, or `None` if the node is not a member.
+    #[must_use]
+    pub fn of(node: &NodeStatus) -> Option<Self> {
+        let summary = node.purge.as_ref()?;
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let blockers = summary.status.blocked_by.iter();
+        Some(Self {
+            admitted: summary.admitted,
+            epoch: summary.status.state.epoch.as_u32(),
+            purge_after_ms: millis(summary.purge_after),
+            horizon_age_ms: summary.horizon_age.map(millis),
+            epochs_to_go: summary.status.epochs_to_go,
+            blocked_by: blockers.filter_map(|(member, blocker)| BlockingMember::new(node, *member, *blocker)).collect(),
+            slowest_clock: summary.status.slowest_clock.map(|(member, _)| member_name(node, member)),
+        })
+    }
+}
+
+impl BlockingMember {
+    fn new(status: &NodeStatus, member: NodeId, blocker: PurgeBlocker) -> Option<Self> {
+        let node = member_name(status, member);
+        let (reason, message) = match blocker {
+            PurgeBlocker::Pending => return None,
+            PurgeBlocker::Unreachable => ("unreachable", format!("{node} is unreachable")),
+            PurgeBlocker::NotAdmitted => ("not_admitted", format!("{node} has not learned the purge epoch")),
+            PurgeBlocker::MemberList => ("member_list", format!("{node} has a different list of members")),
+            PurgeBlocker::Unverified => ("unverified", format!("{node} is unverified")),
+            PurgeBlocker::Rebalancing(partition) => ("rebalancing", format!("{partition} is moving on {node}")),
+            PurgeBlocker::Exchange(partition, peer) => {
+                ("exchange", format!("{node} has not compared {partition} with {}", member_name(status, peer)))
+            }
+            PurgeBlocker::Hints => ("hints", format!("{node} has undelivered hints")),
+            PurgeBlocker::Requests => ("requests", format!("{node} has unfinished requests")),
+        };
+        Some(Self { node, reason, message })
+    }
+}
+
+fn member_name(status: &NodeStatus, member: NodeId) -> String {
+    let mut names = status.peers.iter().map(|peer| (peer.node, &peer.name)).chain([(status.node, &status.name)]);
+    names.find(|(id, _)| *id == member).map_or_else(|| member.to_string(), |(_, name)| name.clone())
 }
 
 /// One member of the roster.

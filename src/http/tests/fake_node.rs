@@ -188,6 +188,7 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
         expires_at: request.expires_at,
         context_hash: 0,
         policy_flipped: false,
+        preserved_time: None,
         checksum: request.checksum,
         value: request.value.clone(),
     };
@@ -259,6 +260,7 @@ impl Backend for FakeBackend {
             never_in_sync: 0,
             clock_error_ms: 0,
             uptime_s: 5,
+            purge: None,
             generation: BootGeneration::new(3),
             peers: vec![peer(2, None), peer(3, Some("connection refused"))],
         }

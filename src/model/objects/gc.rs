@@ -26,6 +26,19 @@ pub struct GcStats {
     pub deferred: u64,
 }
 
+/// A collector's position in one bucket.
+///
+/// Each finished upload and each processed GC record leaves a tombstone for `purge_after`, and a range read has to pass
+/// over those. With a cursor, only one pass per [`GcGracePeriods::recheck_ms_min`] does so. That full pass finds idle
+/// uploads, and records that were written behind the cursor by a late write or a slow clock.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct GcCursor {
+    /// The start of the latest successful pass, which processed the records that were due by then.
+    position: WallTime,
+    /// The start of the latest successful full pass.
+    full_pass_at: Option<WallTime>,
+}
+
 impl<I: ItemStore> ObjectStore<I> {
     /// All buckets, those included that were deleted and have left something.
     pub async fn gc_buckets(&self) -> Result<Vec<BucketName>, StoreError<I>> {
@@ -35,16 +48,32 @@ impl<I: ItemStore> ObjectStore<I> {
     /// Sweeps a bucket. What could not be looked at stays for the next time; the first such error is returned at the
     /// end.
     pub async fn collect_garbage(&self, bucket: &BucketName) -> Result<GcStats, StoreError<I>> {
+        self.collect_garbage_from(bucket, &mut GcCursor::default()).await
+    }
+
+    /// Like [`Self::collect_garbage`], but continues at `cursor`. Advances the cursor unless there is an error.
+    pub async fn collect_garbage_from(
+        &self,
+        bucket: &BucketName,
+        cursor: &mut GcCursor,
+    ) -> Result<GcStats, StoreError<I>> {
+        let now = self.items.now();
+        let is_recent = |at: &WallTime| now.as_millis().abs_diff(at.as_millis()) < self.grace.recheck_ms_min;
+        let recent_full_pass = cursor.full_pass_at.filter(is_recent);
+        let (uploads, start) = match recent_full_pass {
+            Some(_) => (Vec::new(), gc_record_address(bucket, cursor.position.min(now), 0).sort().clone()),
+            None => (self.all_uploads(bucket).await?, Bytes::new()),
+        };
         let (mut stats, mut error) = (GcStats::default(), None);
-        for (address, token, upload) in self.all_uploads(bucket).await? {
+        for (address, token, upload) in uploads {
             match self.abandon_if_idle(bucket, (address, token), &upload).await {
                 Ok(abandoned) => stats.abandoned += u64::from(abandoned),
                 Err(failed) => error = error.or(Some(failed)),
             }
         }
-        let mut next = Some(Bytes::new());
+        let mut next = Some(start);
         while let Some(from) = next {
-            let until = gc_record_address(bucket, WallTime::from_millis(self.items.now().as_millis() + 1), 0);
+            let until = gc_record_address(bucket, WallTime::from_millis(now.as_millis() + 1), 0);
             let first = Address::new(until.table().as_bytes().clone(), until.key().clone(), from);
             let first = first.map_err(|_| malformed("note of garbage"))?;
             let range = RangeRequest { until: until.sort().clone(), ..RangeRequest::from(first) };
@@ -59,6 +88,9 @@ impl<I: ItemStore> ObjectStore<I> {
                 }
             }
             next = rest;
+        }
+        if error.is_none() {
+            *cursor = GcCursor { position: now, full_pass_at: recent_full_pass.or(Some(now)) };
         }
         error.map_or(Ok(stats), Err)
     }
@@ -147,7 +179,7 @@ impl<I: ItemStore> ObjectStore<I> {
         if !record.versions.is_empty() {
             return Ok(UploadState::InProgress);
         }
-        // Nothing may be known of it: its tombstone is reaped. Only then is no older hint left that could bring the
+        // Nothing may be known of it: its tombstone is purged. Only then is no older hint left that could bring the
         // manifest, and only all owners can say that none of them has it.
         if !CausalContext::is_empty_token(&record.token) {
             return Ok(UploadState::Tombstoned);

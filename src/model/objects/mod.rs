@@ -35,7 +35,7 @@ mod write;
 pub use chunking::ByteSource;
 pub use error::ObjectError;
 pub use extent::{CHUNK_BYTES, Extent, OBJECT_BYTES_MAX};
-pub use gc::GcStats;
+pub use gc::{GcCursor, GcStats};
 pub use listing::{ListOptions, ObjectListing};
 pub use manifest::{HEADER_BYTES_MAX, LabelError, METADATA_BYTES_MAX, ObjectDigest, ObjectLabels, PARTS_MAX};
 pub use multipart::{PART_BYTES_MIN, PartSelection};

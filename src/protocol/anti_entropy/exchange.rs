@@ -68,8 +68,6 @@ pub enum ExchangeOutcome {
         synced: u64,
         /// So many could not be read on one side, or are lost there: they have to be restored before the two agree.
         unreadable: u64,
-        /// So many are obsolete on one side and not yet reaped on the other.
-        obsolete: u64,
     },
     /// Something could not be read, sent or confirmed.
     Failed,
@@ -82,8 +80,6 @@ pub enum SyncResult {
     Synced,
     /// One side's copy is damaged, or its disk has no room for it: the two do not agree, and others may be moved.
     Unreadable,
-    /// One side knows that it is obsolete, the other has yet to reap it (I8).
-    Obsolete,
     /// It was not sent, or not confirmed.
     Failed,
 }
@@ -129,7 +125,6 @@ pub struct Exchange {
     in_flight: usize,
     synced: u64,
     unreadable: u64,
-    obsolete: u64,
     found_corruption: bool,
     steps: VecDeque<ExchangeStep>,
 }
@@ -157,7 +152,6 @@ impl Exchange {
             in_flight: 0,
             synced: 0,
             unreadable: 0,
-            obsolete: 0,
             found_corruption: false,
             steps: VecDeque::from([ExchangeStep::Compare(Vec::new())]),
         }
@@ -181,13 +175,13 @@ impl Exchange {
         }
         match self.stage {
             ExchangeStage::Inner if theirs.is_empty() => {
-                self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 });
+                self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0 });
             }
             ExchangeStage::Inner if theirs.len() == FANOUT => {
                 let differs = |(at, (ours, theirs)): (u8, (&u64, &u64))| (ours != theirs).then_some(at);
                 self.inner = (0..).zip(ours.inner().iter().zip(theirs)).filter_map(differs).collect();
                 if self.inner.is_empty() {
-                    return self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 });
+                    return self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0 });
                 }
                 self.stage = ExchangeStage::Leaves;
                 self.steps.push_back(ExchangeStep::Compare(self.inner.clone()));
@@ -195,7 +189,7 @@ impl Exchange {
             ExchangeStage::Leaves if theirs.len() == self.inner.len() * FANOUT => {
                 self.differing_leaves = self.diff_leaves(ours, theirs);
                 if self.differing_leaves.is_empty() {
-                    return self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 });
+                    return self.finish(ExchangeOutcome::Completed { synced: 0, unreadable: 0 });
                 }
                 self.stage = ExchangeStage::Pause;
                 self.steps.push_back(ExchangeStep::Pause);
@@ -279,7 +273,6 @@ impl Exchange {
             SyncResult::Failed => return self.finish(ExchangeOutcome::Failed),
             SyncResult::Synced => self.synced += 1,
             SyncResult::Unreadable => self.unreadable += 1,
-            SyncResult::Obsolete => self.obsolete += 1,
         }
         self.in_flight = self.in_flight.saturating_sub(1);
         self.compare_items();
@@ -343,8 +336,7 @@ impl Exchange {
             match (self.local.items.front(), self.remote.items.front()) {
                 (None, None) => {
                     // A tree says what should be on its disk, and a list what is there. Where the trees differ, nobody
-                    // writes, and the lists are equal, a disk has lost something without a word; if the two were taken
-                    // for equal, their clocks would call it obsolete.
+                    // writes, and the lists are equal, a disk has silently lost a record.
                     let idle = self.leaves.pop_front().is_some_and(|leaf| self.idle_leaves.contains(&leaf));
                     self.unreadable += u64::from(idle && !self.leaf_differs);
                     self.found_corruption |= idle && !self.leaf_differs;
@@ -383,8 +375,8 @@ impl Exchange {
             self.steps.push_back(ExchangeStep::Sync(difference));
         }
         if self.leaves.is_empty() && self.in_flight == 0 && self.pending.is_empty() {
-            let Self { synced, unreadable, obsolete, .. } = *self;
-            self.finish(ExchangeOutcome::Completed { synced, unreadable, obsolete });
+            let Self { synced, unreadable, .. } = *self;
+            self.finish(ExchangeOutcome::Completed { synced, unreadable });
         }
     }
 

@@ -85,7 +85,6 @@ pub struct ReadQuorum {
     fallbacks_expected: bool,
     /// And an owner of another crew may, too.
     lending: bool,
-    revision: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -123,7 +122,6 @@ impl ReadQuorum {
             fetches: Vec::new(),
             fallbacks_expected: false,
             lending: false,
-            revision: 0,
             quorums,
         }
     }
@@ -153,30 +151,6 @@ impl ReadQuorum {
             merge_into(&mut self.merged, item, self.policy);
         }
         self.replies.push((slot, answer));
-        self.revision += 1;
-    }
-
-    /// How often something was heard: a caller that has looked at all of it so far can tell whether there is more.
-    #[must_use]
-    pub fn revision(&self) -> u32 {
-        self.revision
-    }
-
-    /// Whether every copy that was heard of knows a write, and one of them counts: hints alone are no witnesses.
-    #[must_use]
-    pub fn is_known_to_all(&self, dot: Dot) -> bool {
-        self.replies.iter().any(|(_, answer)| answer.counts && answer.item.is_some())
-            && self.replies.iter().filter_map(|(_, answer)| answer.item.as_ref()).all(|item| item.knows(dot))
-    }
-
-    /// A slot's copy, which counts, was looked at again: what is there now takes the place of what was heard of it.
-    pub fn replace_reply(&mut self, slot: Slot, item: Siblings) {
-        let answer = SlotReply { counts: true, item: Some(item) };
-        match self.replies.iter_mut().find(|(reply_slot, _)| *reply_slot == slot) {
-            Some((_, existing)) => *existing = answer,
-            None => self.replies.push((slot, answer)),
-        }
-        self.remerge();
     }
 
     fn remerge(&mut self) {
@@ -203,7 +177,6 @@ impl ReadQuorum {
             .iter_mut()
             .filter(|(reply_slot, _)| *reply_slot == slot)
             .for_each(|(_, existing)| *existing = answer.clone());
-        self.revision += 1;
         self.remerge();
     }
 
@@ -230,7 +203,7 @@ impl ReadQuorum {
     /// The versions of the merge whose values are known to no copy here.
     fn missing_values(&self) -> impl Iterator<Item = Dot> {
         let is_missing = |version: &&crate::version::Version| {
-            version.value.is_empty() && self.dots_with_values.contains(&version.dot)
+            !version.tombstone && version.value.is_empty() && self.dots_with_values.contains(&version.dot)
         };
         self.merged.versions().iter().filter(is_missing).map(|version| version.dot)
     }
@@ -276,7 +249,6 @@ impl ReadQuorum {
         }
         merge_into(&mut self.fallback_merged, item, self.policy);
         merge_into(&mut self.merged, item, self.policy);
-        self.revision += 1;
         if let Some((_, answer)) = self.replies.iter_mut().find(|(_, answer)| !answer.counts) {
             answer.counts = true;
         }
@@ -286,24 +258,6 @@ impl ReadQuorum {
     #[must_use]
     pub fn copy_of(&self, slot: Slot) -> Option<&Siblings> {
         self.replies.iter().find(|(reply_slot, _)| *reply_slot == slot)?.1.item.as_ref()
-    }
-
-    /// Takes out of all that was heard what is known to be replaced under another dot. That stays in the past: whoever
-    /// writes with the context of the answer has seen it.
-    pub fn retire_duplicates(&mut self, duplicates: &[Dot]) {
-        for item in self.items_mut() {
-            item.retire(|dot| duplicates.contains(&dot));
-        }
-    }
-
-    fn items_mut(&mut self) -> impl Iterator<Item = &mut Siblings> {
-        let copies = self.replies.iter_mut().filter_map(|(_, answer)| answer.item.as_mut());
-        copies.chain([&mut self.fallback_merged, &mut self.merged])
-    }
-
-    /// Takes versions that are known to be obsolete out of all that was heard (I8).
-    pub fn retire(&mut self, obsolete: impl Fn(Dot) -> bool) {
-        self.items_mut().for_each(|item| item.retire_reaped(&obsolete));
     }
 
     /// Whether the slot has answered, usefully or not.

@@ -22,6 +22,7 @@ fn item(actor: u64) -> Siblings {
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped: false,
+        preserved_time: None,
         checksum: 0,
         value,
     };
@@ -350,6 +351,7 @@ fn version(actor: u64, counter: u64) -> Version {
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped: false,
+        preserved_time: None,
         checksum: actor << 32 | counter,
         value,
     }

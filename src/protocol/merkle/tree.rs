@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
-use crate::types::Expiry;
-
 /// Children of a node.
 pub const FANOUT: usize = 64;
 /// Leaves of a tree: a partition of a million items has about 244 in each.
@@ -27,10 +25,6 @@ pub struct ListedItem {
     pub key: Bytes,
     /// See [`item_hash`].
     pub hash: u64,
-    /// Reaping has something to look at in it, as `version::is_reapable` says.
-    pub reapable: bool,
-    /// When the first of its values is over, as `version::first_expiry` says.
-    pub expires_at: Expiry,
 }
 
 /// How far the sums have been built.

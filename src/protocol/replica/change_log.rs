@@ -1,20 +1,15 @@
-//! The change log: what this replica stored, in its own order.
+//! The change log: the writes that a replica has stored recently, in the order in which it stored them.
 //!
 //! ```text
 //!   key    03 | sequence u64
-//!   value  format u8 = 2 | wall ms u64 | changes u32 | (dot u128 | write id u128 | mark u64 | key len u16 | item key)*
-//!          | obsolete u32 | (dot u128)*
-//!          | with format 3: heard u32 | (dot u128 | write id u128 | mark u64 | hash of the key u64)*
+//!   value  format u8 = 4 | wall ms u64 | (dot u128 | write id u128 | fingerprint u64 | hash of the item key u64)*
 //! ```
 //!
-//! Entries of format 1 have no marks ([`RequestFingerprint`]); they are read until they are trimmed. What was *heard*
-//! are writes that other owners stored before this replica became one, or replaced before it got them: their retries
-//! may come to it.
+//! There is one entry per turn and partition, in the same batch as its items. The log is trimmed by age and by size.
 //!
-//! One entry per turn and partition, in the batch of the items that it describes. Three read it: the partition clock,
-//! rebuilt from the entries after its last record; retries, which find a write id that is in no version any more
-//! because the version was replaced; and merges, which find a write's other dots. It is trimmed from its old end by age
-//! (the retry window) and by bytes; a consumer that comes later than that has the hash tree.
+//! The log lets a coordinator recognize the retry of a write whose first attempt was stored and has since been
+//! replaced. A first attempt leaves no receipt in the record, so nothing else remembers it. The lookup is best effort,
+//! and no acknowledged write depends on it (see [`Receipts`](crate::version::Receipts)).
 
 use std::collections::VecDeque;
 
@@ -22,45 +17,30 @@ use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::key::KeyKind;
-use super::{ItemKey, ReadError};
-use crate::types::{WallTime, WriteId};
-use crate::version::{Dot, RequestFingerprint, WriteIdUse};
+use super::{Batch, ItemKey, Mutation, ReadError};
+use crate::types::{PartitionId, WallTime, WriteId};
+use crate::version::{Dot, RequestFingerprint, Version};
 
 #[expect(clippy::disallowed_types, reason = "the table is unseeded, and lookup results are sorted")]
 type UseIndex = hashbrown::HashTable<u32>;
 
-const FORMAT: u8 = 2;
-/// With writes that were heard of.
-const FORMAT_WITH_REMOTE: u8 = 3;
-/// Without marks.
-const FORMAT_NO_FINGERPRINTS: u8 = 1;
-/// How long a retry finds its first attempt, milliseconds: 15 minutes.
+const FORMAT: u8 = 4;
+const USE_BYTES: usize = 48;
+/// Age at which an entry is trimmed, in milliseconds: 15 minutes.
 pub const RETRY_WINDOW_MS: u64 = 15 * 60 * 1000;
-/// Bytes of entries per partition, about 8,000 small writes: 64 partitions keep at most 64 MiB of log.
-pub const LOG_BYTES_MAX: usize = 1024 * 1024;
+/// Size of one partition's log, in bytes. It holds 8,000 to 11,000 writes, which take 25 MiB per 64 partitions.
+pub const LOG_BYTES_MAX: usize = 512 * 1024;
+/// Entries that one turn trims at most, so that its batch stays small.
+const TRIM_PER_TURN: usize = 4;
 
-/// One write that a replica stored.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
-    /// Its dot.
-    pub dot: Dot,
-    /// Its client's name for it.
-    pub write_id: WriteId,
-    /// What tells its retry from its id used again.
-    pub fingerprint: RequestFingerprint,
-    /// Where it went.
-    pub key: ItemKey,
-}
-
-/// What one turn changed in a partition.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ChangeSet {
-    /// Writes stored.
-    pub stored: Vec<Change>,
-    /// Dots learnt to be obsolete without ever being stored here.
-    pub obsolete: Vec<Dot>,
-    /// Writes that others have stored.
-    pub remote: Vec<WriteIdUse>,
+/// A write that the replica has stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct WriteIdUse {
+    write_id: WriteId,
+    dot: Dot,
+    fingerprint: RequestFingerprint,
+    /// A hash, because the keys themselves would take most of a node's memory.
+    key_hash: u64,
 }
 
 #[derive(Debug)]
@@ -72,147 +52,114 @@ struct LogEntry {
     changes: usize,
 }
 
-/// The log's bounds and its index by write id; the entries themselves are on disk.
+/// One partition's change log, indexed by write ID.
 #[derive(Debug)]
 pub struct ChangeLog {
     entries: VecDeque<LogEntry>,
     bytes: usize,
     bytes_max: usize,
-    next: u64,
-    /// What write ids were used for, of all entries, in their order. With the hashes of the items' keys: with the keys
-    /// themselves this would be most of a node's memory.
+    /// The sequence number of the newest entry, or zero.
+    last: u64,
+    /// The writes of all entries in order, followed by the `unflushed` writes of the current turn.
     uses: VecDeque<WriteIdUse>,
-    /// The number of the first of them. Numbers go round.
+    unflushed: usize,
+    /// The number of the first element of `uses`. Numbers wrap around.
     first_use: u32,
-    /// Their numbers, by write id and key: five bytes each, so that a put finds its place in the processor's cache. An
-    /// id has several only where several owners coordinated its write, or it was used again.
+    /// The numbers of `uses` by write ID and key. An element takes five bytes, so a lookup rarely misses the CPU cache.
     use_index: UseIndex,
 }
 
-impl ChangeSet {
-    /// Whether there is nothing to log.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.stored.is_empty() && self.obsolete.is_empty() && self.remote.is_empty()
-    }
-
-    fn to_record(&self, wall_time: WallTime) -> Bytes {
-        let keys: usize = self.stored.iter().map(|change| 42 + change.key.as_bytes().len()).sum();
-        let mut out = Vec::with_capacity(21 + keys + self.obsolete.len() * 16 + self.remote.len() * 48);
-        out.put_u8(if self.remote.is_empty() { FORMAT } else { FORMAT_WITH_REMOTE });
-        out.put_u64(wall_time.as_millis());
-        out.put_u32(u32::try_from(self.stored.len()).unwrap_or(u32::MAX));
-        for change in &self.stored {
-            out.put_u128(change.dot.to_bits());
-            out.put_u128(change.write_id.as_u128());
-            out.put_u64(change.fingerprint.to_bits());
-            out.put_u16(u16::try_from(change.key.as_bytes().len()).unwrap_or(u16::MAX));
-            out.put_slice(change.key.as_bytes());
-        }
-        out.put_u32(u32::try_from(self.obsolete.len()).unwrap_or(u32::MAX));
-        for dot in &self.obsolete {
-            out.put_u128(dot.to_bits());
-        }
-        if !self.remote.is_empty() {
-            out.put_u32(u32::try_from(self.remote.len()).unwrap_or(u32::MAX));
-        }
-        for remote in &self.remote {
-            out.put_u128(remote.dot.to_bits());
-            out.put_u128(remote.write_id.as_u128());
-            out.put_u64(remote.fingerprint.to_bits());
-            out.put_u64(remote.key_hash);
-        }
-        out.into()
-    }
-
-    fn decode(record: &Bytes) -> Option<(Self, WallTime)> {
-        let mut rest = record.clone();
-        let (has_fingerprints, has_remote) = match rest.try_get_u8().ok()? {
-            FORMAT => (true, false),
-            FORMAT_WITH_REMOTE => (true, true),
-            FORMAT_NO_FINGERPRINTS => (false, false),
-            _ => return None,
-        };
-        let wall_time = WallTime::from_millis(rest.try_get_u64().ok()?);
-        let mut set = Self::default();
-        for _ in 0..rest.try_get_u32().ok()? {
-            let dot = Dot::from_bits(rest.try_get_u128().ok()?);
-            let write_id = WriteId::new(rest.try_get_u128().ok()?);
-            let fingerprint = if has_fingerprints {
-                RequestFingerprint::from_bits(rest.try_get_u64().ok()?)
-            } else {
-                RequestFingerprint::UNKNOWN
-            };
-            let length = usize::from(rest.try_get_u16().ok()?);
-            let key = (rest.len() >= length).then(|| Bytes::copy_from_slice(&rest.split_to(length)))?;
-            set.stored.push(Change { dot, write_id, fingerprint, key: ItemKey::from_bytes(key)? });
-        }
-        for _ in 0..rest.try_get_u32().ok()? {
-            set.obsolete.push(Dot::from_bits(rest.try_get_u128().ok()?));
-        }
-        for _ in 0..if has_remote { rest.try_get_u32().ok()? } else { 0 } {
-            let (dot, write_id) = (Dot::from_bits(rest.try_get_u128().ok()?), WriteId::new(rest.try_get_u128().ok()?));
-            let fingerprint = RequestFingerprint::from_bits(rest.try_get_u64().ok()?);
-            set.remote.push(WriteIdUse { write_id, dot, fingerprint, key_hash: rest.try_get_u64().ok()? });
-        }
-        rest.is_empty().then_some((set, wall_time))
-    }
-}
-
-impl Default for ChangeLog {
-    fn default() -> Self {
-        Self {
-            entries: VecDeque::new(),
-            bytes: 0,
-            bytes_max: LOG_BYTES_MAX,
-            next: 1,
-            uses: VecDeque::new(),
-            first_use: 0,
-            use_index: UseIndex::new(),
-        }
-    }
-}
-
 impl ChangeLog {
-    /// Trims the log from here on when it has more than so many bytes.
-    pub fn set_bytes_max(&mut self, bytes_max: usize) {
-        self.bytes_max = bytes_max;
+    /// Rebuilds the log from its stored entries, which must be in ascending order of sequence number.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an entry is malformed.
+    pub fn load(stored: &[(u64, Bytes)], bytes_max: usize) -> Result<Self, ReadError> {
+        let (entries, uses, use_index) = (VecDeque::new(), VecDeque::new(), UseIndex::new());
+        let mut log = Self { entries, bytes: 0, bytes_max, last: 0, uses, unflushed: 0, first_use: 0, use_index };
+        for (sequence, record) in stored {
+            let mut rest = record.strip_prefix(&[FORMAT]).filter(|rest| rest.len() % USE_BYTES == 8);
+            let rest =
+                rest.as_mut().ok_or_else(|| ReadError(format!("entry {sequence} of the change log is corrupt")))?;
+            let wall_time = WallTime::from_millis(rest.get_u64());
+            for mut bytes in rest.chunks_exact(USE_BYTES) {
+                let (dot, write_id) = (Dot::from_bits(bytes.get_u128()), WriteId::new(bytes.get_u128()));
+                let fingerprint = RequestFingerprint::from_bits(bytes.get_u64());
+                log.push(WriteIdUse { write_id, dot, fingerprint, key_hash: bytes.get_u64() });
+            }
+            log.close_entry(*sequence, record.len(), wall_time);
+        }
+        Ok(log)
     }
 
-    /// Goes on after a sequence that the clock's record names, also where the entries up to it are lost: a number that
-    /// was used before would be taken for a change that the clock has in it.
-    pub fn resume_after(&mut self, sequence: u64) {
-        self.next = self.next.max(sequence + 1);
-    }
-
-    /// The sequence of the newest entry; 0 for none.
+    /// Returns the sequence number of the newest entry, or zero if the log has never had one.
     #[must_use]
     pub fn last(&self) -> u64 {
-        self.next.saturating_sub(1)
+        self.last
     }
 
-    /// Takes an entry over from the disk, in rising order, and hands back what it says.
-    pub fn replay(&mut self, sequence: u64, record: &Bytes) -> Result<ChangeSet, ReadError> {
-        let corrupt = || ReadError(format!("entry {sequence} of the change log is damaged"));
-        let (set, wall_time) = ChangeSet::decode(record).ok_or_else(corrupt)?;
-        self.next = sequence;
-        self.index(&set, record.len(), wall_time);
-        Ok(set)
+    /// Records that the current turn stores a new version of the item `key`.
+    pub fn record(&mut self, key: &ItemKey, version: &Version) {
+        let Version { write_id, dot, .. } = *version;
+        self.push(WriteIdUse { write_id, dot, fingerprint: version.fingerprint(), key_hash: key_hash(key) });
     }
 
-    /// Appends an entry: its storage key and record.
-    pub fn append(&mut self, set: &ChangeSet, wall_time: WallTime) -> (Bytes, Bytes) {
-        let key = change_key(self.next);
-        let record = set.to_record(wall_time);
-        self.index(set, record.len(), wall_time);
-        (key, record)
+    /// Adds the writes of the current turn to `batch` as one entry, and trims old entries.
+    pub fn flush_into(&mut self, partition: PartitionId, wall_time: WallTime, batch: &mut Batch) {
+        if self.unflushed == 0 {
+            return;
+        }
+        let mut record = Vec::with_capacity(9 + self.unflushed * USE_BYTES);
+        record.put_u8(FORMAT);
+        record.put_u64(wall_time.as_millis());
+        for used in self.uses.range(self.uses.len() - self.unflushed..) {
+            record.put_u128(used.dot.to_bits());
+            record.put_u128(used.write_id.as_u128());
+            record.put_u64(used.fingerprint.to_bits());
+            record.put_u64(used.key_hash);
+        }
+        self.close_entry(self.last + 1, record.len(), wall_time);
+        batch.mutations.push(Mutation { partition, key: change_key(self.last), value: Some(record.into()) });
+        let trimmed = std::iter::from_fn(|| self.trim(wall_time)).take(TRIM_PER_TURN);
+        batch.mutations.extend(trimmed.map(|key| Mutation { partition, key, value: None }));
     }
 
-    /// Drops the oldest entry when the bounds allow it to go: its sequence and storage key.
-    pub fn trim(&mut self, wall_time: WallTime) -> Option<(u64, Bytes)> {
+    /// Returns the logged writes to the item `key` that had this write ID, oldest first.
+    pub fn uses_of(&self, write_id: WriteId, key: &ItemKey) -> impl Iterator<Item = (Dot, RequestFingerprint)> {
+        let key = key_hash(key);
+        let use_index = self.use_index.iter_hash(index_hash(write_id, key));
+        let is_wanted = |at: &usize| (self.uses[*at].write_id, self.uses[*at].key_hash) == (write_id, key);
+        let mut found: Vec<usize> =
+            use_index.map(|number| index_of(*number, self.first_use)).filter(is_wanted).collect();
+        found.sort_unstable();
+        found.dedup();
+        found.into_iter().map(|at| (self.uses[at].dot, self.uses[at].fingerprint))
+    }
+
+    fn push(&mut self, used: WriteIdUse) {
+        let Self { uses, first_use, use_index, .. } = self;
+        let number = first_use.wrapping_add(u32::try_from(uses.len()).expect("a log is bounded"));
+        uses.push_back(used);
+        let rehash = |number: &u32| {
+            let used = &uses[index_of(*number, *first_use)];
+            index_hash(used.write_id, used.key_hash)
+        };
+        use_index.insert_unique(index_hash(used.write_id, used.key_hash), number, rehash);
+        self.unflushed += 1;
+    }
+
+    fn close_entry(&mut self, sequence: u64, bytes: usize, wall_time: WallTime) {
+        self.entries.push_back(LogEntry { sequence, bytes, wall_time, changes: std::mem::take(&mut self.unflushed) });
+        self.bytes += bytes;
+        self.last = sequence;
+    }
+
+    /// Removes the oldest entry if it is too old or the log is too large, and returns its storage key.
+    fn trim(&mut self, wall_time: WallTime) -> Option<Bytes> {
         let oldest = self.entries.front()?;
         let expired = wall_time.as_millis().saturating_sub(oldest.wall_time.as_millis()) > RETRY_WINDOW_MS;
-        // The newest entry always stays: it holds the sequence.
+        // The newest entry always stays, because it holds the sequence number.
         if self.entries.len() < 2 || !(expired || self.bytes > self.bytes_max) {
             return None;
         }
@@ -221,54 +168,15 @@ impl ChangeLog {
         for used in self.uses.drain(..entry.changes) {
             let found =
                 self.use_index.find_entry(index_hash(used.write_id, used.key_hash), |number| *number == self.first_use);
-            found.expect("every use has its number").remove();
+            found.expect("every use is indexed").remove();
             self.first_use = self.first_use.wrapping_add(1);
         }
-        Some((entry.sequence, change_key(entry.sequence)))
-    }
-
-    /// What a write id was used for at this item, as far as it is still in the log, in order.
-    pub fn uses_of(&self, write_id: WriteId, key: &ItemKey) -> impl Iterator<Item = (Dot, RequestFingerprint)> {
-        let key = key_hash(key);
-        let use_index = self.use_index.iter_hash(index_hash(write_id, key));
-        let is_wanted = |at: &usize| (self.uses[*at].write_id, self.uses[*at].key_hash) == (write_id, key);
-        let mut found: Vec<usize> =
-            use_index.map(|number| index_of(*number, self.first_use)).filter(is_wanted).collect();
-        // The first dot of a write stays its name: a later one is a retry that came another way.
-        found.sort_unstable();
-        found.dedup();
-        found.into_iter().map(|at| (self.uses[at].dot, self.uses[at].fingerprint))
-    }
-
-    /// All that write ids were used for, as far as it is still in the log, in order.
-    pub fn uses(&self) -> impl Iterator<Item = WriteIdUse> {
-        self.uses.iter().copied()
-    }
-
-    fn index(&mut self, set: &ChangeSet, bytes: usize, wall_time: WallTime) {
-        let stored = set.stored.iter().map(|change| {
-            let Change { dot, write_id, fingerprint, key } = change;
-            WriteIdUse { write_id: *write_id, dot: *dot, fingerprint: *fingerprint, key_hash: key_hash(key) }
-        });
-        let Self { uses, first_use, use_index, .. } = self;
-        for used in stored.chain(set.remote.iter().copied()) {
-            let number = first_use.wrapping_add(u32::try_from(uses.len()).expect("a log is bounded"));
-            uses.push_back(used);
-            let rehash = |number: &u32| {
-                let used = &uses[index_of(*number, *first_use)];
-                index_hash(used.write_id, used.key_hash)
-            };
-            use_index.insert_unique(index_hash(used.write_id, used.key_hash), number, rehash);
-        }
-        let changes = set.stored.len() + set.remote.len();
-        self.entries.push_back(LogEntry { sequence: self.next, bytes, wall_time, changes });
-        self.bytes += bytes;
-        self.next += 1;
+        Some(change_key(entry.sequence))
     }
 }
 
 /// What an item's key is told apart by, beside the 128 bits of the write id.
-pub(super) fn key_hash(key: &ItemKey) -> u64 {
+fn key_hash(key: &ItemKey) -> u64 {
     xxh3_64(key.as_bytes())
 }
 
@@ -317,22 +225,22 @@ mod tests {
         fn write_ids_are_found_in_order_until_they_are_trimmed(
             turns in prop::collection::vec(prop::collection::vec((0..9_u128, 0..3_u8), 1..5), 1..60)
         ) {
-            let mut log = ChangeLog { first_use: u32::MAX - 20, bytes_max: 3_000, ..ChangeLog::default() };
+            let mut log = ChangeLog { first_use: u32::MAX - 20, ..ChangeLog::load(&[], 3_000).unwrap() };
             let (mut listed, mut counter, wall_time) = (VecDeque::new(), 0, WallTime::from_millis(0));
             for turn in turns {
                 let change = |(id, at)| {
                     counter += 1;
-                    let dot = Dot::new(ActorId::new(1), counter);
-                    Change { dot, write_id: WriteId::new(id), fingerprint: RequestFingerprint::UNKNOWN, key: key(at) }
+                    let (dot, fingerprint) = (Dot::new(ActorId::new(1), counter), RequestFingerprint::new(0, 0));
+                    WriteIdUse { dot, write_id: WriteId::new(id), fingerprint, key_hash: key_hash(&key(at)) }
                 };
-                let set = ChangeSet { stored: turn.into_iter().map(change).collect(), ..ChangeSet::default() };
-                log.append(&set, wall_time);
-                listed.push_back(set.stored);
-                while log.trim(wall_time).is_some() {
-                    listed.pop_front();
-                }
+                let uses: Vec<_> = turn.into_iter().map(change).collect();
+                uses.iter().for_each(|used| log.push(*used));
+                listed.push_back(uses);
+                let mut batch = Batch::default();
+                log.flush_into(PartitionId::new(0), wall_time, &mut batch);
+                listed.drain(..batch.mutations.len() - 1);
                 for (id, key) in (0..27).map(|both: u8| (WriteId::new(u128::from(both / 3)), key(both % 3))) {
-                    let wanted = listed.iter().flatten().filter(|change| change.write_id == id && change.key == key);
+                    let wanted = listed.iter().flatten().filter(|it| (it.write_id, it.key_hash) == (id, key_hash(&key)));
                     let found = log.uses_of(id, &key).map(|(dot, _)| dot);
                     prop_assert!(found.eq(wanted.map(|change| change.dot)));
                 }

@@ -6,10 +6,16 @@ use super::key::ItemKey;
 use crate::types::Address;
 use crate::version::{ItemHeader, RecordError, Siblings};
 
-/// A copy that cannot be used: unknown, which is never "not found".
+/// A copy that cannot be used. It is unknown, which is never the same as "not found".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct UnreadableCopy(pub String);
+pub enum UnreadableCopy {
+    /// The record does not match its checksums. Reading it again will not help.
+    #[error("{0}")]
+    Corrupt(String),
+    /// The record could not be read. A later read may succeed.
+    #[error("{0}")]
+    Unavailable(String),
+}
 
 /// Decodes a record and verifies the end-to-end checksum of every version in it. A corrupt copy stays where it is,
 /// answers as unreadable and never repairs others.
@@ -30,10 +36,10 @@ pub fn verified_header(key: &[u8], record: &Bytes) -> Option<Bytes> {
 }
 
 fn verify_checksums(address: &Address, item: Result<Siblings, RecordError>) -> Result<Siblings, UnreadableCopy> {
-    let item = item.map_err(|error| UnreadableCopy(error.to_string()))?;
+    let item = item.map_err(|error| UnreadableCopy::Corrupt(error.to_string()))?;
     match item.versions().iter().find(|version| !version.has_valid_checksum(address)) {
         Some(version) => {
-            Err(UnreadableCopy(format!("the checksum of version {} does not match its value", version.dot)))
+            Err(UnreadableCopy::Corrupt(format!("the checksum of version {} does not match its value", version.dot)))
         }
         None => Ok(item),
     }

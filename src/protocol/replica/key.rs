@@ -2,26 +2,29 @@
 //!
 //! ```text
 //!   item             01 | hash u64 | table 00 | esc(key) 00 00 | esc(sort key) 00 00
-//!   partition clock  02
 //!   change log       03 | sequence u64
 //!   hash tree        04            (of a process that stopped cleanly)
 //!   value chunk      05 | ..      (reserved)
 //!   quarantine       06 | item key without its kind      (a damaged record, kept aside)
-//!   hint             07 | home node u128 | partition u16 | item key      (in the column family `hints`)
+//!   hint             07 | target node u128 | partition u16 | purge epoch u32 | item key   (column family `hints`)
 //!   lost hint        08 | as a hint without its kind      (a damaged one, kept aside beside them)
 //!   holding          09 | partition u16                   (who owns it; there too, for it outlives the partition)
 //!   filled           0a                                   (up to which item key a partition was copied in pages)
+//!   expiry index     0b | expiry time u64 | item key
+//!   purge index      0c | timestamp u64 | item key
 //! ```
 //!
 //! `esc` turns 00 into 00 FF, so that byte order is (key, sort key) order within a hash, whatever bytes they have.
 
 use std::borrow::{Borrow, Cow};
 
-use bytes::{BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 
+use crate::purge::PurgeEpoch;
 use crate::ring::KeyHash;
 use crate::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
-use crate::types::{Address, NodeId, PartitionId};
+use crate::types::{Address, Hlc, NodeId, PartitionId, WallTime};
+use crate::version::DueTimes;
 
 /// The first byte of a storage key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,8 +32,6 @@ use crate::types::{Address, NodeId, PartitionId};
 pub enum KeyKind {
     /// An item.
     Item = 1,
-    /// The partition clock.
-    Clock = 2,
     /// An entry of the change log.
     Change = 3,
     /// The hash tree.
@@ -47,12 +48,69 @@ pub enum KeyKind {
     ReplicaConfig = 9,
     /// Up to which item key a partition was copied from its other owners.
     TransferProgress = 10,
+    /// A row of [`DueIndex::Expiry`].
+    ExpiryIndex = 11,
+    /// A row of [`DueIndex::Purge`].
+    PurgeIndex = 12,
+}
+
+/// An index of a partition's items by one of their [`DueTimes`]. Its rows have empty values, and are written in the
+/// same batch as their items.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DueIndex {
+    /// Items with a value that expires, by milliseconds since 1970.
+    Expiry,
+    /// Items with something to purge, by the bits of a timestamp.
+    Purge,
+}
+
+impl DueIndex {
+    /// Both indexes.
+    pub const ALL: [Self; 2] = [Self::Expiry, Self::Purge];
+
+    /// Returns an item's position in this index, or `None` if it has no row.
+    #[must_use]
+    pub fn position(self, due: DueTimes) -> Option<u64> {
+        match self {
+            Self::Expiry => due.expiry.map(WallTime::as_millis),
+            Self::Purge => due.purge.map(Hlc::to_bits),
+        }
+    }
+
+    /// Returns the storage key of a row. With an empty `item_key`, it is a lower bound of the rows at `position`.
+    #[must_use]
+    pub fn row_key(self, position: u64, item_key: &[u8]) -> Bytes {
+        let kind = match self {
+            Self::Expiry => KeyKind::ExpiryIndex,
+            Self::Purge => KeyKind::PurgeIndex,
+        };
+        [&[kind as u8][..], &position.to_be_bytes(), item_key].concat().into()
+    }
+
+    /// Returns the position and the item key of a row, or `None` if the row is malformed.
+    #[must_use]
+    pub fn parse_row(row_key: &Bytes) -> Option<(u64, ItemKey)> {
+        let position = u64::from_be_bytes(*row_key.get(1..)?.first_chunk()?);
+        Some((position, ItemKey::from_bytes(row_key.slice(9..))?))
+    }
+}
+
+/// The part of a hint's key that precedes the item key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HintId {
+    /// The owner that the hint is kept for.
+    pub target: NodeId,
+    /// The partition of the item.
+    pub partition: PartitionId,
+    /// The oldest purge epoch that the hint's data comes from. Hints of different epochs are stored apart, so that new
+    /// writes to a hot key cannot keep an old hint alive.
+    pub epoch: PurgeEpoch,
 }
 
 /// What is noted as [`KeyKind::TransferProgress`] once all of a partition was copied: greater than every item key.
 pub const TRANSFER_COMPLETE: &[u8] = &[u8::MAX];
 /// The same of a partition that this node owns by others' word, having forgotten it: what is here was not compared with
-/// all other owners yet. A program that does not know it takes it for a key after all others.
+/// all other owners yet.
 pub const TRANSFER_UNVERIFIED: &[u8] = &[u8::MAX, 0];
 
 /// Whether something with this storage key lies in the column family `hints`, whatever its partition: this node need
@@ -116,10 +174,11 @@ impl ItemKey {
         Self::upper_bound(address, KeyHash::from_bits(0)).len()
     }
 
-    /// The key of the hint that keeps this item for `target`.
+    /// Returns the key of a hint for this item.
     #[must_use]
-    pub fn hint_key(&self, target: NodeId, partition: PartitionId) -> Self {
-        let mut out = hint_prefix(target, partition);
+    pub fn hint_key(&self, hint: HintId) -> Self {
+        let mut out = hint_prefix(hint.target, hint.partition);
+        out.put_u32(hint.epoch.as_u32());
         out.put_slice(&self.0);
         Self(out.into())
     }
@@ -138,16 +197,18 @@ impl ItemKey {
         self.0.first() == Some(&(KeyKind::Hint as u8))
     }
 
-    /// Home node, partition and item key of a hint's key; `None` for anything else.
+    /// Returns the ID of a hint, or `None` if this is not a hint's key.
     #[must_use]
-    pub fn hint_parts(&self) -> Option<(NodeId, PartitionId, Self)> {
-        let (kind, rest) = self.0.split_first()?;
-        let (target, rest) = rest.split_first_chunk::<16>()?;
-        let (partition, _) = rest.split_first_chunk::<2>()?;
-        let item = Self::from_bytes(self.0.slice(HINT_PREFIX_BYTES..))?;
-        (*kind == KeyKind::Hint as u8).then(|| {
-            (NodeId::new(u128::from_be_bytes(*target)), PartitionId::new(u16::from_be_bytes(*partition)), item)
-        })
+    pub fn hint_id(&self) -> Option<HintId> {
+        let mut prefix = self.0.get(1..HINT_PREFIX_BYTES).filter(|_| self.is_hint())?;
+        let (target, partition) = (NodeId::new(prefix.get_u128()), PartitionId::new(prefix.get_u16()));
+        Some(HintId { target, partition, epoch: PurgeEpoch::new(prefix.get_u32()) })
+    }
+
+    /// Returns the ID and the item key of a hint, or `None` if this is not a hint's key.
+    #[must_use]
+    pub fn hint_parts(&self) -> Option<(HintId, Self)> {
+        Some((self.hint_id()?, Self::from_bytes(self.0.slice(HINT_PREFIX_BYTES..))?))
     }
 
     /// Takes bytes for the key of a hint; `None` when they are none.
@@ -225,8 +286,8 @@ pub fn hint_prefix(target: NodeId, partition: PartitionId) -> Vec<u8> {
     out
 }
 
-/// Kind, home node, partition.
-const HINT_PREFIX_BYTES: usize = 1 + 16 + 2;
+/// The length of the key kind and a [`HintId`].
+const HINT_PREFIX_BYTES: usize = 1 + 16 + 2 + 4;
 
 fn escape(bytes: &[u8], out: &mut Vec<u8>) {
     for &byte in bytes {

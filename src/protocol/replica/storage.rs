@@ -105,7 +105,8 @@ pub struct HintPage {
     pub more: bool,
 }
 
-/// Which items to list, with the hashes of what is stored.
+/// A range of items to list, with the hashes of their records. It may also select the rows of a
+/// [`DueIndex`](super::DueIndex).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemRange {
     /// Of which partition.
@@ -160,8 +161,6 @@ pub const RANGE_ROWS_MAX: usize = 4096;
 /// What a partition has besides items, as it was committed last.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PartitionImage {
-    /// The partition clock's record.
-    pub clock: Option<Bytes>,
     /// The change log's entries by rising sequence. Those that were trimmed last may be there again: it is always the
     /// oldest that is deleted, and a storage may wait until it has many of them.
     pub log: Vec<(u64, Bytes)>,

@@ -36,6 +36,7 @@ fn version(dot: Dot, write_id: u128) -> Version {
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped: false,
+        preserved_time: None,
         checksum,
         value,
     }

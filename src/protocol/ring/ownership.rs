@@ -31,7 +31,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{MemberRegistry, Removal, RemovedBy, ReplicaConfig, ReplicaSet};
+use super::{MemberRegistry, RemovedBy, ReplicaConfig, ReplicaSet};
 use crate::types::NodeId;
 
 /// Owners of all live crews together, at most: an operation has a slot for each (`coordinator::SLOTS_MAX`).
@@ -438,16 +438,12 @@ impl Ownership {
     /// How many owners of a crew have to take part. None when too many of them were given up: what only they have is
     /// lost, and an administrator has to say that it may be.
     fn required_comparisons(&self, replica_set: &ReplicaSet, peers: PeerView<'_>) -> Option<usize> {
-        let size = replica_set.owners().len();
-        let quorum = usize::from(self.quorum).min(size);
-        let removals: Vec<&Removal> =
-            replica_set.owners().iter().filter_map(|node| peers.registry.removal(*node)).collect();
-        let declared_dead = || removals.iter().filter(|removals| removals.by != RemovedBy::Itself);
-        let lost = declared_dead().count();
+        let remaining = replica_set.owners().iter().filter(|node| peers.registry.removal(**node).is_none()).count();
         // Who has left by itself owned nothing by then. Either it is in a crew of an administrator who did not know
         // that, and has never answered there; or this holding is an old one, which `needs_all_members` finds out.
-        let needed = self.blocking_quorum(replica_set).min(size - removals.len());
-        (lost * 2 < size && lost < quorum || declared_dead().all(|removals| removals.accept_loss)).then_some(needed)
+        let needed = self.blocking_quorum(replica_set).min(remaining);
+        // Unverified owners hold up the move anyway, because no exchange with them counts toward `needed`.
+        (!replica_set.has_unaccepted_loss(self.quorum, peers.registry, |_| false)).then_some(needed)
     }
 }
 

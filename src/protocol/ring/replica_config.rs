@@ -17,7 +17,7 @@
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Layout, LayoutId};
+use super::{Layout, LayoutId, MemberRegistry, RemovedBy};
 use crate::types::limits::REPLICAS_MAX;
 use crate::types::{NodeId, PartitionId};
 
@@ -45,6 +45,23 @@ impl ReplicaSet {
     #[must_use]
     pub fn owners(&self) -> &[NodeId] {
         &self.owners
+    }
+
+    /// Returns whether an acknowledged write may have survived only on owners that were declared dead, and no
+    /// administrator has accepted that loss. Until then, the set's moves and verifications must not finish.
+    ///
+    /// An unverified owner counts as missing, because the writes that it lost may be those that the dead owners had.
+    /// `quorum` is the layout's majority.
+    pub fn has_unaccepted_loss(
+        &self,
+        quorum: u8,
+        registry: &MemberRegistry,
+        is_unverified: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let death = |node: &NodeId| registry.removal(*node).filter(|removal| removal.by != RemovedBy::Itself);
+        let missing = self.owners.iter().filter(|node| death(node).is_some() || is_unverified(**node)).count();
+        (missing * 2 >= self.owners.len() || missing >= usize::from(quorum))
+            && self.owners.iter().filter_map(death).any(|removal| !removal.accept_loss)
     }
 
     fn is_valid(&self) -> bool {

@@ -120,6 +120,7 @@ fn item() -> Siblings {
             expires_at: Expiry::NEVER,
             context_hash: 0,
             policy_flipped: false,
+            preserved_time: None,
             checksum,
             value,
         };
@@ -155,6 +156,7 @@ fn put() -> PutRequest {
         checksum: 5,
         value: Bytes::from_static(b"v"),
         expires_at: Expiry::from_millis(9).unwrap(),
+        preserved_time: None,
     }
 }
 

@@ -1,7 +1,7 @@
-//! Until when a value lives.
+//! The expiry time of a value.
 //!
-//! A value that its writer gave a time is *over* from then on, by the clock of whoever is asked: it is not shown any
-//! more. That it is gone from the disks, too, is the business of its owners (`shard/sweeping`).
+//! A read hides a value from its expiry time on, by the clock of the coordinator. Each owner later turns the value into
+//! a tombstone on its own (see `version::Siblings::expire`).
 
 use core::time::Duration;
 

@@ -80,6 +80,25 @@ id128!(
     "a write id"
 );
 
+impl WriteId {
+    /// Marks the IDs of [`WriteId::generate`]. An arbitrary ID has these bits with a probability of 1 in 65,536.
+    const TIME_ORDERED_MARKER: u128 = 0x7a3c;
+
+    /// Creates a time-ordered ID: 48 bits of milliseconds since 1970, a 16-bit marker and `unique`, which must be
+    /// random or count up from a random number.
+    #[must_use]
+    pub const fn generate(now: super::WallTime, unique: u64) -> Self {
+        Self::new((now.as_millis() as u128) << 80 | Self::TIME_ORDERED_MARKER << 64 | unique as u128)
+    }
+
+    /// Returns the time at which the ID was generated, or `None` if it is not time-ordered.
+    #[must_use]
+    pub fn created_at(self) -> Option<super::WallTime> {
+        let millis = u64::try_from(self.as_u128() >> 80).ok()?;
+        (self.as_u128() >> 64 & 0xffff == Self::TIME_ORDERED_MARKER).then_some(super::WallTime::from_millis(millis))
+    }
+}
+
 /// How many times a data directory was opened by a server. Strictly grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BootGeneration(u64);
@@ -98,7 +117,7 @@ impl BootGeneration {
     }
 }
 
-/// Who minted a dot: a random number that one process draws for one partition, and that dies with the process.
+/// The issuer of a dot: a pseudorandom number that one process uses for one item (see `replica::DotIssuer`).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ActorId(u64);
 

@@ -18,10 +18,15 @@ pub const ITEM_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const VERSIONS_WARN: usize = 16;
 /// An item whose past reaches so many entries is counted for operators.
 pub const VECTOR_ENTRIES_WARN: usize = 64;
-/// Vectors up to this many entries are left as they are: stripping one costs every owner a write.
+/// Version vectors up to this size are not pruned, because pruning costs every owner a write.
 pub const VECTOR_ENTRIES_KEPT: usize = 6;
-/// Sanity bound of a vector that a peer or a disk presents. Never reached by I13's stripping; a hostile peer only.
+/// Size of a version vector from which an item rejects writes that would add an entry. The gap to
+/// [`VECTOR_ENTRIES_MAX`] is for merges of concurrent writes, which cannot be rejected.
+pub const VECTOR_ENTRIES_WRITABLE: usize = 1024;
+/// Largest version vector that is decoded.
 pub const VECTOR_ENTRIES_MAX: usize = 4096;
+/// Most receipts of repeated writes that an item keeps: 12 KiB in its record.
+pub const RECEIPTS_MAX: usize = 256;
 /// Sanity bound of the versions of an item that a peer or a disk presents: merges of siblings may pass `VERSIONS_MAX`.
 pub const MERGED_VERSIONS_MAX: usize = 4096;
 /// Largest frame, bytes: an item at its limit, merged from several replicas, plus headers. Checked before allocating.
@@ -51,4 +56,4 @@ const _: () = assert!(VALUE_BYTES_MAX < ITEM_BYTES_MAX);
 const _: () = assert!(ITEM_BYTES_MAX * 2 < FRAME_BYTES_MAX);
 const _: () = assert!(VERSIONS_WARN < VERSIONS_MAX);
 const _: () = assert!(VECTOR_ENTRIES_KEPT < VECTOR_ENTRIES_WARN);
-const _: () = assert!(VECTOR_ENTRIES_MAX * 16 < 128 * 1024 - KEY_BYTES_MAX - SORT_KEY_BYTES_MAX);
+const _: () = assert!(VECTOR_ENTRIES_MAX * 24 < 128 * 1024 - KEY_BYTES_MAX - SORT_KEY_BYTES_MAX);

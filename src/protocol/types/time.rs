@@ -65,6 +65,12 @@ impl Hlc {
     /// After every other reading: nothing is above it.
     pub const MAX: Self = Self(u64::MAX);
 
+    /// Returns the lowest reading with this wall time.
+    #[must_use]
+    pub const fn at(wall_time: WallTime) -> Self {
+        Self((wall_time.0 & 0xffff_ffff_ffff) << 16)
+    }
+
     /// The reading with these bits.
     #[must_use]
     pub const fn from_bits(bits: u64) -> Self {
@@ -86,8 +92,7 @@ impl Hlc {
     /// The smallest reading that is at least the wall's and above `self`; [`Hlc::MAX`] has none above it.
     #[must_use]
     pub fn tick(self, wall_time: WallTime) -> Self {
-        let wall_time = Self((wall_time.0 & 0xffff_ffff_ffff) << 16);
-        wall_time.max(Self(self.0.saturating_add(1)))
+        Self::at(wall_time).max(Self(self.0.saturating_add(1)))
     }
 
     /// How far the wall part is ahead of `wall_time`.

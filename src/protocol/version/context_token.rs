@@ -1,8 +1,8 @@
 //! Contexts: what a client has seen, as a token that it cannot forge and need not understand.
 //!
 //! ```text
-//!   version u8 = 1 | key id u8 | address hash u128 | hlc u64 | own dot u128 (0 for none)
-//!   | count u16 | (actor u64 | counter u64) per entry | mac u128
+//!   version u8 = 2 | key id u8 | address hash u128 | hlc u64 | own dot u128 (0 for none)
+//!   | count u16 | (actor u64 | counter u64 | stamp u64) per entry | mac u128
 //! ```
 //!
 //! The own dot is for the context that a *write* answers with. Its client has seen what it handed in, and its own new
@@ -23,13 +23,13 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip128::{Hasher128, SipHasher24};
 
 use super::causal_context::CausalContext;
-use super::{Dot, Siblings, SingleValue, VersionVector};
+use super::record::ENTRY_BYTES;
+use super::{Dot, Siblings, SingleValue, VectorEntry, VersionVector};
 use crate::types::limits::VECTOR_ENTRIES_MAX;
-use crate::types::{ActorId, Address, Hlc};
+use crate::types::{Address, Hlc};
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 const FIXED_BYTES: usize = 1 + 1 + 16 + 8 + 16 + 2 + 16;
-const ENTRY_BYTES: usize = 16;
 /// Where the own dot lies.
 const OWN_DOT: std::ops::Range<usize> = 26..42;
 /// Longest token, bytes.
@@ -165,7 +165,7 @@ impl CausalContext {
         if count > VECTOR_ENTRIES_MAX || body.remaining() != count * ENTRY_BYTES {
             return Err(ContextError::Length(token.len()));
         }
-        let entries = (0..count).map(|_| (ActorId::new(body.get_u64()), body.get_u64())).collect();
+        let entries = (0..count).map(|_| VectorEntry::decode(&mut body)).collect();
         let vector = VersionVector::from_sorted(entries).ok_or(ContextError::Length(token.len()))?;
         Ok(Self { vector, own, hlc })
     }
@@ -214,18 +214,24 @@ impl TokenSigner {
     pub fn token(&self, context: &CausalContext, sort: &[u8]) -> Bytes {
         let CausalContext { vector, own, hlc } = context;
         let mut token = Vec::with_capacity(FIXED_BYTES + vector.len() * ENTRY_BYTES);
-        self.encode(&mut token, (*hlc, *own), vector.iter(), sort);
+        self.encode(&mut token, (*hlc, *own), vector.entries().iter().copied(), sort);
         token.into()
     }
 
     /// Appends the token for a client that is shown this, and says how many bytes it has.
     pub fn encode_single(&self, out: &mut Vec<u8>, single: &SingleValue<'_>, sort: &[u8]) -> usize {
         let start = out.len();
-        self.encode(out, (single.version.hlc, None), single.context_dots(), sort);
+        self.encode(out, (single.version.hlc, None), single.context_entries(), sort);
         out.len() - start
     }
 
-    fn encode(&self, out: &mut Vec<u8>, (hlc, own): (Hlc, Option<Dot>), dots: impl Iterator<Item = Dot>, sort: &[u8]) {
+    fn encode(
+        &self,
+        out: &mut Vec<u8>,
+        (hlc, own): (Hlc, Option<Dot>),
+        entries: impl Iterator<Item = VectorEntry>,
+        sort: &[u8],
+    ) {
         let start = out.len();
         out.put_u8(FORMAT);
         out.put_u8(self.key.id);
@@ -236,8 +242,8 @@ impl TokenSigner {
         let count_at = out.len();
         out.put_u16(0);
         let mut count = 0_u16;
-        for dot in dots {
-            out.put_u128(dot.to_bits());
+        for entry in entries {
+            entry.encode(out);
             count = count.saturating_add(1);
         }
         out[count_at..count_at + 2].copy_from_slice(&count.to_be_bytes());

@@ -10,21 +10,22 @@
 //!   read {a:1, b:1}    A: put "z"      -> vector {a:1, b:1}    versions a2 "z"
 //! ```
 //!
-//! Invariants, each a law in the tests: the join is commutative, associative and idempotent; a version disappears only
-//! when some state's vector covers its dot while that state does not hold it; nothing is dropped by age or size.
+//! The join is commutative, associative and idempotent, except that it also drops the extra versions of a write that
+//! was executed twice (see [`Receipts`]). Replicas still converge, because a dropped dot enters the vector.
 //!
-//! A table may change from siblings to last writer wins and back. Each version keeps the policy under which it was
-//! written ([`Version::policy`]), so a join asks nobody what the table does now.
+//! The absence of a record means nothing. A delete is a version without a value, a *tombstone*, and it is ordinary data
+//! until the purge horizon has passed it ([`Siblings::purge`], `crate::purge`).
 //!
-//! *Caveats.* Two versions of one write (a retry at another coordinator) are collapsed when an item is **shown**, not
-//! when it is joined: collapsing in the join would make the outcome depend on the order of merges (the test
-//! `collapse_in_the_join_would_not_be_associative` shows the triple).
+//! A table may change from siblings to last-writer-wins and back. Each version keeps the policy under which it was
+//! written ([`Version::policy`]), so a join does not depend on the table's current setting.
 
 mod causal_context;
 mod context_token;
 mod dot;
 mod fingerprint;
 mod key_rotation;
+mod purge;
+mod receipts;
 mod record;
 mod siblings;
 mod single_value;
@@ -33,12 +34,14 @@ mod vector;
 pub use causal_context::CausalContext;
 pub use context_token::{ContextError, TokenKey, TokenKeys, TokenSigner};
 pub use dot::Dot;
-pub use fingerprint::{RequestFingerprint, WriteIdUse};
+pub use fingerprint::RequestFingerprint;
 pub use key_rotation::KeyRotation;
-pub use record::{ItemHeader, RecordError, first_expiry, has_no_live_value, is_reapable};
-pub use siblings::{Precedence, RetireCounts, Siblings, Version, VisibleItem, checksum};
+pub use purge::DueTimes;
+pub use receipts::{Evicted, Receipt, Receipts};
+pub use record::{ItemHeader, RecordError, has_no_live_value};
+pub use siblings::{Siblings, Version, VisibleItem, checksum};
 pub use single_value::SingleValue;
-pub use vector::VersionVector;
+pub use vector::{VectorEntry, VersionVector};
 
 pub use crate::types::ConflictPolicy;
 

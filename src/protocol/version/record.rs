@@ -1,11 +1,15 @@
 //! The record of an item: what goes to disk and over the wire, byte for byte the same.
 //!
 //! ```text
-//!   format u8 = 1 | header length u32 | header checksum u64 (XXH3-64)
-//!   header:  vector count u16 | (actor u64 | counter u64) per entry
+//!   format u8 = 2 | header length u32 | header checksum u64 (XXH3-64)
+//!   header:  vector count u16 | (actor u64 | counter u64 | stamp u64) per entry
 //!            version count u16 | per version, 61 bytes:
 //!              actor u64 | counter u64 | hlc u64 | write id u128 | flags u8 | seen u16 | expires-at u48
 //!              | length u32 | checksum u64
+//!              followed by the preserved write time (u64) if flag 4 is set
+//!            only if the item has receipts:
+//!              count u16 | (write id u128 | fingerprint u64 | dot u128 | stamp u64) per receipt
+//!              | (write id u128 | stamp u64) of the evicted receipts, if there are any
 //!   payloads, in the versions' order
 //! ```
 //!
@@ -19,22 +23,26 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Dot, Siblings, Version, VersionVector};
-use crate::types::limits::{MERGED_VERSIONS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_KEPT, VECTOR_ENTRIES_MAX};
-use crate::types::{ActorId, Expiry, Hlc, WallTime, WriteId};
+use super::{Dot, Evicted, Receipt, Receipts, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector};
+use crate::types::limits::{MERGED_VERSIONS_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_MAX};
+use crate::types::{Expiry, Hlc, WallTime, WriteId};
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 const PREFIX_BYTES: usize = 13;
 const LENGTH_AT: Range<usize> = 1..5;
 const CHECKSUM_AT: Range<usize> = 5..13;
-pub(super) const ENTRY_BYTES: usize = 16;
+pub(super) const ENTRY_BYTES: usize = 24;
 pub(super) const VERSION_BYTES: usize = 61;
+const RECEIPT_BYTES: usize = 48;
+const EVICTED_BYTES: usize = 24;
 const FLAG_TOMBSTONE: u8 = 1;
-/// Written by the other policy than the one that the table began with. Programs of version 0.1 know none of these.
+/// Written by the other policy than the one that the table began with.
 const FLAG_POLICY_FLIPPED: u8 = 2;
+/// The version's fixed fields are followed by [`Version::preserved_time`].
+const FLAG_PRESERVED_TIME: u8 = 4;
 /// Where a version's flags are: behind dot, stamp and write id.
 const FLAGS_AT: usize = 40;
-/// Bits of `expires-at`. Those above it were always 0 in records of programs that did not know `context_hash`.
+/// Bits of `expires-at`, which shares a `u64` with `context_hash`.
 const EXPIRES_BITS: u32 = 48;
 
 /// The bytes are not a record. Nothing changed; the copy is unreadable, which is "unknown" and never "not found".
@@ -82,7 +90,14 @@ impl Siblings {
     }
 
     fn header_bytes(&self) -> usize {
-        4 + self.vector().len() * ENTRY_BYTES + self.versions().len() * VERSION_BYTES
+        let versions: usize = self.versions().iter().map(|version| version_bytes(flags_of(version))).sum();
+        let receipts = match self.receipts.is_empty() {
+            true => 0,
+            false => {
+                2 + self.receipts.entries().len() * RECEIPT_BYTES + self.receipts.evicted().map_or(0, |_| EVICTED_BYTES)
+            }
+        };
+        4 + self.vector().len() * ENTRY_BYTES + versions + receipts
     }
 
     /// Appends the record.
@@ -92,9 +107,7 @@ impl Siblings {
         out.put_u32(length_u32(self.header_bytes()));
         out.put_u64(0);
         out.put_u16(count_u16(self.vector().len()));
-        for dot in self.vector().iter() {
-            out.put_u128(dot.to_bits());
-        }
+        self.vector().entries().iter().for_each(|entry| entry.encode(out));
         out.put_u16(count_u16(self.versions().len()));
         for version in self.versions() {
             out.put_u128(version.dot.to_bits());
@@ -104,7 +117,11 @@ impl Siblings {
             out.put_u64(u64::from(version.context_hash) << EXPIRES_BITS | version.expires_at.as_millis());
             out.put_u32(length_u32(version.value.len()));
             out.put_u64(version.checksum);
+            if let Some(time) = version.preserved_time {
+                out.put_u64(time.to_bits());
+            }
         }
+        encode_receipts(&self.receipts, out);
         let checksum = xxh3_64(&out[start + PREFIX_BYTES..]);
         out[start + CHECKSUM_AT.start..start + CHECKSUM_AT.end].copy_from_slice(&checksum.to_be_bytes());
         for version in self.versions() {
@@ -149,15 +166,13 @@ impl Siblings {
             at = end;
             versions.push(version);
         }
-        if header.has_remaining() {
-            return Err(RecordError::Trailing(header.remaining()));
-        }
+        let receipts = decode_receipts(header)?;
         if at != record.len() {
             return Err(RecordError::Trailing(record.len() - at));
         }
         // Last, so that whatever bytes come, all of the above has looked at them (the fuzz targets rely on it).
         verify_header(record)?;
-        Self::from_parts(vector, versions).ok_or(RecordError::Canonical("versions do not rise by dot"))
+        assemble(vector, versions, receipts)
     }
 }
 
@@ -188,17 +203,13 @@ impl ItemHeader {
             }
             versions.push(version);
         }
-        if header.has_remaining() {
-            return Err(RecordError::Trailing(header.remaining()));
-        }
+        let receipts = decode_receipts(header)?;
         let values = payload_bytes(encoded)?;
         if values > 0 {
             return Err(RecordError::Trailing(values));
         }
         verify_header(encoded)?;
-        let item =
-            Siblings::from_parts(vector, versions).ok_or(RecordError::Canonical("versions do not rise by dot"))?;
-        Ok(Self { item, missing_values })
+        Ok(Self { item: assemble(vector, versions, receipts)?, missing_values })
     }
 
     /// How many bytes the value of each version has, in the versions' order: what a head says of values that it lacks.
@@ -231,40 +242,15 @@ impl ItemHeader {
     }
 }
 
-/// Whether reaping has something to look at in a record: no version in it has a value, or its past has more
-/// entries than are kept without a look. Looks at the causal part only and believes it: what is damaged is found by
-/// those who open it.
-#[must_use]
-pub fn is_reapable(record: &[u8]) -> bool {
-    let dead = || {
-        let mut header = record.get(PREFIX_BYTES..)?;
-        let entries = usize::from(header.try_get_u16().ok()?);
-        if entries > VECTOR_ENTRIES_KEPT {
-            return Some(true);
-        }
-        has_only_tombstones(header.get(entries * ENTRY_BYTES..)?)
-    };
-    dead().unwrap_or(false)
-}
-
-/// Whether a reader is shown nothing of a record at a moment. Believes what it looks at, as [`is_reapable`] does.
+/// Returns whether a record has no value that is live at `now`. Does not verify the record, and returns `false` for a
+/// malformed one.
 #[must_use]
 pub fn has_no_live_value(record: &[u8], now: WallTime) -> bool {
     let nothing = || {
-        let (count, mut expiries) = value_expiries(versions_of(record)?)?;
-        (expiries.len() == count).then(|| expiries.all(|expiry| expiry.is_none_or(|expiry| expiry.is_expired(now))))
+        let (count, expiries) = value_expiries(versions_of(record)?)?;
+        Some(expiries.filter(|expiry| expiry.is_none_or(|expiry| expiry.is_expired(now))).count() == count)
     };
     nothing().unwrap_or(false)
-}
-
-/// When the first value in a record is over that ever is. Believes what it looks at, as [`is_reapable`] does.
-#[must_use]
-pub fn first_expiry(record: &[u8]) -> Expiry {
-    let first = || {
-        let (_, expiries) = value_expiries(versions_of(record)?)?;
-        expiries.flatten().filter(|expiry| *expiry != Expiry::NEVER).min()
-    };
-    first().unwrap_or_default()
 }
 
 fn versions_of(record: &[u8]) -> Option<&[u8]> {
@@ -273,19 +259,20 @@ fn versions_of(record: &[u8]) -> Option<&[u8]> {
     header.get(entries * ENTRY_BYTES..)
 }
 
-fn has_only_tombstones(versions: &[u8]) -> Option<bool> {
-    let (count, expiries) = value_expiries(versions)?;
-    Some(expiries.filter(Option::is_none).count() == count)
+/// How many versions there should be, and until when the value of each lives that is there; none for a tombstone.
+fn value_expiries(mut versions: &[u8]) -> Option<(usize, impl Iterator<Item = Option<Expiry>>)> {
+    let count = usize::from(versions.try_get_u16().ok()?);
+    let next = move || {
+        let flags = *versions.get(FLAGS_AT)?;
+        let mut expiry = &versions.split_off(..version_bytes(flags))?[FLAGS_AT + 1..];
+        Some((flags & FLAG_TOMBSTONE == 0).then(|| expiry_of(expiry.get_u64())))
+    };
+    Some((count, std::iter::from_fn(next).take(count)))
 }
 
-/// How many versions there should be, and until when the value of each lives that is there; none for a tombstone.
-fn value_expiries(mut versions: &[u8]) -> Option<(usize, impl ExactSizeIterator<Item = Option<Expiry>>)> {
-    let count = usize::from(versions.try_get_u16().ok()?);
-    let end = |version: &[u8]| {
-        let mut fields = &version[FLAGS_AT..];
-        (fields.get_u8() & FLAG_TOMBSTONE == 0).then(|| expiry_of(fields.get_u64()))
-    };
-    Some((count, versions.chunks_exact(VERSION_BYTES).take(count).map(end)))
+/// Returns the size in the header of a version with these flags.
+const fn version_bytes(flags: u8) -> usize {
+    VERSION_BYTES + if flags & FLAG_PRESERVED_TIME == 0 { 0 } else { size_of::<u64>() }
 }
 
 /// The lower bits of what stands before a version's length.
@@ -316,11 +303,67 @@ pub(super) fn payload_bytes(record: &[u8]) -> Result<usize, RecordError> {
 
 fn decode_vector(header: &mut &[u8]) -> Result<VersionVector, RecordError> {
     let count = decode_count(header, "vector entries", VECTOR_ENTRIES_MAX, ENTRY_BYTES)?;
-    let mut entries = Vec::with_capacity(count);
-    for _ in 0..count {
-        entries.push((ActorId::new(header.get_u64()), header.get_u64()));
-    }
+    let entries = (0..count).map(|_| VectorEntry::decode(header)).collect();
     VersionVector::from_sorted(entries).ok_or(RecordError::Canonical("vector entries do not rise by actor"))
+}
+
+impl VectorEntry {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u128(self.dot.to_bits());
+        out.put_u64(self.stamp.to_bits());
+    }
+
+    /// Decodes an entry. The caller has checked that `bytes` has at least `ENTRY_BYTES`.
+    pub(super) fn decode(bytes: &mut &[u8]) -> Self {
+        Self { dot: Dot::from_bits(bytes.get_u128()), stamp: Hlc::from_bits(bytes.get_u64()) }
+    }
+}
+
+fn encode_receipts(receipts: &Receipts, out: &mut Vec<u8>) {
+    if receipts.is_empty() {
+        return;
+    }
+    out.put_u16(count_u16(receipts.entries().len()));
+    for receipt in receipts.entries() {
+        out.put_u128(receipt.write_id.as_u128());
+        out.put_u64(receipt.fingerprint.to_bits());
+        out.put_u128(receipt.dot.to_bits());
+        out.put_u64(receipt.stamp.to_bits());
+    }
+    if let Some(evicted) = receipts.evicted() {
+        out.put_u128(evicted.write_id.as_u128());
+        out.put_u64(evicted.stamp.to_bits());
+    }
+}
+
+/// Decodes the rest of a header.
+fn decode_receipts(mut rest: &[u8]) -> Result<Receipts, RecordError> {
+    if rest.is_empty() {
+        return Ok(Receipts::default());
+    }
+    let count = decode_count(&mut rest, "receipts", RECEIPTS_MAX, RECEIPT_BYTES)?;
+    let receipt = |_| Receipt {
+        write_id: WriteId::new(rest.get_u128()),
+        fingerprint: RequestFingerprint::from_bits(rest.get_u64()),
+        dot: Dot::from_bits(rest.get_u128()),
+        stamp: Hlc::from_bits(rest.get_u64()),
+    };
+    let entries = (0..count).map(receipt).collect();
+    let evicted = match rest.len() {
+        0 => None,
+        EVICTED_BYTES => {
+            Some(Evicted { write_id: WriteId::new(rest.get_u128()), stamp: Hlc::from_bits(rest.get_u64()) })
+        }
+        trailing => return Err(RecordError::Trailing(trailing)),
+    };
+    let receipts = Receipts::from_sorted(entries, evicted).filter(|receipts| !receipts.is_empty());
+    receipts.ok_or(RecordError::Canonical("receipts are empty or not sorted"))
+}
+
+fn assemble(vector: VersionVector, versions: Vec<Version>, receipts: Receipts) -> Result<Siblings, RecordError> {
+    let item =
+        Siblings::from_parts(vector, versions).ok_or(RecordError::Canonical("versions are not sorted by dot"))?;
+    Ok(Siblings { receipts, ..item })
 }
 
 /// A count that the remaining bytes can hold.
@@ -335,8 +378,11 @@ fn decode_count(header: &mut &[u8], what: &'static str, bound: usize, bytes_each
     Ok(count)
 }
 
-/// One version without its value, and the value's length. The caller checked that the bytes are there.
+/// One version without its value, and the value's length.
 pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), RecordError> {
+    if header.get(FLAGS_AT).is_none_or(|flags| header.len() < version_bytes(*flags)) {
+        return Err(RecordError::Truncated);
+    }
     let dot = Dot::from_bits(header.get_u128());
     let hlc = Hlc::from_bits(header.get_u64());
     let write_id = WriteId::new(header.get_u128());
@@ -346,7 +392,8 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
     let context_hash = u16::try_from(hash_and_expiry >> EXPIRES_BITS).unwrap_or_default();
     let length = usize::try_from(header.get_u32()).map_err(|_| RecordError::Truncated)?;
     let checksum = header.get_u64();
-    if flags & !(FLAG_TOMBSTONE | FLAG_POLICY_FLIPPED) != 0 {
+    let preserved_time = (flags & FLAG_PRESERVED_TIME != 0).then(|| Hlc::from_bits(header.get_u64()));
+    if flags & !(FLAG_TOMBSTONE | FLAG_POLICY_FLIPPED | FLAG_PRESERVED_TIME) != 0 {
         return Err(RecordError::Canonical("unknown flag of a version"));
     }
     if dot.counter() == 0 {
@@ -368,6 +415,7 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
             expires_at,
             context_hash,
             policy_flipped,
+            preserved_time,
             checksum,
             value: Bytes::new(),
         },
@@ -377,7 +425,8 @@ pub(super) fn decode_version(header: &mut &[u8]) -> Result<(Version, usize), Rec
 
 const fn flags_of(version: &Version) -> u8 {
     let tombstone = if version.tombstone { FLAG_TOMBSTONE } else { 0 };
-    tombstone | if version.policy_flipped { FLAG_POLICY_FLIPPED } else { 0 }
+    let preserved_time = if version.preserved_time.is_some() { FLAG_PRESERVED_TIME } else { 0 };
+    tombstone | preserved_time | if version.policy_flipped { FLAG_POLICY_FLIPPED } else { 0 }
 }
 
 fn length_u32(length: usize) -> u32 {

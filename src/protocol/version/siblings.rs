@@ -7,20 +7,8 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::{CausalContext, Dot, RequestFingerprint, VersionVector};
+use super::{CausalContext, Dot, Receipt, Receipts, RequestFingerprint, VectorEntry, VersionVector};
 use crate::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
-
-/// Which of two versions stays where the last write wins: the greater one.
-///
-/// The tombstone of a value whose time was over comes right behind that value. Its own dot is a new one, and by its
-/// stamp and that it could be greater than a write that came after the value, which the owner that made it has missed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Precedence {
-    hlc: Hlc,
-    /// Its own, or that of the value that it ended.
-    dot: Dot,
-    ended_by: Option<Dot>,
-}
 
 /// One write's value, or its tombstone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +19,7 @@ pub struct Version {
     pub hlc: Hlc,
     /// The client's name for it.
     pub write_id: WriteId,
-    /// A delete: a version without a value.
+    /// A version without a value: a delete, or a value that has expired.
     pub tombstone: bool,
     /// From when on it is not shown any more, and may be made a tombstone.
     pub expires_at: Expiry,
@@ -39,6 +27,8 @@ pub struct Version {
     pub context_hash: u16,
     /// Its coordinator went by the other policy than the one that its table began with ([`Version::policy`]).
     pub policy_flipped: bool,
+    /// The time of the original write, if this version was imported or restored. See [`Version::write_time`].
+    pub preserved_time: Option<Hlc>,
     /// End-to-end checksum over address, write id, kind and value, made where the value entered ([`checksum`]).
     pub checksum: u64,
     /// The value; empty for a tombstone.
@@ -57,6 +47,15 @@ impl Version {
             && self.expires_at == other.expires_at
             && self.context_hash == other.context_hash
             && self.policy_flipped == other.policy_flipped
+            && self.preserved_time == other.preserved_time
+    }
+
+    /// Returns the write time that users and data models see.
+    ///
+    /// A client can supply this time, so replication must never depend on it and uses [`Version::hlc`] instead.
+    #[must_use]
+    pub fn write_time(&self) -> Hlc {
+        self.preserved_time.unwrap_or(self.hlc)
     }
 
     /// The policy by which it was written, in a table that began with `initial_policy`. It is the version's own for
@@ -72,37 +71,10 @@ impl Version {
         !self.tombstone && !self.expires_at.is_expired(now)
     }
 
-    /// The tombstone that takes the place of this value when its time is over. Its write is named by the dot that it
-    /// replaces: owners that make one at once have made one write.
+    /// Returns the version's rank among the versions of a last-writer-wins item. The highest rank wins.
     #[must_use]
-    pub fn ended(&self, dot: Dot, address: &Address) -> Self {
-        let write_id = WriteId::new(self.dot.to_bits());
-        Self {
-            dot,
-            hlc: self.hlc,
-            write_id,
-            tombstone: true,
-            expires_at: self.expires_at,
-            context_hash: 0,
-            policy_flipped: self.policy_flipped,
-            checksum: checksum(address, write_id, true, &[]),
-            value: Bytes::new(),
-        }
-    }
-
-    /// The dot of the value whose time was over, if this is its tombstone. No client's delete has an end.
-    #[must_use]
-    pub fn ends(&self) -> Option<Dot> {
-        let [high, low] = [self.write_id.as_u128() >> 64, self.write_id.as_u128() & u128::from(u64::MAX)];
-        let part = |bits: u128| u64::try_from(bits).unwrap_or_default();
-        (self.tombstone && self.expires_at != Expiry::NEVER).then(|| Dot::new(ActorId::new(part(high)), part(low)))
-    }
-
-    /// Its place among the versions of a last-writer-wins item.
-    #[must_use]
-    pub fn precedence(&self) -> Precedence {
-        let ends = self.ends();
-        Precedence { hlc: self.hlc, dot: ends.unwrap_or(self.dot), ended_by: ends.map(|_| self.dot) }
+    pub const fn precedence(&self) -> (Hlc, Dot) {
+        (self.hlc, self.dot)
     }
 
     /// What tells a retry of this write from its id used again.
@@ -114,13 +86,15 @@ impl Version {
     /// Whether both are one write under two dots: several owners coordinated it.
     #[must_use]
     pub fn is_duplicate_of(&self, other: &Self) -> bool {
-        self.write_id == other.write_id && self.fingerprint().is_same_request(other.fingerprint())
+        self.write_id == other.write_id && self.fingerprint() == other.fingerprint()
     }
 
     /// Whether the value is still the one that the client sent to this address.
     #[must_use]
     pub fn has_valid_checksum(&self, address: &Address) -> bool {
-        self.checksum == checksum(address, self.write_id, self.tombstone, &self.value)
+        // An expired value keeps its checksum, which identifies retries of its write.
+        let has_lost_value = self.tombstone && self.expires_at != Expiry::NEVER;
+        has_lost_value || self.checksum == checksum(address, self.write_id, self.tombstone, &self.value)
     }
 }
 
@@ -145,19 +119,9 @@ pub fn checksum(address: &Address, write_id: WriteId, tombstone: bool, value: &[
 /// A dot that the vector covers and that is no version here is known to be replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Siblings {
-    vector: VersionVector,
-    versions: Vec<Version>,
-}
-
-/// What [`Siblings::retire`] dropped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct RetireCounts {
-    /// Versions that were dropped.
-    pub versions: usize,
-    /// So many of them had a value.
-    pub values: usize,
-    /// Versions that were not.
-    pub remaining: usize,
+    pub(super) vector: VersionVector,
+    pub(super) versions: Vec<Version>,
+    pub(super) receipts: Receipts,
 }
 
 /// An item as a client sees it.
@@ -187,7 +151,7 @@ impl Siblings {
     #[must_use]
     pub fn from_parts(vector: VersionVector, versions: Vec<Version>) -> Option<Self> {
         let rising = versions.windows(2).all(|pair| matches!(pair, [a, b] if a.dot < b.dot));
-        rising.then_some(Self { vector, versions })
+        rising.then_some(Self { vector, versions, receipts: Receipts::default() })
     }
 
     /// What the versions replaced.
@@ -202,10 +166,21 @@ impl Siblings {
         &self.versions
     }
 
-    /// Whether nothing was ever written here.
+    /// Returns the receipts of writes that were attempted more than once.
+    #[must_use]
+    pub fn receipts(&self) -> &Receipts {
+        &self.receipts
+    }
+
+    /// Returns the dots of all vector entries and versions.
+    pub fn dots(&self) -> impl Iterator<Item = Dot> {
+        self.vector.iter().chain(self.versions.iter().map(|version| version.dot))
+    }
+
+    /// Returns whether the item has no state at all, so that it needs no record.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.versions.is_empty() && self.vector.is_empty()
+        self.versions.is_empty() && self.vector.is_empty() && self.receipts.is_empty()
     }
 
     /// The past of a client that has seen all of this.
@@ -213,7 +188,7 @@ impl Siblings {
     pub fn context(&self) -> VersionVector {
         let mut vector = self.vector.clone();
         for version in &self.versions {
-            vector.add(version.dot);
+            vector.add(version.dot, VectorEntry::UNREPLACED);
         }
         vector
     }
@@ -234,7 +209,13 @@ impl Siblings {
     /// Whether the write was replaced: it is in the past, and no version here.
     #[must_use]
     pub fn has_replaced(&self, dot: Dot) -> bool {
-        self.vector.covers(dot) && self.versions.binary_search_by_key(&dot, |version| version.dot).is_err()
+        self.vector.covers(dot) && self.version(dot).is_none()
+    }
+
+    /// Returns the version with this dot.
+    #[must_use]
+    pub fn version(&self, dot: Dot) -> Option<&Version> {
+        self.versions.get(self.versions.binary_search_by_key(&dot, |version| version.dot).ok()?)
     }
 
     /// What a client has seen that is shown this item.
@@ -254,13 +235,6 @@ impl Siblings {
         self.versions.iter().filter(move |version| version.write_id == write_id)
     }
 
-    /// When the first of its values is over that ever is.
-    #[must_use]
-    pub fn first_expiry(&self) -> Expiry {
-        let ends = self.versions.iter().filter(|version| !version.tombstone).map(|version| version.expires_at);
-        ends.filter(|end| *end != Expiry::NEVER).min().unwrap_or_default()
-    }
-
     /// The highest stamp among the versions.
     #[must_use]
     pub fn hlc(&self) -> Hlc {
@@ -278,6 +252,7 @@ impl Siblings {
     pub fn same_metadata(&self, other: &Self) -> bool {
         let same = |(ours, theirs): (&Version, &Version)| ours.same_metadata(theirs);
         self.vector == other.vector
+            && self.receipts == other.receipts
             && self.versions.len() == other.versions.len()
             && self.versions.iter().zip(&other.versions).all(same)
     }
@@ -285,9 +260,7 @@ impl Siblings {
     /// Takes the values that are empty here from the same versions of another copy, whose checksums were verified.
     pub fn fill_values(&mut self, from: &Self) {
         for version in self.versions.iter_mut().filter(|version| version.value.is_empty()) {
-            if let Ok(at) = from.versions.binary_search_by_key(&version.dot, |stored| stored.dot)
-                && let Some(stored) = from.versions.get(at).filter(|stored| stored.same_metadata(version))
-            {
+            if let Some(stored) = from.version(version.dot).filter(|stored| stored.same_metadata(version)) {
                 version.value = stored.value.clone();
             }
         }
@@ -297,50 +270,57 @@ impl Siblings {
     #[must_use]
     pub fn select(&self, dots: &[Dot]) -> Self {
         let versions = self.versions.iter().filter(|version| dots.contains(&version.dot)).cloned().collect();
-        Self { vector: VersionVector::new(), versions }
+        Self { versions, ..Self::default() }
     }
 
-    /// A new write: drops the versions that its client had seen, with their twins, and adds it. The caller minted its
-    /// dot above everything that this item knows of the actor, and for a last-writer-wins version its HLC above all of
-    /// it. `initial_policy` is the policy that the table began with.
+    /// Applies a new write: removes the versions that `context` covers, and adds `version`.
+    ///
+    /// Other versions of a replaced write are removed too, for I3 (retries are idempotent). Under last-writer-wins, the
+    /// caller must stamp `version` above all others. `initial_policy` is the policy that the table began with.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the item already knows the dot of `version`.
     pub fn put(&mut self, context: &CausalContext, version: Version, initial_policy: ConflictPolicy) {
-        self.retire_duplicates_of(context);
-        self.replace_seen(context, version, initial_policy);
-    }
-
-    /// Injected bug: like [`put`](Self::put), but keeps the other dots of a write that `causal_context` covers, which
-    /// violates I3 (retries are idempotent).
-    #[cfg(feature = "fault-injection")]
-    pub fn put_keeping_duplicates(
-        &mut self,
-        context: &CausalContext,
-        version: Version,
-        initial_policy: ConflictPolicy,
-    ) {
-        self.replace_seen(context, version, initial_policy);
-    }
-
-    /// Adds `version` and drops the versions that `causal_context` covers.
-    fn replace_seen(&mut self, context: &CausalContext, version: Version, initial_policy: ConflictPolicy) {
-        assert!(!self.knows(version.dot), "a dot is minted once");
-        self.versions.retain(|stored| !context.covers(stored.dot));
-        self.vector.join(&context.vector);
+        assert!(!self.knows(version.dot), "a dot is issued only once");
+        let stamp = version.hlc;
+        while let Some(at) = self.versions.iter().position(|stored| context.covers(stored.dot)) {
+            let replaced = self.versions.remove(at);
+            self.vector.add(replaced.dot, stamp);
+            for duplicate in self.versions.extract_if(.., |stored| stored.is_duplicate_of(&replaced)) {
+                self.vector.add(duplicate.dot, stamp);
+            }
+        }
+        // The context may cover versions that this copy lacks. Their entries have to outlive them on other replicas.
+        for entry in context.vector.entries() {
+            self.vector.add(entry.dot, if entry.stamp == VectorEntry::UNREPLACED { stamp } else { entry.stamp });
+        }
         if let Some(own) = context.own {
-            self.vector.add(own);
+            self.vector.add(own, stamp);
         }
         self.insert(version);
-        self.resolve_lww(initial_policy);
+        self.resolve_lww(initial_policy, stamp);
+        self.drop_replaced_attempts(initial_policy);
     }
 
-    /// Whether the join with `older` is this state, byte for byte: everything that it has is here or replaced here.
-    /// The common case of a replica that receives the next write of an item. For siblings only: of last writes the
-    /// stamps decide.
+    /// Records that a repeated write took effect as `receipt.dot`.
+    pub fn add_receipt(&mut self, receipt: Receipt, initial_policy: ConflictPolicy) {
+        self.receipts.add(receipt);
+        self.drop_replaced_attempts(initial_policy);
+    }
+
+    /// Returns whether joining `older` would leave this item unchanged, which is the common case of a replica that
+    /// receives the next write. Valid only if all versions of `older` are siblings, not last-writer-wins versions.
     #[must_use]
     pub fn dominates(&self, older: &Self) -> bool {
-        let contains = |dot: Dot| self.versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
-        let replaced = |version: &Version| contains(version.dot) || self.vector.covers(version.dot);
-        let kept = |version: &Version| !older.vector.covers(version.dot) || older.versions.contains(version);
-        self.vector.descends(&older.vector) && older.versions.iter().all(replaced) && self.versions.iter().all(kept)
+        let is_known = |version: &Version| match self.version(version.dot) {
+            Some(ours) => ours.tombstone || !version.tombstone,
+            None => self.vector.covers(version.dot),
+        };
+        older.receipts.is_empty()
+            && self.vector.includes(&older.vector)
+            && older.versions.iter().all(is_known)
+            && !self.versions.iter().any(|version| older.has_replaced(version.dot))
     }
 
     /// Joins what another replica holds. Returns whether anything here changed.
@@ -353,6 +333,8 @@ impl Siblings {
     ///   a version that is in the other's past, and not held there   is replaced
     ///   of several last writes                                      the latest stays
     ///   a sibling                                                   gives way to no last write that had not seen it
+    ///   a sibling whose write was replaced under a receipt's dot    is replaced
+    ///   a value that has expired on one side                        has expired
     /// ```
     pub fn join(&mut self, other: &Self, initial_policy: ConflictPolicy) -> bool {
         let before = self.clone();
@@ -360,16 +342,17 @@ impl Siblings {
         // greatest stamp is never an old one, and a maximum of a total order cannot depend on the order of joins.
         let by_stamps = all_lww(&self.versions, initial_policy) && all_lww(&other.versions, initial_policy);
         if !by_stamps {
-            let contains = |dot: Dot| other.versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
-            self.versions.retain(|stored| contains(stored.dot) || !other.vector.covers(stored.dot));
+            self.versions.retain(|stored| !other.has_replaced(stored.dot));
         }
         for version in &other.versions {
-            if by_stamps || !self.vector.covers(version.dot) {
+            if by_stamps || !self.has_replaced(version.dot) {
                 self.insert(version.clone());
             }
         }
         self.vector.join(&other.vector);
-        self.resolve_lww(initial_policy);
+        self.receipts.join(&other.receipts);
+        self.resolve_lww(initial_policy, Hlc::ZERO);
+        self.drop_replaced_attempts(initial_policy);
         *self != before
     }
 
@@ -377,52 +360,6 @@ impl Siblings {
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.versions.iter().all(|version| version.tombstone)
-    }
-
-    /// Drops the versions that are known to be obsolete; their dots enter the past. Returns what was dropped.
-    pub fn retire(&mut self, obsolete: impl Fn(Dot) -> bool) -> RetireCounts {
-        let mut retired = RetireCounts { versions: 0, values: 0, remaining: 0 };
-        let vector = &mut self.vector;
-        self.versions.retain(|version| {
-            let drop = obsolete(version.dot);
-            if drop {
-                vector.add(version.dot);
-                retired.versions += 1;
-                retired.values += usize::from(!version.tombstone);
-            } else {
-                retired.remaining += 1;
-            }
-            !drop
-        });
-        retired
-    }
-
-    /// Drops the versions that are known to be obsolete, and says nothing of them: something else than what is held
-    /// here has replaced them.
-    pub fn leave_out(&mut self, obsolete: impl Fn(Dot) -> bool) -> RetireCounts {
-        let vector = self.vector.clone();
-        let retired = self.retire(obsolete);
-        self.vector = vector;
-        retired
-    }
-
-    /// Drops the versions that are known to be obsolete, and the past with the last of them: what was obsolete as a
-    /// whole was reaped everywhere, and is as if it had never been. A past that is left without versions would say of a
-    /// deleted value that it is known here.
-    pub fn retire_reaped(&mut self, obsolete: impl Fn(Dot) -> bool) {
-        let retired = self.retire(obsolete);
-        if retired.versions > 0 && retired.remaining == 0 {
-            *self = Self::default();
-        }
-    }
-
-    /// The same item without these entries of its past.
-    #[must_use]
-    pub fn without_entries(&self, pruned: &[Dot]) -> Self {
-        let kept = self.vector.iter().filter(|dot| !pruned.contains(dot));
-        let entries = kept.map(|dot| (dot.actor(), dot.counter())).collect();
-        let vector = VersionVector::from_sorted(entries).expect("a part of a vector rises as the vector does");
-        Self { vector, versions: self.versions.clone() }
     }
 
     /// What a client is shown at a moment: tombstones beside live versions are not, nor what is over, and of one write
@@ -451,30 +388,44 @@ impl Siblings {
         VisibleItem { live: self.versions, context }
     }
 
-    /// Drops the twins of what the client had seen: a write that two owners coordinated has two dots, and whoever has
-    /// replaced it under one of them has replaced it under both. The twin's dot enters the past, and by the meaning of
-    /// an entry all earlier dots of its actor do. That takes nothing along: whoever holds a version came to it with
-    /// whole items, so each earlier dot of its actor is held here, and stays, or was replaced.
-    fn retire_duplicates_of(&mut self, context: &CausalContext) {
-        if self.versions.len() < 2 {
+    /// Removes the siblings whose write has been replaced under the dot of one of its receipts.
+    ///
+    /// The new vector entry also covers the earlier dots of the same actor. That is safe, because records are always
+    /// replicated whole: each of those dots is a version here, which stays, or was replaced.
+    ///
+    /// Last-writer-wins versions are exempt. There, the receipt's dot may have lost to another attempt of the same
+    /// write, and the write would erase itself.
+    fn drop_replaced_attempts(&mut self, initial_policy: ConflictPolicy) {
+        if self.receipts.is_empty() {
             return;
         }
-        let (replaced, kept): (Vec<&Version>, _) = self.versions.iter().partition(|stored| context.covers(stored.dot));
-        let is_duplicate = |stored: &&Version| replaced.iter().any(|version| version.is_duplicate_of(stored));
-        let duplicates: Vec<Dot> = kept.into_iter().filter(is_duplicate).map(|stored| stored.dot).collect();
-        if !duplicates.is_empty() {
-            self.retire(|dot| duplicates.contains(&dot));
+        let replaced_at = |version: &Version| {
+            let receipts = self.receipts.of(version.write_id);
+            let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));
+            let stamp = replaced.filter_map(|it| self.vector.entry(it.dot.actor())).map(|entry| entry.stamp).max()?;
+            Some((version.dot, stamp.max(version.hlc)))
+        };
+        let siblings = self.versions.iter().filter(|it| it.policy(initial_policy) == ConflictPolicy::Siblings);
+        for (dot, stamp) in siblings.filter_map(replaced_at).collect::<Vec<_>>() {
+            self.versions.retain(|version| version.dot != dot);
+            self.vector.add(dot, stamp);
         }
     }
 
+    /// Adds a version. If its dot is present already, the expired form takes precedence over the value.
     fn insert(&mut self, version: Version) {
-        if let Err(at) = self.versions.binary_search_by_key(&version.dot, |stored| stored.dot) {
-            self.versions.insert(at, version);
+        match self.versions.binary_search_by_key(&version.dot, |stored| stored.dot) {
+            Ok(at) if version.tombstone => self.versions[at] = version,
+            Ok(_) => {}
+            Err(at) => self.versions.insert(at, version),
         }
     }
 
-    /// Of the last writes the latest stays; the losers' dots enter the vector. Siblings stay beside it.
-    fn resolve_lww(&mut self, initial_policy: ConflictPolicy) {
+    /// Keeps only the latest of the last-writer-wins versions. Siblings are not affected.
+    ///
+    /// A loser's dot enters the vector with its own timestamp, or with `stamp` if that is higher. The winner's timestamp
+    /// would make the join depend on the order of its inputs.
+    fn resolve_lww(&mut self, initial_policy: ConflictPolicy, stamp: Hlc) {
         if self.versions.len() < 2 {
             return;
         }
@@ -485,7 +436,7 @@ impl Siblings {
         self.versions.retain(|version| {
             let stays = version.dot == latest || !is_lww(&version);
             if !stays {
-                vector.add(version.dot);
+                vector.add(version.dot, version.hlc.max(stamp));
             }
             stays
         });

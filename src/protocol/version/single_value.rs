@@ -7,7 +7,7 @@ use core::iter::once;
 use bytes::Buf;
 
 use super::record::{ENTRY_BYTES, VERSION_BYTES, decode_version, header_of, payload_bytes, verify_header};
-use super::{Dot, Version};
+use super::{VectorEntry, Version};
 use crate::types::Expiry;
 
 /// What there is to be shown of such an item.
@@ -38,17 +38,17 @@ impl<'a> SingleValue<'a> {
         Some(Self { vector, version, value: record.get(record.len() - length..)? })
     }
 
-    fn vector(&self) -> impl Iterator<Item = Dot> {
+    fn vector(&self) -> impl Iterator<Item = VectorEntry> {
         let entries = self.vector.chunks_exact(ENTRY_BYTES);
-        entries.map(|mut entry| Dot::from_bits(entry.get_u128()))
+        entries.map(|mut entry| VectorEntry::decode(&mut entry))
     }
 
-    /// What somebody has seen who is shown the item: one dot of each actor, in their order.
-    pub fn context_dots(&self) -> impl Iterator<Item = Dot> {
+    /// Returns the entries of [`Siblings::context`](super::Siblings::context) for this item.
+    pub fn context_entries(&self) -> impl Iterator<Item = VectorEntry> {
         let own = self.version.dot;
-        let before = self.vector().take_while(move |dot| dot.actor() < own.actor());
-        let after = self.vector().skip_while(move |dot| dot.actor() <= own.actor());
-        let newest = self.vector().find(|dot| dot.actor() == own.actor()).map_or(own, |dot| dot.max(own));
-        before.chain(once(newest)).chain(after)
+        let before = self.vector().take_while(move |entry| entry.dot.actor() < own.actor());
+        let after = self.vector().skip_while(move |entry| entry.dot.actor() <= own.actor());
+        let dot = self.vector().find(|entry| entry.dot.actor() == own.actor()).map_or(own, |entry| entry.dot.max(own));
+        before.chain(once(VectorEntry { dot, stamp: VectorEntry::UNREPLACED })).chain(after)
     }
 }

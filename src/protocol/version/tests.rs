@@ -75,6 +75,7 @@ fn version(dot: Dot, hlc: u64) -> Version {
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped: false,
+        preserved_time: None,
         checksum: 0,
         value,
     }

@@ -1,98 +1,133 @@
-//! A causal past: per actor, how far it is known.
+//! Version vectors with a timestamp per entry.
 
 use std::fmt;
 
 use super::Dot;
-use crate::types::ActorId;
+use crate::types::{ActorId, Hlc};
 
-/// Per actor the highest counter seen of an item. An entry `(a, n)` means *every* dot of `a` for this item up to `n`.
-/// Sorted by actor, no entry is zero. Never pruned by age or size (Dynamo 4.4 did, and lost causality).
+/// An entry of a [`VersionVector`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct VectorEntry {
+    /// Covers this dot and every earlier dot that the same actor issued for the item.
+    pub dot: Dot,
+    /// The timestamp of the latest write that replaced a version of this actor. Once it is below the purge horizon, the
+    /// replaced versions are extinct and the entry can be pruned: I13 (pruning needs proof).
+    pub stamp: Hlc,
+}
+
+impl VectorEntry {
+    /// The `stamp` of a context entry that covers a version that the client has read and no write has replaced yet. The
+    /// write that uses the context substitutes its own timestamp.
+    pub const UNREPLACED: Hlc = Hlc::MAX;
+}
+
+/// The highest counter per actor that is known for one item. Entries are sorted by actor, and no counter is zero.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct VersionVector {
-    entries: Vec<(ActorId, u64)>,
+    entries: Vec<VectorEntry>,
 }
 
 impl VersionVector {
-    /// The empty past.
+    /// Creates an empty vector.
     #[must_use]
     pub const fn new() -> Self {
         Self { entries: Vec::new() }
     }
 
-    /// A vector from entries that must already be sorted by actor, without repeats and zeros.
+    /// Creates a vector from decoded entries. Returns `None` unless the actors are strictly ascending and all counters
+    /// are positive.
     #[must_use]
-    pub fn from_sorted(entries: Vec<(ActorId, u64)>) -> Option<Self> {
-        let rising = entries.windows(2).all(|pair| matches!(pair, [a, b] if a.0 < b.0));
-        let positive = entries.iter().all(|entry| entry.1 > 0);
-        (rising && positive).then_some(Self { entries })
+    pub fn from_sorted(entries: Vec<VectorEntry>) -> Option<Self> {
+        let is_sorted = entries.is_sorted_by(|a, b| a.dot.actor() < b.dot.actor());
+        (is_sorted && entries.iter().all(|entry| entry.dot.counter() > 0)).then_some(Self { entries })
     }
 
-    /// The highest counter known of `actor`, 0 when none is.
+    /// Returns the entry of `actor`.
+    #[must_use]
+    pub fn entry(&self, actor: ActorId) -> Option<&VectorEntry> {
+        self.entries.get(self.position(actor).ok()?)
+    }
+
+    /// Returns the highest known counter of `actor`, or zero if it has no entry.
     #[must_use]
     pub fn counter(&self, actor: ActorId) -> u64 {
-        self.position(actor).ok().and_then(|at| self.entries.get(at)).map_or(0, |entry| entry.1)
+        self.entry(actor).map_or(0, |entry| entry.dot.counter())
     }
 
-    /// Whether this past contains the write.
+    /// Returns whether an entry covers `dot`.
     #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         self.counter(dot.actor()) >= dot.counter()
     }
 
-    /// Whether this past contains all of `other`.
+    /// Returns whether this vector covers every dot that `other` covers. Timestamps are ignored.
     #[must_use]
     pub fn descends(&self, other: &Self) -> bool {
-        other.entries.iter().all(|&(actor, counter)| self.counter(actor) >= counter)
+        other.iter().all(|dot| self.covers(dot))
     }
 
-    /// Adds one write, and by the meaning of an entry all earlier ones of its actor for the item.
-    pub fn add(&mut self, dot: Dot) {
+    /// Returns whether joining `other` would leave this vector unchanged, including its timestamps.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        other.entries.iter().all(|theirs| {
+            self.entry(theirs.dot.actor()).is_some_and(|ours| ours.dot >= theirs.dot && ours.stamp >= theirs.stamp)
+        })
+    }
+
+    /// Covers `dot` and all earlier dots of its actor. Counter and timestamp are each raised to their maximum.
+    pub fn add(&mut self, dot: Dot, stamp: Hlc) {
         match self.position(dot.actor()) {
             Ok(at) => {
-                if let Some(entry) = self.entries.get_mut(at) {
-                    entry.1 = entry.1.max(dot.counter());
-                }
+                let entry = &mut self.entries[at];
+                *entry = VectorEntry { dot: entry.dot.max(dot), stamp: entry.stamp.max(stamp) };
             }
-            Err(at) => self.entries.insert(at, (dot.actor(), dot.counter())),
+            Err(at) => self.entries.insert(at, VectorEntry { dot, stamp }),
         }
     }
 
-    /// The least past that contains both.
+    /// Adds all entries of `other`.
     pub fn join(&mut self, other: &Self) {
-        if self.entries.is_empty() {
-            self.entries.clone_from(&other.entries);
-            return;
-        }
-        for &(actor, counter) in &other.entries {
-            self.add(Dot::new(actor, counter));
+        for entry in &other.entries {
+            self.add(entry.dot, entry.stamp);
         }
     }
 
-    /// The entries as dots, by rising actor.
+    /// Removes the entries whose timestamps are below `horizon`.
+    pub(super) fn prune(&mut self, horizon: Hlc) {
+        self.entries.retain(|entry| entry.stamp >= horizon);
+    }
+
+    /// Returns the entries in ascending order of actor.
+    #[must_use]
+    pub fn entries(&self) -> &[VectorEntry] {
+        &self.entries
+    }
+
+    /// Returns the dot of each entry, in ascending order of actor.
     #[must_use]
     pub fn iter(&self) -> impl ExactSizeIterator<Item = Dot> + '_ {
-        self.entries.iter().map(|&(actor, counter)| Dot::new(actor, counter))
+        self.entries.iter().map(|entry| entry.dot)
     }
 
-    /// How many actors have an entry.
+    /// Returns the number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether nothing is known.
+    /// Returns whether the vector has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
     fn position(&self, actor: ActorId) -> Result<usize, usize> {
-        self.entries.binary_search_by_key(&actor, |entry| entry.0)
+        self.entries.binary_search_by_key(&actor, |entry| entry.dot.actor())
     }
 }
 
 impl fmt::Debug for VersionVector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(self.entries.iter().map(|(a, n)| (a, n))).finish()
+        f.debug_map().entries(self.entries.iter().map(|entry| (entry.dot, entry.stamp.to_bits()))).finish()
     }
 }

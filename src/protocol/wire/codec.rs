@@ -7,7 +7,7 @@ use crate::types::{Address, AddressError};
 use crate::version::{Dot, RecordError};
 
 /// The protocol version that this program speaks.
-pub const PROTOCOL_VERSION: u8 = 1;
+pub const PROTOCOL_VERSION: u8 = 2;
 
 /// A frame that cannot be understood. Whose fault: the sender's. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,12 +1,14 @@
 //! Messages that are rare: greetings, creation, views and status. serde and postcard, bounded by the frame.
 
 use core::net::SocketAddr;
+use core::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
+use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
 use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, NodeId, PartitionId};
 use crate::version::{ConflictPolicy, TokenKey, TokenKeys};
@@ -313,6 +315,21 @@ pub struct NodeStatus {
     pub generation: BootGeneration,
     /// The other members.
     pub peers: Vec<PeerStatus>,
+    /// The state of its purge horizon, once it is a member.
+    pub purge: Option<PurgeSummary>,
+}
+
+/// The state of a member's purge horizon.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeSummary {
+    /// Whether the node has learned the purge epoch and takes part in replication.
+    pub admitted: bool,
+    /// The node's `purge_after` setting.
+    pub purge_after: Duration,
+    /// The age of the horizon by the node's clock, or `None` until the cluster has one.
+    pub horizon_age: Option<Duration>,
+    /// The epoch, and the members that hold it up.
+    pub status: PurgeStatus,
 }
 
 /// A control message's body.

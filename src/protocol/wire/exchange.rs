@@ -1,18 +1,16 @@
 //! What two replicas say to each other while they compare a partition.
 //!
 //! ```text
-//!   Compare       partition u16 | clock's fingerprint u64 | root u64 | count u8 | inner node u8*
-//!   CompareReply  ready u8 (1, and 2 in doubt) | life u64 | clock len u32 | clock | count u16 | sum u64*
+//!   Compare       partition u16 | root u64 | count u8 | inner node u8*
+//!   CompareReply  ready u8 (1, and 2 in doubt) | incarnation u64 | count u16 | sum u64*
 //!   Keys          partition u16 | leaf u16 | after len u16 | after | until len u16 | until | running hash u64
 //!   KeysReply     0 all, 1 more, 2 same u8 | count u16 | (key len u16 | key | hash u64)*
-//!   Settle        partition u16 | life u64 | clock
-//!   Settled       nothing
 //!   Page          partition u16 | after len u16 | after
 //!   PageReply     more u8 | count u16 | (key len u16 | key | record len u32 | record)*
 //! ```
 //!
 //! A `Compare` without a node asks for the sums of the inner nodes themselves, which are left out when the roots are
-//! equal; its answer brings the answerer's clock, as it was when the sums were read, unless it is the asker's too.
+//! equal.
 
 use bytes::Bytes;
 
@@ -26,8 +24,6 @@ use crate::types::PartitionId;
 pub struct CompareRequest {
     /// Of which partition.
     pub partition: PartitionId,
-    /// What the asker's clock covers, in short.
-    pub clock: u64,
     /// The root of the asker's tree.
     pub root: u64,
     /// The leaves of these inner nodes; none for the inner nodes themselves.
@@ -41,10 +37,8 @@ pub struct CompareReply {
     pub ready: bool,
     /// The answerer may lack acknowledged writes.
     pub unverified: bool,
-    /// The answerer's process, by a number that it drew.
-    pub epoch: u64,
-    /// The record of the answerer's clock; empty when its fingerprint is the one in the question.
-    pub clock: Bytes,
+    /// Identifies the replica's copy of the partition. It changes whenever the replica may have lost data.
+    pub incarnation: u64,
     /// The sums; none when the root is that of the question.
     pub sums: Vec<u64>,
 }
@@ -103,21 +97,9 @@ pub enum PageStatus {
     Same = 2,
 }
 
-/// Tells a replica that all its items were compared and made equal, and what the asker's clock covered before.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SettleRequest {
-    /// In which partition.
-    pub partition: PartitionId,
-    /// The process that was compared. Another one may have less on its disk.
-    pub epoch: u64,
-    /// The record of the asker's clock.
-    pub clock: Bytes,
-}
-
 impl Body for CompareRequest {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u16(self.partition.as_u16());
-        out.put_u64(self.clock);
         out.put_u64(self.root);
         out.put_u8(u8::try_from(self.inner.len()).expect("a tree has 64 inner nodes"));
         out.put_slice(&self.inner);
@@ -129,7 +111,6 @@ impl CompareRequest {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let partition = PartitionId::new(reader.u16("partition")?);
-        let clock = reader.u64("clock")?;
         let root = reader.u64("root")?;
         let count = reader.u8("nodes")?;
         let mut inner = Vec::with_capacity(usize::from(count));
@@ -137,15 +118,14 @@ impl CompareRequest {
             inner.push(reader.u8("node")?);
         }
         reader.finish()?;
-        Ok(Self { partition, clock, root, inner })
+        Ok(Self { partition, root, inner })
     }
 }
 
 impl Body for CompareReply {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u8(u8::from(self.ready) * (1 + 2 * u8::from(self.unverified)));
-        out.put_u64(self.epoch);
-        put_bytes_u32(out, &self.clock);
+        out.put_u64(self.incarnation);
         out.put_u16(u16::try_from(self.sums.len()).expect("a tree has 4,096 leaves"));
         for sum in &self.sums {
             out.put_u64(*sum);
@@ -158,15 +138,14 @@ impl CompareReply {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let ready = reader.u8("ready")?;
-        let epoch = reader.u64("life")?;
-        let clock = reader.bytes_u32("clock")?;
+        let incarnation = reader.u64("incarnation")?;
         let count = reader.count(8, "sums")?;
         let mut sums = Vec::with_capacity(count);
         for _ in 0..count {
             sums.push(reader.u64("sum")?);
         }
         reader.finish()?;
-        Ok(Self { ready: ready != 0, unverified: ready & 2 != 0, epoch, clock, sums })
+        Ok(Self { ready: ready != 0, unverified: ready & 2 != 0, incarnation, sums })
     }
 }
 
@@ -263,22 +242,5 @@ impl PageReply {
         }
         reader.finish()?;
         Ok(Self { more, items })
-    }
-}
-
-impl Body for SettleRequest {
-    fn encode(&self, out: &mut impl Sink) {
-        out.put_u16(self.partition.as_u16());
-        out.put_u64(self.epoch);
-        out.put_slice(&self.clock);
-    }
-}
-
-impl SettleRequest {
-    /// Reads the body; the clock is still to be decoded.
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let partition = PartitionId::new(reader.u16("partition")?);
-        Ok(Self { partition, epoch: reader.u64("life")?, clock: reader.rest() })
     }
 }

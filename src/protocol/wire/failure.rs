@@ -4,9 +4,7 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::codec::WireError;
-use super::kind::Kind;
-use super::request::{EXPIRY_BYTES, StoredCopy};
+use super::request::StoredCopy;
 
 /// What kind of failure it was. The HTTP door maps it to a status, the command line to an exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -38,11 +36,14 @@ pub enum FailureCode {
     Conflict,
     /// The node's disk is nearly full: it takes no new values. Nothing was applied; another node may have room.
     DiskFull,
+    /// The item no longer remembers whether this write was executed, so it was not executed again. An earlier attempt
+    /// may have been applied. Read the item, and write it with a new ID if necessary.
+    OutcomeUnknown,
 }
 
 impl FailureCode {
     /// All of them, so that a number can be shown before there is one.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::BadInput,
         Self::TooLarge,
         Self::NotAllowed,
@@ -56,6 +57,7 @@ impl FailureCode {
         Self::Unsupported,
         Self::Conflict,
         Self::DiskFull,
+        Self::OutcomeUnknown,
     ];
 
     /// The code as people and scripts see it.
@@ -75,6 +77,7 @@ impl FailureCode {
             Self::Unsupported => "unsupported",
             Self::Conflict => "conflict",
             Self::DiskFull => "disk_full",
+            Self::OutcomeUnknown => "outcome_unknown",
         }
     }
 
@@ -90,7 +93,12 @@ impl FailureCode {
             | Self::Unreadable
             | Self::Stopping
             | Self::DiskFull => true,
-            Self::BadInput | Self::TooLarge | Self::NotAllowed | Self::Unsupported | Self::Conflict => false,
+            Self::BadInput
+            | Self::TooLarge
+            | Self::NotAllowed
+            | Self::Unsupported
+            | Self::Conflict
+            | Self::OutcomeUnknown => false,
         }
     }
 }
@@ -115,23 +123,6 @@ impl Failure {
     #[must_use]
     pub fn new(code: FailureCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), stored: Vec::new(), retry_after_ms: 0 }
-    }
-
-    /// The same in words that help, if it is what a node of version 0.1 says to a put with an expiry, or to a scan by a
-    /// quorum: there those requests end earlier. Another owner may know them.
-    #[must_use]
-    pub fn of_old_version(&self, kind: Kind, name: &str) -> Option<Self> {
-        let (beyond, lacks) = match kind {
-            Kind::Put => (
-                EXPIRY_BYTES,
-                "knows no values that are over some time, and no other owner could take the write; nothing was \
-                 written; upgrade the cluster, or leave the ttl out",
-            ),
-            Kind::Scan => (1, "lists for its own clients only; upgrade the cluster, or use the client of that version"),
-            _ => return None,
-        };
-        let is_old = self.code == FailureCode::BadInput && self.message == WireError::Trailing(beyond).to_string();
-        is_old.then(|| Self::new(FailureCode::Unsupported, format!("{name} runs version 0.1, which {lacks}")))
     }
 
     /// There is too much to do: nothing was applied, and this is when to ask again.

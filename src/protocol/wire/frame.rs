@@ -6,10 +6,11 @@ use super::WireError;
 use super::body::Body;
 use super::codec::PROTOCOL_VERSION;
 use super::kind::Kind;
+use crate::purge::PurgeEpoch;
 use crate::ring::LayoutId;
 
 /// Bytes of a header, its length field included.
-pub const HEADER_BYTES: usize = 32;
+pub const HEADER_BYTES: usize = 36;
 /// Bytes of the length field, which counts what follows it.
 const LENGTH_BYTES: usize = 4;
 
@@ -19,14 +20,12 @@ const FLAGS_CRITICAL: u16 = 0xff00;
 const FLAG_FORWARDED: u16 = 1;
 /// The answer is wanted only once what it confirms is fsynced, whatever the durability.
 const FLAG_FSYNC: u16 = 2;
-/// Another owner, which counts, holds what this replica called obsolete: it is to take it back.
-const FLAG_CONTESTED: u16 = 4;
+/// On a `Put`: an earlier attempt of the write may have been sent. On a `PutReply`: the write has left a receipt.
+const FLAG_REPEAT: u16 = 4;
 /// The head of a large item will do: its asker has, or asks somebody else for, the values.
 const FLAG_HEADER_ONLY: u16 = 8;
 /// The write is a data model's own, and may go to its tables.
 const FLAG_MODEL: u16 = 16;
-/// The asker of a `Get` reads until when values live. Programs of version 0.1 do not.
-const FLAG_EXPIRIES: u16 = 32;
 /// The asker of a `Merge` reads an answer that is to several.
 const FLAG_BATCHED_ACKS: u16 = 64;
 
@@ -45,6 +44,8 @@ pub struct Header {
     pub layout_number: u32,
     /// The first 64 bits of that layout's hash.
     pub layout_hash: u64,
+    /// Between nodes, the purge epoch that the frame's data comes from. Zero in the frames of clients.
+    pub purge_epoch: PurgeEpoch,
 }
 
 /// A frame with its body still encoded.
@@ -57,17 +58,25 @@ pub struct Frame {
 }
 
 impl Header {
-    /// The header of a message that needs no flags but what this program says with every `Get`.
+    /// Creates a header without flags or a purge epoch.
     #[must_use]
     pub const fn new(kind: Kind, correlation: u64, budget_ms: u32, layout: LayoutId) -> Self {
         Self {
             kind: kind.as_u8(),
-            flags: if matches!(kind, Kind::Get) { FLAG_EXPIRIES } else { 0 },
+            flags: 0,
             correlation,
             budget_ms,
             layout_number: layout.number(),
             layout_hash: layout.hash_prefix(),
+            purge_epoch: PurgeEpoch::NONE,
         }
+    }
+
+    /// Labels the frame with the purge epoch that its data comes from.
+    #[must_use]
+    pub const fn with_purge_epoch(mut self, epoch: PurgeEpoch) -> Self {
+        self.purge_epoch = epoch;
+        self
     }
 
     /// Whether a node passed this client's request on; of an answer, that the one that was asked did.
@@ -97,16 +106,17 @@ impl Header {
         self
     }
 
-    /// Whether the sender knows another owner that holds what this replica called obsolete.
+    /// Returns whether this is a repeated attempt of a write, or the reply to one (see `version::Receipts`).
     #[must_use]
-    pub const fn is_contested(&self) -> bool {
-        self.flags & FLAG_CONTESTED != 0
+    pub const fn is_repeat(&self) -> bool {
+        self.flags & FLAG_REPEAT != 0
     }
 
-    /// The same header, for an item that is to be taken back.
+    /// Marks a `Put` as a repeat. Every attempt but the first must be marked, and once one has been sent, a `PutReply`
+    /// without the mark must not be taken as an acknowledgment.
     #[must_use]
-    pub const fn as_contested(mut self) -> Self {
-        self.flags |= FLAG_CONTESTED;
+    pub const fn as_repeat(mut self) -> Self {
+        self.flags |= FLAG_REPEAT;
         self
     }
 
@@ -133,19 +143,6 @@ impl Header {
     #[must_use]
     pub const fn as_model_write(mut self) -> Self {
         self.flags |= FLAG_MODEL;
-        self
-    }
-
-    /// Whether the asker of a `Get` reads until when values live.
-    #[must_use]
-    pub const fn reads_expiries(&self) -> bool {
-        self.flags & FLAG_EXPIRIES != 0
-    }
-
-    /// The same header, for a `Get` whose asker does not.
-    #[must_use]
-    pub const fn without_expiries(mut self) -> Self {
-        self.flags &= !FLAG_EXPIRIES;
         self
     }
 
@@ -186,6 +183,7 @@ impl Header {
         out.put_u32(self.budget_ms);
         out.put_u32(self.layout_number);
         out.put_u64(self.layout_hash);
+        out.put_u32(self.purge_epoch.as_u32());
     }
 }
 
@@ -204,6 +202,7 @@ impl Header {
             budget_ms: bytes.get_u32(),
             layout_number: bytes.get_u32(),
             layout_hash: bytes.get_u64(),
+            purge_epoch: PurgeEpoch::new(bytes.get_u32()),
         })
     }
 }

@@ -49,6 +49,8 @@ kinds! {
     EpochCheck = 5,
     /// The disk, or none.
     EpochCheckReply = 6,
+    /// Tells a member the sender's purge epoch and report: a [`crate::purge::PurgeGossip`]. There is no reply.
+    PurgeGossip = 7,
     /// Asks a member what it believes of all members.
     Members = 8,
     /// What it does.
@@ -141,22 +143,10 @@ kinds! {
     Keys = 58,
     /// A page of them.
     KeysReply = 59,
-    /// Tells a replica what the asker's clock covered before everything was made equal.
-    Settle = 60,
-    /// It covers that too now.
-    Settled = 61,
     /// Asks a replica for its copy of an item, and what it knows of a write that is to replace it.
     PreRead = 62,
     /// The copy, and what it knows.
     PreReadReply = 63,
-    /// Asks an owner whether items may be reaped, and a member what it keeps for their partition.
-    Confirm = 64,
-    /// What it has, and what it keeps.
-    ConfirmReply = 65,
-    /// Tells an owner which items all owners confirmed.
-    Reap = 66,
-    /// Those that had not changed are reaped.
-    Reaped = 67,
     /// Tells a member who owns a partition, as far as the sender knows.
     ReplicaConfig = 68,
     /// Who owns it as far as the answerer knows. The answer, too, to whatever names another holding: then nothing was
@@ -166,12 +156,6 @@ kinds! {
     Page = 70,
     /// A page of whole items.
     PageReply = 71,
-    /// Asks an owner which writes it has stored lately: a retry of one may come to who asks.
-    Log = 72,
-    /// The writes that the owner has stored lately.
-    LogReply = 73,
-    /// A `Merge` on behalf of a retry whose write is replaced in it; answered as that is.
-    Repeat = 74,
 }
 
 impl Kind {
@@ -206,17 +190,13 @@ impl Kind {
             | Self::PreRead
             | Self::RangeDigest
             | Self::Merge
-            | Self::Repeat
             | Self::Hint
             | Self::Compare
             | Self::Keys
-            | Self::Settle
-            | Self::Confirm
-            | Self::Reap
             | Self::ReplicaConfig
             | Self::Page
-            | Self::Log
             | Self::EpochCheck
+            | Self::PurgeGossip
             | Self::Members => {
                 matches!(sender, SenderRole::Node)
             }
@@ -245,12 +225,8 @@ impl Kind {
             | Self::HintReply
             | Self::CompareReply
             | Self::KeysReply
-            | Self::Settled
-            | Self::ConfirmReply
-            | Self::Reaped
             | Self::ReplicaConfigReply
-            | Self::PageReply
-            | Self::LogReply => false,
+            | Self::PageReply => false,
         }
     }
 
@@ -284,12 +260,8 @@ impl Kind {
                 | Self::HintReply
                 | Self::CompareReply
                 | Self::KeysReply
-                | Self::Settled
-                | Self::ConfirmReply
-                | Self::Reaped
                 | Self::ReplicaConfigReply
                 | Self::PageReply
-                | Self::LogReply
         )
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   len u32 | version u8 | kind u8 | flags u16 | correlation u64 | budget_ms u32
-//!           | layout number u32 | layout hash u64 | body
+//!           | layout number u32 | layout hash u64 | purge epoch u32 | body
 //! ```
 //!
 //! `len` counts what follows it. The hot path's bodies (requests, replicas) are laid by hand; control messages, which
@@ -22,7 +22,6 @@ mod inspection;
 mod kind;
 mod pre_read;
 mod range;
-mod reaping;
 mod replica_config;
 mod replication;
 mod request;
@@ -33,26 +32,21 @@ pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, WireError};
 pub use control::{
     AbsentMember, ClusterSpec, DiskEpoch, EpochCheck, EpochCheckReply, Hello, NodeMoves, NodeState, NodeStatus,
-    PartitionCopy, PeerStatus, ProcessId, RekeyRequest, TableChange, TableRecord, ViewReply, decode_control,
-    decode_with_layout, encode_control, encode_with_layout,
+    PartitionCopy, PeerStatus, ProcessId, PurgeSummary, RekeyRequest, TableChange, TableRecord, ViewReply,
+    decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
-pub use exchange::{
-    CompareReply, CompareRequest, KeysReply, KeysRequest, PageReply, PageRequest, PageStatus, SettleRequest,
-};
+pub use exchange::{CompareReply, CompareRequest, KeysReply, KeysRequest, PageReply, PageRequest, PageStatus};
 pub use failure::{Failure, FailureCode};
 pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
 pub use inspection::{InspectReply, InspectRequest, InspectResult};
 pub use kind::{Kind, SenderRole};
-pub use pre_read::{PreReadReply, PreReadRequest, RetriedWrite, USES_MAX};
+pub use pre_read::{PreReadReply, PreReadRequest, USES_MAX};
 pub use range::{
     Cursor, CursorError, EncodedItems, EncodedPage, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply,
     RangeDigestRequest, RangeReply, RangeRequest,
 };
-pub use reaping::{ConfirmReply, ConfirmRequest, Confirmed, REAPING_ITEMS_MAX, ReapRequest, Reapable, Reaped};
-pub use replica_config::{LogReply, LogRequest, ReplicaConfigReply, ReplicaConfigRequest};
-pub use replication::{
-    HintRequest, MergeReplies, MergeReply, MergeRequest, ReadReply, ReadRequest, ReadResult, Refused,
-};
+pub use replica_config::{ReplicaConfigReply, ReplicaConfigRequest};
+pub use replication::{HintRequest, MergeReplies, MergeReply, MergeRequest, ReadReply, ReadRequest, ReadResult};
 pub use request::{
     GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, StoredCopies, StoredCopy, WriteMode,
 };
@@ -80,7 +74,6 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         PreReadReply::decode(body.clone()).is_ok_and(|reply| ReadReply::decode(reply.read).is_ok()),
         ItemHeader::decode(body).is_ok(),
         MergeRequest::decode(body.clone()).is_ok_and(|merge| Siblings::decode(&merge.record).is_ok()),
-        RetriedWrite::decode(body.clone()).is_ok(),
         MergeReplies::decode(body.clone()).is_ok(),
         HintRequest::decode(body.clone()).is_ok_and(|hint| Siblings::decode(&hint.record).is_ok()),
         CompareRequest::decode(body.clone()).is_ok(),
@@ -89,12 +82,6 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         KeysReply::decode(body.clone()).is_ok(),
         PageRequest::decode(body.clone()).is_ok(),
         PageReply::decode(body.clone()).is_ok(),
-        LogRequest::decode(body.clone()).is_ok(),
-        LogReply::decode(body.clone()).is_ok(),
-        SettleRequest::decode(body.clone()).is_ok(),
-        ConfirmRequest::decode(body.clone()).is_ok(),
-        ConfirmReply::decode(body.clone()).is_ok(),
-        ReapRequest::decode(body.clone()).is_ok(),
         ReplicaConfigRequest::decode(body.clone()).is_ok(),
         ReplicaConfigReply::decode(body.clone()).is_ok(),
         RangeRequest::decode(body.clone()).is_ok(),
@@ -111,6 +98,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         decode_control::<NodeStatus>(body, "status").is_ok(),
         decode_control::<NodeStatsReply>(body, "counts").is_ok(),
         decode_control::<NodeMoves>(body, "moves").is_ok(),
+        decode_control::<crate::purge::PurgeGossip>(body, "purge gossip").is_ok(),
         decode_control::<Failure>(body, "error").is_ok(),
     ]
     .into_iter()

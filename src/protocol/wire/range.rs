@@ -419,6 +419,7 @@ mod tests {
                 expires_at: Expiry::NEVER,
                 context_hash: 4,
                 policy_flipped: true,
+                preserved_time: None,
                 checksum: 11,
                 value: "value".into(),
             };

@@ -3,8 +3,6 @@
 //! ```text
 //!   Hold   partition u16 | from u128 | claim u8 | holding     one's own, and what one says of oneself under its name
 //!   Held   partition u16 | holding                            the other's
-//!   Log        partition u16
-//!   LogReply   count u32 | (write id u128 | dot u128 | mark u64 | hash of the key u64)*
 //! ```
 //!
 //! `ReplicaConfigReply` is also the answer to any question about a partition that names another holding than the
@@ -16,8 +14,7 @@ use super::WireError;
 use super::body::{Body, Sink};
 use super::codec::Reader;
 use crate::ring::{CatchUpStatus, ReplicaConfig};
-use crate::types::{NodeId, PartitionId, WriteId};
-use crate::version::{RequestFingerprint, WriteIdUse};
+use crate::types::{NodeId, PartitionId};
 
 /// Tells a member who owns a partition, as far as the sender knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,65 +36,6 @@ pub struct ReplicaConfigReply {
     pub partition: PartitionId,
     /// By what it goes.
     pub config: ReplicaConfig,
-}
-
-/// Asks an owner which writes it has stored lately.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogRequest {
-    /// Of which partition.
-    pub partition: PartitionId,
-}
-
-/// Writes that an owner has stored lately.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogReply {
-    /// What their ids were used for.
-    pub uses: Vec<WriteIdUse>,
-}
-
-impl Body for LogRequest {
-    fn encode(&self, out: &mut impl Sink) {
-        out.put_u16(self.partition.as_u16());
-    }
-}
-
-impl LogRequest {
-    /// Reads the body.
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let out = Self { partition: PartitionId::new(reader.u16("partition")?) };
-        reader.finish()?;
-        Ok(out)
-    }
-}
-
-impl Body for LogReply {
-    fn encode(&self, out: &mut impl Sink) {
-        out.put_u32(u32::try_from(self.uses.len()).expect("a log of a mebibyte has thousands of writes"));
-        for WriteIdUse { write_id, dot, fingerprint, key_hash: key } in &self.uses {
-            out.put_u128(write_id.as_u128());
-            out.put_u128(dot.to_bits());
-            out.put_u64(fingerprint.to_bits());
-            out.put_u64(*key);
-        }
-    }
-}
-
-impl LogReply {
-    /// Reads the body.
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        let count = reader.u32("writes")? as usize;
-        let mut uses = Vec::new();
-        for _ in 0..count {
-            let write_id = WriteId::new(reader.u128("write id")?);
-            let dot = reader.dot()?;
-            let (fingerprint, key) = (RequestFingerprint::from_bits(reader.u64("mark")?), reader.u64("key")?);
-            uses.push(WriteIdUse { write_id, dot, fingerprint, key_hash: key });
-        }
-        reader.finish()?;
-        Ok(Self { uses })
-    }
 }
 
 impl Body for ReplicaConfigRequest {

@@ -2,9 +2,10 @@
 //!
 //! ```text
 //!   Read        address | (count u16 | dot u128 per version whose value is wanted), left out for the whole item
-//!   ReadReply   result u8 (0 found, 1 absent, 2 unreadable, 3 head, 4 part) | flags u8 (1 unverified) | record
+//!   ReadReply   result u8 (0 found, 1 absent, 2 unreadable, 3 head, 4 part, 5 corrupt)
+//!               | flags u8 (1 unverified) | record
 //!   Merge       address | record
-//!   MergeReply  flags u8 (1 fsynced, 2 something of it is obsolete, 4 a value among that, 8 all of it)
+//!   MergeReply  flags u8 (1 fsynced)
 //!               | correlation u64 per further merge that has this answer, for an asker who says that it reads them
 //!   Hint        home node u128 | address | record
 //!   HintReply   the flags of a MergeReply
@@ -25,13 +26,10 @@ use super::codec::Reader;
 use super::frame::{Frame, Header};
 use crate::types::limits::MERGED_VERSIONS_MAX;
 use crate::types::{Address, NodeId};
-use crate::version::{Dot, RetireCounts, Siblings};
+use crate::version::{Dot, Siblings};
 
 const FLAG_UNVERIFIED: u8 = 1;
 const FLAG_FSYNCED: u8 = 1;
-const FLAG_OBSOLETE: u8 = 2;
-const FLAG_VALUE_OBSOLETE: u8 = 4;
-const FLAG_ALL_OBSOLETE: u8 = 8;
 const DOT_BYTES: usize = 16;
 
 /// Asks a replica for its copy of an item.
@@ -52,6 +50,8 @@ pub enum ReadResult {
     Absent,
     /// It cannot read its copy: unknown, which is never "not found".
     Unreadable,
+    /// Like `Unreadable`, but permanent: the copy does not match its checksums.
+    Corrupt,
     /// The head of its record, whose values were verified.
     Header(Bytes),
     /// A record of the versions that were asked for, without a past.
@@ -92,8 +92,6 @@ pub struct HintRequest {
 pub struct MergeReply {
     /// It survives a power loss.
     pub fsynced: bool,
-    /// What of it was not joined, because the replica knows that it was replaced or deleted long ago (I8).
-    pub refused: Refused,
 }
 
 /// One answer to several merges: that of the header, and these.
@@ -103,24 +101,6 @@ pub struct MergeReplies {
     pub reply: MergeReply,
     /// Their correlations.
     pub other_correlations: Vec<u64>,
-}
-
-/// What of an item a replica refused as obsolete.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Refused {
-    /// At least one version was refused as obsolete.
-    pub any: bool,
-    /// A version with a value.
-    pub value: bool,
-    /// Every version was refused as obsolete.
-    pub all: bool,
-}
-
-impl From<RetireCounts> for Refused {
-    fn from(retired: RetireCounts) -> Self {
-        let any = retired.versions > 0;
-        Self { any, value: retired.values > 0, all: any && retired.remaining == 0 }
-    }
 }
 
 impl Body for ReadRequest {
@@ -164,13 +144,14 @@ impl Body for ReadReply {
             ReadResult::Unreadable => 2,
             ReadResult::Header(_) => 3,
             ReadResult::Partial(_) => 4,
+            ReadResult::Corrupt => 5,
         });
         out.put_u8(u8::from(self.unverified) * FLAG_UNVERIFIED);
         match &self.result {
             ReadResult::Found(record) | ReadResult::Header(record) | ReadResult::Partial(record) => {
                 out.put_slice(record);
             }
-            ReadResult::Absent | ReadResult::Unreadable => {}
+            ReadResult::Absent | ReadResult::Unreadable | ReadResult::Corrupt => {}
         }
     }
 }
@@ -187,6 +168,7 @@ impl ReadReply {
             2 => ReadResult::Unreadable,
             3 => return Ok(Self { result: ReadResult::Header(reader.rest()), unverified }),
             4 => return Ok(Self { result: ReadResult::Partial(reader.rest()), unverified }),
+            5 => ReadResult::Corrupt,
             other => return Err(WireError::Field { what: "result", found: u64::from(other) }),
         };
         reader.finish()?;
@@ -239,13 +221,7 @@ impl HintRequest {
 
 impl Body for MergeReply {
     fn encode(&self, out: &mut impl Sink) {
-        let flags = [
-            (self.fsynced, FLAG_FSYNCED),
-            (self.refused.any, FLAG_OBSOLETE),
-            (self.refused.value, FLAG_VALUE_OBSOLETE),
-            (self.refused.all, FLAG_ALL_OBSOLETE),
-        ];
-        out.put_u8(flags.iter().map(|(set, flag)| u8::from(*set) * flag).sum());
+        out.put_u8(u8::from(self.fsynced) * FLAG_FSYNCED);
     }
 }
 
@@ -255,9 +231,7 @@ impl MergeReply {
         let mut reader = Reader::new(body);
         let flags = reader.u8("flags")?;
         reader.finish()?;
-        let has = |flag: u8| flags & flag != 0;
-        let refused = Refused { any: has(FLAG_OBSOLETE), value: has(FLAG_VALUE_OBSOLETE), all: has(FLAG_ALL_OBSOLETE) };
-        Ok(Self { fsynced: has(FLAG_FSYNCED), refused })
+        Ok(Self { fsynced: flags & FLAG_FSYNCED != 0 })
     }
 }
 

@@ -5,15 +5,16 @@
 //!   Get        address | r u8 | strictness u8
 //!   GetReply   token len u32 | token | count u16 | (dot u128 | hlc u64 | write id u128 | checksum u64
 //!                                                 | len u32 | value)* | (expiry u64)*, or nothing when none has one
+//!              | (preserved time u64, 0 for none)*, only if a version has one; the expiries are then always present
 //!   Put        address | write id u128 | want u8 | w u8 | strictness u8 | token len u32 | token
 //!              | checksum u64 | len u32 | value | expiry u64, or nothing when it has none
+//!              | preserved time u64, only if it has one; the expiry is then always present
 //!   PutReply   dot u128 | write id u128 | versions u16 | token len u32 | token | count u16 | (node u128 | flags u8)*
 //!   Scan       partition u16 | limit u16 | table len u16 | table | after len u16 | after ( | owner u8 )
 //!   ScanReply  more u8 | count u16 | (key len u16 | key)*
 //! ```
 //!
-//! An expiry is in wall milliseconds. Programs of version 0.1 know none: what has none reads there as it always did, a
-//! put with one is refused, and a `Get` says in its header whether its asker reads them.
+//! An expiry is in wall milliseconds.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -94,6 +95,8 @@ pub struct PutRequest {
     /// When the value is over. [`Expiry::NEVER`] for one that lives as long as its table says, which is for ever unless
     /// the table has a time of its own.
     pub expires_at: Expiry,
+    /// The time of the original write, for an import or a restore. Never [`Hlc::ZERO`]. See [`Version::write_time`].
+    pub preserved_time: Option<Hlc>,
 }
 
 /// One copy that a write has.
@@ -195,12 +198,16 @@ fn expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
     Expiry::from_millis(found).ok_or(WireError::Field { what: "expiry", found })
 }
 
-/// The end of a value that has one: that there is none nobody writes, so that a request has one form only.
+/// Reads the expiry of a put. A zero is only valid before a preserved time, so that a request has a single encoding.
 fn explicit_expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
     match expiry(reader)? {
-        Expiry::NEVER => Err(WireError::Field { what: "expiry", found: 0 }),
+        Expiry::NEVER if reader.is_at_end() => Err(WireError::Field { what: "expiry", found: 0 }),
         end => Ok(end),
     }
+}
+
+fn preserved_time(reader: &mut Reader) -> Result<Option<Hlc>, WireError> {
+    Ok(Some(Hlc::from_bits(reader.u64("preserved time")?)).filter(|time| *time != Hlc::ZERO))
 }
 
 impl Body for GetRequest {
@@ -223,7 +230,6 @@ impl GetRequest {
 
 /// dot, hlc, write id, checksum, length.
 const VERSION_FIXED_BYTES: usize = 16 + 8 + 16 + 8 + 4;
-pub(super) const EXPIRY_BYTES: usize = 8;
 
 fn put_version(out: &mut impl Sink, version: &Version, value: &[u8]) {
     out.put_u128(version.dot.to_bits());
@@ -240,8 +246,12 @@ impl Body for GetReply {
         for version in &self.versions {
             put_version(out, version, &version.value);
         }
-        if self.has_expiries() {
+        let has_preserved_times = self.versions.iter().any(|version| version.preserved_time.is_some());
+        if self.has_expiries() || has_preserved_times {
             self.versions.iter().for_each(|version| out.put_u64(version.expires_at.as_millis()));
+        }
+        if has_preserved_times {
+            self.versions.iter().for_each(|version| out.put_u64(version.preserved_time.map_or(0, Hlc::to_bits)));
         }
     }
 }
@@ -249,13 +259,6 @@ impl Body for GetReply {
 impl GetReply {
     fn has_expiries(&self) -> bool {
         self.versions.iter().any(|version| version.expires_at != Expiry::NEVER)
-    }
-
-    /// The same for an asker that reads no expiries.
-    #[must_use]
-    pub fn without_expiries(mut self) -> Self {
-        self.versions.iter_mut().for_each(|version| version.expires_at = Expiry::NEVER);
-        self
     }
 
     /// Appends the body that shows this, with the token for whoever is shown it.
@@ -284,6 +287,7 @@ impl GetReply {
                 expires_at: Expiry::NEVER,
                 context_hash: 0,
                 policy_flipped: false,
+                preserved_time: None,
                 checksum: reader.u64("checksum")?,
                 value: reader.bytes_u32("value")?,
             });
@@ -291,6 +295,11 @@ impl GetReply {
         if !reader.is_at_end() {
             for version in &mut versions {
                 version.expires_at = expiry(&mut reader)?;
+            }
+        }
+        if !reader.is_at_end() {
+            for version in &mut versions {
+                version.preserved_time = preserved_time(&mut reader)?;
             }
         }
         reader.finish()?;
@@ -313,8 +322,11 @@ impl Body for PutRequest {
         put_bytes_u32(out, &self.token);
         out.put_u64(self.checksum);
         put_bytes_u32(out, &self.value);
-        if self.expires_at != Expiry::NEVER {
+        if self.expires_at != Expiry::NEVER || self.preserved_time.is_some() {
             out.put_u64(self.expires_at.as_millis());
+        }
+        if let Some(time) = self.preserved_time {
+            out.put_u64(time.to_bits());
         }
     }
 }
@@ -339,6 +351,12 @@ impl PutRequest {
             checksum: reader.u64("checksum")?,
             value: reader.bytes_u32("value")?,
             expires_at: if reader.is_at_end() { Expiry::NEVER } else { explicit_expiry(&mut reader)? },
+            preserved_time: match reader.is_at_end() {
+                true => None,
+                false => {
+                    Some(preserved_time(&mut reader)?.ok_or(WireError::Field { what: "preserved time", found: 0 })?)
+                }
+            },
         };
         reader.finish()?;
         if out.mode.is_delete() && !out.value.is_empty() {

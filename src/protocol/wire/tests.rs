@@ -57,7 +57,18 @@ fn any_put() -> impl Strategy<Value = PutRequest> {
             let value = if mode.is_delete() { Bytes::new() } else { value };
             let expires_at = if mode.is_delete() { Expiry::NEVER } else { any_expiry(checksum) };
             let write_id = WriteId::new(write_id);
-            PutRequest { address, write_id, mode, w, strictness, token, checksum, value, expires_at }
+            PutRequest {
+                address,
+                write_id,
+                mode,
+                w,
+                strictness,
+                token,
+                checksum,
+                value,
+                expires_at,
+                preserved_time: None,
+            }
         })
 }
 
@@ -71,6 +82,7 @@ fn any_get_reply() -> impl Strategy<Value = GetReply> {
         expires_at: any_expiry(checksum),
         context_hash: 0,
         policy_flipped: false,
+        preserved_time: (hlc % 3 == 1).then_some(Hlc::from_bits(hlc)),
         checksum,
         value,
     });

@@ -179,6 +179,9 @@ impl Backend for NodeBackend {
         let Some(view) = self.shared.view() else {
             return Err("waiting: run `quorate cluster create`".to_owned());
         };
+        if !self.shared.is_admitted() {
+            return Err("this node has an empty or restored data directory and waits for the purge epoch".to_owned());
+        }
         if self.shared.verification() == Verification::Lost {
             return Err("this node may have lost acknowledged writes; its answers do not count toward R".to_owned());
         }

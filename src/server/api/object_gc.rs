@@ -3,10 +3,11 @@
 //! Each bucket is swept every 20 seconds by one of the owners of its manifests, in turns. No turn is agreed upon: when
 //! two sweep, whatever both do is done once, and when the one whose turn it is does not run, the next one comes soon.
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use quorate_model::objects::{BucketName, ObjectStore, first_manifest_address};
+use quorate_model::objects::{BucketName, GcCursor, ObjectStore, first_manifest_address};
 use quorate_protocol::ring::{KeyHash, partition_of};
 
 use super::item_store::NodeItemStore;
@@ -14,10 +15,15 @@ use crate::state::NodeShared;
 
 /// How often a bucket is swept.
 const GC_INTERVAL: Duration = Duration::from_secs(20);
+/// The pause after a check of the deleted buckets, as a multiple of its duration. The check passes over the tombstones
+/// of all their objects until those are purged.
+const DELETED_BUCKETS_PAUSE_FACTOR: u32 = 100;
 
 /// Sweeps as long as the node runs.
 pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
     let objects = ObjectStore::new(NodeItemStore::for_node(shared.clone()));
+    let mut cursors = HashMap::<BucketName, GcCursor>::new();
+    let mut check_deleted_at = Instant::now();
     loop {
         tokio::time::sleep(GC_INTERVAL).await;
         if shared.view().is_none() {
@@ -31,8 +37,9 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
                 continue;
             }
         };
+        cursors = buckets.iter().filter_map(|bucket| cursors.remove_entry(bucket)).collect();
         for bucket in buckets.iter().filter(|bucket| is_my_turn(&shared, bucket)) {
-            match objects.collect_garbage(bucket).await {
+            match objects.collect_garbage_from(bucket, cursors.entry(bucket.clone()).or_default()).await {
                 Ok(stats) if stats.chunks + stats.abandoned > 0 => {
                     shared.objects.record_gc(&stats);
                     tracing::info!(%bucket, chunks = stats.chunks, abandoned = stats.abandoned, "a bucket was swept");
@@ -44,9 +51,14 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
                 }
             }
         }
+        let started = Instant::now();
+        if started < check_deleted_at {
+            continue;
+        }
         if let Err(error) = objects.collect_deleted_buckets().await {
             tracing::debug!(%error, "what deleted buckets have left is looked at another time");
         }
+        check_deleted_at = started + started.elapsed() * DELETED_BUCKETS_PAUSE_FACTOR;
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) const fn record_name(record: EpochRecordKind) -> &'static str {
 
 /// Finds out what the directory is, and notes what follows from it before anything is acknowledged.
 pub(crate) fn open(
-    (store, boot): (&mut Store, BootInfo),
+    (store, boot): (&Store, BootInfo),
     (now, process): (Instant, u64),
     accept_loss: bool,
 ) -> Result<EpochTracker, NodeError> {
@@ -68,7 +68,6 @@ pub(crate) fn open(
             EpochOutput::SetVerification(verification, reason) => log_verification(verification, reason.as_ref()),
         }
     }
-    store.finish_boot()?;
     Ok(epochs)
 }
 

@@ -53,13 +53,13 @@ pub(crate) fn send_metadata(shared: &NodeShared, member: NodeId) {
     send_request(shared, member, (Kind::Metadata, 4), record);
 }
 
-/// Asks a member for a record of its own. It is asked again when it does not answer.
-fn send_request(shared: &NodeShared, from: NodeId, (kind, correlation): (Kind, u64), body: Bytes) {
+/// Sends a frame on the control link to a member, or drops it if the link is down. The caller repeats it as needed.
+pub(crate) fn send_request(shared: &NodeShared, from: NodeId, (kind, correlation): (Kind, u64), body: Bytes) {
     let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
     let frame = Frame::new(Header::new(kind, correlation, 5_000, layout), body).to_bytes();
     let link = shared.links().get(&from).cloned();
     if let Some(Err(error)) = link.map(|link| link.send(StreamClass::Normal, frame)) {
-        tracing::debug!(%from, ?kind, %error, "a member is not asked for its record");
+        tracing::debug!(%from, ?kind, %error, "failed to send a control frame");
     }
 }
 

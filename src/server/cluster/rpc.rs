@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
+use quorate_protocol::purge::PurgeGossip;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::{PeerIndex, View};
@@ -50,6 +51,10 @@ pub(crate) enum ControlCommand {
     Metadata(Box<ClusterMetadata>, Option<oneshot::Sender<Bytes>>),
     /// Keep more access keys of the S3 door. Answered with all that there are then.
     AccessKeys(AccessKeys, Option<oneshot::Sender<Result<AccessKeys, Failure>>>),
+    /// Pass a member's gossip to the purge tracker.
+    PurgeGossip(NodeId, PurgeGossip),
+    /// Send the purge state to a member whose control link has come up.
+    LinkUp(NodeId),
     /// Look at the control links: one came up or broke.
     LinksChanged,
 }
@@ -201,6 +206,7 @@ impl ControlHandler {
                 let gossip = shared.gossip().ok_or_else(uninitialized)?;
                 Ok(Some((Kind::MembersReply, gossip.table_record())))
             }
+            Some(Kind::PurgeGossip) => self.handle_purge_gossip(peer, frame).map(|()| None),
             Some(Kind::EpochCheck) => {
                 let node = peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes have disks"))?;
                 let request: EpochCheck = decode_control(&frame.body, "vouch").map_err(|error| bad_input(&error))?;
@@ -215,6 +221,14 @@ impl ControlHandler {
                 format!("a frame of kind {} belongs on a shard's port, this is the control port", frame.header.kind),
             )),
         }
+    }
+
+    fn handle_purge_gossip(&self, peer: &Peer, frame: &Frame) -> Result<(), Failure> {
+        let node = peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes have purge epochs"))?;
+        let gossip = decode_control(&frame.body, "purge gossip").map_err(|error| bad_input(&error))?;
+        // Gossip is sent periodically, so a full queue only delays it.
+        drop(self.0.commands.try_send(ControlCommand::PurgeGossip(node, gossip)));
+        Ok(())
     }
 
     /// Has the node do something and answers when it is done.
@@ -307,6 +321,7 @@ impl LinkOwner for ControlLink {
         if let Some(link) = &link {
             super::clock_skew::send_ping(&self.cx.shared, self.node, link);
         }
+        drop(self.cx.commands.try_send(ControlCommand::LinkUp(self.node)));
         self.links_changed();
     }
 

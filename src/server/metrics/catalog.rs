@@ -14,7 +14,7 @@
 use quorate_shard::{CounterMetric, Counters};
 use quorate_storage::ItemCacheStats;
 
-use super::families::{blocked, by_verb, expired, failures, merge_histograms, responses, round_trips, tables};
+use super::families::{by_verb, expired, failures, merge_histograms, purge_blockers, responses, round_trips, tables};
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
 
@@ -215,17 +215,25 @@ const METRICS: &[Metric] = &[
         "Partitions that this process has not compared with all their other owners yet.",
         |n| n.shards.iter().flat_map(|shard| &shard.in_sync_ages).filter(|(_, age)| age.is_none()).count() as f64,
     ),
-    // What goes by proof.
-    family(
-        "quorate_reaping_blocked_total",
-        Counter,
-        &["why"],
-        "Times that reaping had to wait, by what it waited for.",
-        blocked,
+    // The purge horizon.
+    optional_gauge(
+        "quorate_purge_horizon_age_seconds",
+        "Age of the purge horizon, or the uptime of this process until the cluster has a horizon.",
+        |n| Some(n.status.purge.as_ref()?.horizon_age.map_or(n.status.uptime_s as f64, |age| age.as_secs_f64())),
     ),
-    gauge("quorate_expiring_items", "Items remembered here because something of them will be over.", |n| {
-        n.sum(|s| s.expiring) as f64
+    optional_gauge("quorate_purge_after_seconds", "The purge_after setting: the normal age of the horizon.", |n| {
+        Some(n.status.purge.as_ref()?.purge_after.as_secs_f64())
     }),
+    optional_gauge("quorate_purge_epoch", "The purge epoch of this node.", |n| {
+        Some(f64::from(n.status.purge.as_ref()?.status.state.epoch.as_u32()))
+    }),
+    family(
+        "quorate_purge_blocked",
+        Gauge,
+        &["member", "reason"],
+        "1 for each member that holds up the next purge epoch.",
+        purge_blockers,
+    ),
     // Writes kept for others.
     gauge("quorate_hints_pending", "Hints kept for other nodes.", |n| n.sum(|s| s.hints) as f64),
     gauge("quorate_hints_bytes", "Bytes of the hints kept for other nodes.", |n| n.sum(|s| s.hint_bytes) as f64),

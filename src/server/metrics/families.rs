@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_http::PurgeCondition;
 use quorate_protocol::types::{Histogram, Scale, Seconds};
 use quorate_protocol::wire::FailureCode;
 use quorate_shard::{PEERS_MAX, REQUEST_KIND_LABELS, RequestStats, TableRequestStats, Verb, VerbStats};
@@ -60,14 +61,10 @@ pub(super) fn expired(stats: &NodeStats, out: &mut Samples) {
     }
 }
 
-/// What reaping waited for.
-pub(super) fn blocked(stats: &NodeStats, out: &mut Samples) {
-    let mut sums = BTreeMap::<&str, u64>::new();
-    for (reason, count) in stats.shards.iter().flat_map(|shard| &shard.counters.reaping_blocked) {
-        *sums.entry(reason).or_default() += count;
-    }
-    for (reason, count) in sums {
-        out.push(&[reason], count as f64);
+/// Adds a sample for each member that holds up the purge epoch.
+pub(super) fn purge_blockers(stats: &NodeStats, out: &mut Samples) {
+    for blocker in PurgeCondition::of(&stats.status).into_iter().flat_map(|purge| purge.blocked_by) {
+        out.push(&[&blocker.node, blocker.reason], 1.0);
     }
 }
 

@@ -96,8 +96,6 @@ pub struct ShardStats {
     pub hint_bytes: u64,
     /// How long this process has known of the oldest of them.
     pub oldest_hint: Duration,
-    /// Items with values that will be over some time, as far as they are remembered.
-    pub expiring: u64,
     /// By partition, how long ago it agreed with the other owners' copies; none while that is not known.
     pub in_sync_ages: Vec<(PartitionId, Option<Duration>)>,
 }

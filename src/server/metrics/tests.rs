@@ -32,6 +32,8 @@ const LABELS: &[(&str, &str)] = &[
     ("certificate", "node, ca"),
     ("version", "one"),
     ("commit", "one"),
+    ("member", "the members"),
+    ("reason", "the variants of PurgeBlocker"),
     ("durability", "one"),
     ("shards", "one"),
 ];
@@ -67,6 +69,7 @@ fn status() -> NodeStatus {
         never_in_sync: 0,
         clock_error_ms: 0,
         uptime_s: 5,
+        purge: None,
         generation: BootGeneration::new(3),
         peers: vec![peer],
     }

@@ -9,6 +9,7 @@
 //! The creation is kept as the cluster is now: with the members and the layout of the charter. So whoever is given it
 //! later does not get those of the first day.
 
+use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutError, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{ClusterSpec, encode_control};
@@ -35,6 +36,11 @@ impl Bootstrap {
     /// Into a cluster that there is.
     pub(crate) fn joining(spec: &ClusterSpec, metadata: ClusterMetadata) -> Self {
         Self { spec: current_spec(spec, &metadata), metadata, is_new_cluster: false }
+    }
+
+    /// Returns the origin of an empty data directory that becomes a member's in this way.
+    pub(crate) const fn disk_origin(&self) -> DiskOrigin {
+        if self.is_new_cluster { DiskOrigin::Founder } else { DiskOrigin::Replaced }
     }
 
     /// Whether this is how a node that belongs to that cluster would join it once more.

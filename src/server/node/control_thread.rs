@@ -8,13 +8,14 @@ use quorate_pki::tls::{quic_client_config, quic_server_config};
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::{EpochRecordKind, EpochTracker, Verification};
+use quorate_protocol::purge::{DiskOrigin, PurgeTracker};
 use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::ring::Roster;
 use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{ClusterSpec, Failure, FailureCode, NodeState, decode_control};
-use quorate_shard::{ABSENT_AFTER, REAP_DELAY, ShardConfig};
+use quorate_shard::{ABSENT_AFTER, ShardConfig};
 use quorate_storage::{RebuildReport, ShardCallbacks, Store, StoreOptions};
 use quorate_transport::{ConnectionPurpose, NodeSecret, SegmentationOffload, TransportStats, bind, server_config};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -49,7 +50,7 @@ pub struct NodeOptions {
     pub config: ServerConfig,
     /// Data over HTTP is open to everybody on this machine, whatever the configuration says. For `quorate dev` only.
     pub open_http: bool,
-    /// The operator accepts that acknowledged writes may be lost on this disk: its answers count at once.
+    /// Whether the data directory is trusted although it may lack acknowledged writes or hold deleted values.
     pub accept_loss: bool,
     /// Who is told what the node is busy with.
     pub phase_reporter: PhaseReporter,
@@ -69,9 +70,13 @@ pub(super) struct ControlPlane {
     pub(super) store: Option<Store>,
     pub(super) shards: Vec<ShardThread>,
     pub(super) epochs: EpochTracker,
+    /// `None` until the node is a member.
+    pub(super) purge: Option<PurgeTracker>,
+    /// The origin of the data directory, if it already belongs to a member.
+    disk_origin: DiskOrigin,
     pub(super) spec: Option<ClusterSpec>,
     open_http: bool,
-    accept_loss: bool,
+    pub(super) accept_loss: bool,
     http: Option<HttpThread>,
     /// Connections of the HTTP door.
     connections_max: usize,
@@ -116,7 +121,7 @@ impl ControlPlane {
         let boot = store.start_boot(node, cluster, entropy::disk_id())?;
         record_rebuilt(&store)?;
         let (clock, disk_epoch) = (Clock::start(), entropy::seed_u64());
-        let epochs = epoch::open((&mut store, boot), (clock.instant(), disk_epoch), accept_loss)?;
+        let epochs = epoch::open((&store, boot), (clock.instant(), disk_epoch), accept_loss)?;
         let secret = reset_secret(&store)?;
         let spec = match store.meta().cluster_spec()? {
             None => None,
@@ -169,6 +174,8 @@ impl ControlPlane {
             store: Some(store),
             shards,
             epochs,
+            purge: None,
+            disk_origin: if boot.moved { DiskOrigin::Replaced } else { DiskOrigin::Resumed },
             accept_loss,
             spec,
             open_http,
@@ -182,6 +189,11 @@ impl ControlPlane {
 
     /// Opens the HTTP door, and serves if the node is a member already.
     pub(super) async fn start(&mut self) -> Result<(), NodeError> {
+        if let Some(spec) = self.spec.clone() {
+            self.start_purge(self.disk_origin, &spec.roster).await?;
+        }
+        // This erases the evidence that the directory was restored, so both trackers must have stored their records.
+        self.store.as_mut().expect("the store is open before the shards start").finish_boot()?;
         let (shared, stats) = (self.shared.clone(), self.cx.accept_policy.stats.clone());
         let backend = backend::NodeBackend::new(shared, stats, self.cx.credentials.clone());
         let config = &self.shared.config;
@@ -329,7 +341,6 @@ impl ControlPlane {
                     hint_bytes_max: self.shared.config.storage.hint_bytes_max.as_bytes()
                         / u64::from(self.shared.config.shards),
                     log_bytes_max: LOG_BYTES_MAX,
-                    reap_delay: REAP_DELAY,
                     absent_after: ABSENT_AFTER,
                     accept_loss: self.accept_loss,
                     skew_max: HLC_AHEAD_MAX,

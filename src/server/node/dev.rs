@@ -54,6 +54,8 @@ pub struct DevOptions {
     pub shards: u16,
     /// `sync`, `interval` or `os`.
     pub durability: String,
+    /// The `purge_after` setting of each node.
+    pub purge_after: Duration,
     /// The commit that the binary was built from, for the metric `quorate_build_info`.
     pub commit: &'static str,
 }
@@ -212,10 +214,12 @@ impl DevRunner<'_> {
             .try_for_each(|node| node.join_cluster(&spec, metadata.clone()).map(drop).map_err(DevError::Create))
     }
 
-    fn wait_until_connected(&self) -> Result<(), DevError> {
+    fn wait_until_connected(&mut self) -> Result<(), DevError> {
         let start = Instant::now();
-        while !self.nodes.values().all(Node::is_connected) {
+        while !self.nodes.values().all(|node| node.is_connected() && (node.is_admitted() || !node.is_member())) {
             if start.elapsed() > CONNECT_TIMEOUT || self.nodes.values().any(Node::is_finished) {
+                // A node that has stopped, for example with a stale directory, has a better explanation.
+                self.poll_nodes()?;
                 return Err(DevError::NotConnected(CONNECT_TIMEOUT));
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -382,13 +386,14 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
     let s3 = s3_address(options, number).map(|address| format!("[s3]\nlisten = \"{address}\"\ntls = \"off\"\n"));
     // Through the parser, so that a development node and a real one differ in nothing.
     let text = format!(
-        "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\n\
+        "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\npurge_after = \"{}\"\n\
          [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\n{}\
          [storage]\nblock_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n",
         quoted(&dir.join(&name)),
         control_address(options, number),
         options.shards,
         options.durability,
+        humantime::format_duration(options.purge_after),
         quoted(&files.certificate),
         quoted(&files.key),
         quoted(&files.ca),

@@ -153,6 +153,10 @@ impl ControlPlane {
         self.cx.accept_policy.authorizer.set_roster(view.roster.clone(), view.registry.clone());
         sync_member_links(&self.cx, &view);
         let others = view.roster.members().iter().map(|member| member.id).filter(|id| *id != view.me);
+        if let Some(tracker) = &mut self.purge {
+            // The next tick executes the outputs.
+            tracker.set_peers(self.shared.clock.instant(), others.clone());
+        }
         self.epochs.set_peers(self.shared.clock.instant(), others);
         Ok(())
     }

@@ -31,7 +31,7 @@ use crate::systemd::health_check::HealthCheck;
 
 pub use control_thread::NodeOptions;
 
-pub use crate::error::NodeError;
+pub use crate::error::{NodeError, StaleRemedy};
 
 mod access_keys;
 pub(crate) mod bootstrap;
@@ -41,6 +41,7 @@ pub mod dev;
 pub(crate) mod disk_space;
 pub(crate) mod fd_limits;
 mod metadata;
+mod purge;
 pub mod reload;
 pub mod run;
 pub mod startup_phase;
@@ -80,6 +81,12 @@ impl Node {
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.shared.view().is_some()
+    }
+
+    /// Returns whether the node has learned the purge epoch. Until then, it rejects requests.
+    #[must_use]
+    pub fn is_admitted(&self) -> bool {
+        self.shared.is_admitted()
     }
 
     /// Whether links to all other members are up.
@@ -222,6 +229,7 @@ impl ControlPlane {
                     }
                     self.poll_links();
                     self.tick_disk_epoch().await?;
+                    self.tick_purge().await?;
                 }
             }
         }
@@ -265,6 +273,10 @@ impl ControlPlane {
             ControlCommand::AccessKeys(new_keys, reply_tx) => {
                 access_keys::handle_keys(&self.shared, self.store.as_ref(), new_keys, reply_tx);
             }
+            ControlCommand::PurgeGossip(from, gossip) => {
+                self.update_purge(|tracker, now| tracker.handle_gossip(now, from, gossip)).await?;
+            }
+            ControlCommand::LinkUp(member) => self.update_purge(|tracker, _| tracker.handle_link_up(member)).await?,
             ControlCommand::LinksChanged => {
                 self.poll_links();
                 self.flush_epoch_outputs().await?;
@@ -298,6 +310,8 @@ impl ControlPlane {
         joined.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
         let store = self.store.as_ref().ok_or_else(|| Failure::new(FailureCode::Stopping, "the node is stopping"))?;
         bootstrap.persist(store, self.shared.node).map_err(disk_failed)?;
+        let started = self.start_purge(bootstrap.disk_origin(), &spec.roster).await;
+        started.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
         let result = self.become_member(bootstrap).await;
         result.inspect_err(|_| self.phase_reporter.enter(NodePhase::Waiting))?;
         self.spec = Some(spec);

@@ -31,7 +31,7 @@ impl AckBatch {
 #[cfg(test)]
 mod tests {
     use quorate_protocol::ring::LayoutId;
-    use quorate_protocol::wire::{Failure, FailureCode, Refused};
+    use quorate_protocol::wire::{Failure, FailureCode};
     use quorate_transport::failure_frame;
 
     use super::*;
@@ -39,10 +39,10 @@ mod tests {
     #[test]
     fn merges_share_an_answer_only_with_those_of_their_lane_that_ended_alike() {
         let senders = [FrameSender::unconnected(), FrameSender::unconnected()];
-        let stored = MergeReply { fsynced: true, refused: Refused::default() };
-        let refused = MergeReply { refused: Refused { any: true, value: true, all: true }, ..stored };
+        let stored = MergeReply { fsynced: true };
+        let buffered = MergeReply { fsynced: false };
         let mut acks = AckBatch::default();
-        for (correlation, (sender, reply)) in (1..).zip([(0, stored), (1, stored), (0, refused), (0, stored)]) {
+        for (correlation, (sender, reply)) in (1..).zip([(0, stored), (1, stored), (0, buffered), (0, stored)]) {
             let encoded = Frame::encode(Header::new(Kind::MergeReply, correlation, 0, LayoutId::default()), &reply);
             assert_eq!(acks.push(&senders[sender], encoded), None);
         }
@@ -55,6 +55,6 @@ mod tests {
             (usize::from(sender.same_stream(&senders[1])), reply, [vec![header.correlation], further].concat())
         };
         let sent: Vec<_> = acks.drain().map(sent).collect();
-        assert_eq!(sent, [(0, stored, vec![1, 4]), (1, stored, vec![2]), (0, refused, vec![3])]);
+        assert_eq!(sent, [(0, stored, vec![1, 4]), (1, stored, vec![2]), (0, buffered, vec![3])]);
     }
 }

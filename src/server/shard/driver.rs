@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::view::PeerIndex;
@@ -69,6 +70,8 @@ pub(crate) struct ShardDriver<'db> {
     published_at: Instant,
     /// Something has happened since.
     report_stale: bool,
+    /// The purge progress that was published last.
+    purge_progress: Option<ShardProgress>,
     failed_sends: Vec<(PeerIndex, u64)>,
 }
 
@@ -104,6 +107,7 @@ impl<'db> ShardDriver<'db> {
             turns: TurnStats::default(),
             published_at: Instant::default(),
             report_stale: true,
+            purge_progress: None,
             failed_sends: Vec::new(),
         }
     }
@@ -144,6 +148,7 @@ impl<'db> ShardDriver<'db> {
             }
             drop(rest);
             self.publish_report();
+            self.publish_purge_progress();
             if self.is_finished() {
                 return match self.store_trees() {
                     Ok(()) => ShardExit::Stopped,
@@ -184,6 +189,13 @@ impl<'db> ShardDriver<'db> {
         }
     }
 
+    fn publish_purge_progress(&mut self) {
+        let progress = self.shard.purge_progress();
+        if self.purge_progress.replace(progress) != Some(progress) {
+            self.inbox.status_cache().publish_purge_progress(progress);
+        }
+    }
+
     fn report(&self, now: Now) -> ShardReport {
         ShardReport {
             at: now.instant,
@@ -197,7 +209,6 @@ impl<'db> ShardDriver<'db> {
             background_share: f64::from(self.shard.background_permille()) / 1_000.0,
             hints: self.shard.hint_usage(),
             oldest_hint: self.shard.oldest_hint_age(now),
-            expiring: self.shard.expiring(),
             moves: self.shard.moves(),
             has_left: self.shard.has_left(),
         }
@@ -248,6 +259,7 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Ports { peer, ports, process } => self.links.open(peer, &ports, process),
             ShardInput::DiskLevel(level, space) => self.shard.set_disk_level(level, space),
             ShardInput::Unverified(unverified) => self.shard.set_unverified(unverified),
+            ShardInput::PurgeState(state) => self.shard.set_purge_state(now, state, &mut self.storage),
             ShardInput::ClockBounds(bounds) => self.shard.set_clock_bounds(bounds),
             ShardInput::SlowLogThreshold(threshold) => self.shard.set_slow_threshold(threshold),
             ShardInput::View(view) => {

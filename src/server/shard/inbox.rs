@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::membership::ClockBounds;
+use quorate_protocol::purge::PurgeState;
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ProcessId};
@@ -72,6 +73,8 @@ pub(crate) enum ShardInput {
     DiskLevel(DiskLevel, DiskSpace),
     /// This node's answers count toward R, or do not.
     Unverified(bool),
+    /// The node's purge state, or `None` if the shard must take no part in replication.
+    PurgeState(Option<PurgeState>),
     /// Where this node's wall clock has to be to agree with most members'.
     ClockBounds(ClockBounds),
     /// From here on requests that take this long are accounted for.
@@ -157,6 +160,7 @@ fn input_bytes(input: &ShardInput) -> usize {
         | ShardInput::Durable(_)
         | ShardInput::Failed(_)
         | ShardInput::Unverified(_)
+        | ShardInput::PurgeState(_)
         | ShardInput::DiskLevel(..)
         | ShardInput::ClockBounds(_)
         | ShardInput::SlowLogThreshold(_)

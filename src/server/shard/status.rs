@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::wire::{OperationCounts, ShardStatsReply, buckets_of};
 use quorate_shard::{Counters, MoveStatus, RequestStats, VerbStats};
@@ -41,8 +42,6 @@ pub(crate) struct ShardReport {
     pub(crate) hints: (u64, u64),
     /// How long the oldest of them had been known.
     pub(crate) oldest_hint: Duration,
-    /// Items with values that will be over some time.
-    pub(crate) expiring: usize,
     /// Partitions on the move.
     pub(crate) moves: Vec<MoveStatus>,
     /// The node is to leave, and has nothing left here.
@@ -66,7 +65,6 @@ impl ShardReport {
             hints,
             hint_bytes,
             oldest_hint: self.oldest_hint + elapsed,
-            expiring: self.expiring as u64,
             in_sync_ages: self.in_sync.iter().map(age).collect(),
         }
     }
@@ -92,16 +90,29 @@ impl ShardReport {
 
 /// Where a shard pins up its newest report.
 #[derive(Debug, Default)]
-pub(crate) struct StatusCache(Mutex<Option<Arc<ShardReport>>>);
+pub(crate) struct StatusCache {
+    report: Mutex<Option<Arc<ShardReport>>>,
+    /// Published on every change, so that a purge report does not miss a recent disturbance.
+    purge_progress: Mutex<Option<ShardProgress>>,
+}
 
 impl StatusCache {
     /// Replaces the report.
     pub(crate) fn publish(&self, report: ShardReport) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(report));
+        *self.report.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(report));
     }
 
     /// The newest report; none before the first.
     pub(crate) fn latest(&self) -> Option<Arc<ShardReport>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.report.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn publish_purge_progress(&self, progress: ShardProgress) {
+        *self.purge_progress.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress);
+    }
+
+    /// Returns the shard's input to the purge tracker, or `None` before its first turn.
+    pub(crate) fn purge_progress(&self) -> Option<ShardProgress> {
+        *self.purge_progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -38,8 +38,8 @@ counters! {
     overwrites_without_read_quorum: u64 => "quorate_unread_replaces_total",
     /// Values written that are over some time.
     expiring_writes: u64 => "quorate_expiring_writes_total",
-    /// Values that were over and became tombstones.
-    values_expired: u64 => "quorate_swept_total",
+    /// Number of values replaced by a tombstone because their TTL expired.
+    values_expired: u64 => "quorate_values_expired_total",
     /// Ranges whose owners had the same.
     ranges_matching: u64,
     /// Ranges with items that owners differ in, or that are not safe yet: those are read by themselves.
@@ -100,8 +100,6 @@ counters! {
     exchange_items_sent: u64 => "quorate_exchange_items_given_total",
     /// Bytes sent by exchanges begun here.
     exchange_bytes: u64 => "quorate_exchange_bytes_total",
-    /// Partition clocks that learnt from another owner's.
-    clocks_joined: u64 => "quorate_clocks_joined_total",
     /// Hash trees left by the process before.
     merkle_trees_loaded: u64 => "quorate_trees_taken_total",
     /// Hash trees built because there was none.
@@ -110,26 +108,18 @@ counters! {
     merkle_trees_scrubbed: u64 => "quorate_trees_verified_total",
     /// Partitions found to have changed without a write.
     corruptions_detected: u64 => "quorate_rot_found_total",
-    /// Clocks of partitions forgotten, because a record was damaged or lost: exchanges bring back what they covered.
-    clocks_reset: u64,
+    /// Number of times that a partition lost a record or changed owners, which restarts the wait for the purge horizon.
+    purge_disturbances: u64 => "quorate_purge_disturbances_total",
     /// Damaged copies replaced by the other owners'.
     corrupt_items_repaired: u64 => "quorate_copies_restored_total",
-    /// Rounds of reaping begun here.
-    reaping_rounds: u64 => "quorate_reaping_rounds_total",
-    /// Tombstones removed after all owners confirmed them.
-    reaped: u64 => "quorate_reaped_total",
-    /// Vector entries stripped after all owners confirmed.
-    vector_entries_pruned: u64 => "quorate_stripped_total",
-    /// Items dropped because all other owners had reaped them.
-    dropped_obsolete: u64 => "quorate_dropped_obsolete_total",
-    /// Versions refused as deleted long ago.
-    refused_as_obsolete: u64 => "quorate_refused_obsolete_total",
-    /// Items sent back to an owner that had lost them.
-    reap_repairs_sent: u64 => "quorate_contested_total",
-    /// Items taken back from other owners.
-    reap_repairs_received: u64 => "quorate_taken_back_total",
-    /// Items that a round of reaping had to leave for later, by what was in the way.
-    reaping_blocked: BTreeMap<&'static str, u64>,
+    /// Number of tombstones removed because the purge horizon passed them.
+    tombstones_purged: u64 => "quorate_tombstones_purged_total",
+    /// Number of version vector entries removed because the purge horizon passed them.
+    vector_entries_pruned: u64 => "quorate_vector_entries_pruned_total",
+    /// Number of frames from other members rejected because they were from an old purge epoch.
+    frames_fenced: u64 => "quorate_frames_fenced_total",
+    /// Number of items repaired although W or more copies were corrupt, so that an acknowledged write may be lost.
+    lossy_repairs: u64 => "quorate_lossy_repairs_total",
     /// Writes whose id was known already.
     retries_recognized: u64 => "quorate_retries_recognised_total",
     /// Peers that were told who owns a partition, because they went by others.

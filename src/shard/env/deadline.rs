@@ -32,7 +32,7 @@ pub(crate) const BUDGET_MS_DEFAULT: u32 = 2_000;
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Every kind of request that can come too late, as metrics name it.
-pub const REQUEST_KIND_LABELS: [&str; 9] = ["get", "put", "scan", "read", "merge", "hint", "exchange", "reap", "other"];
+pub const REQUEST_KIND_LABELS: [&str; 8] = ["get", "put", "scan", "read", "merge", "hint", "exchange", "other"];
 
 /// A kind of request, for a metric's label.
 pub(crate) const fn kind_label(kind: Kind) -> &'static str {
@@ -41,10 +41,9 @@ pub(crate) const fn kind_label(kind: Kind) -> &'static str {
         Kind::Put => "put",
         Kind::Scan | Kind::Range => "scan",
         Kind::Read | Kind::PreRead | Kind::RangeDigest => "read",
-        Kind::Merge | Kind::Repeat => "merge",
+        Kind::Merge => "merge",
         Kind::Hint => "hint",
-        Kind::Compare | Kind::Keys | Kind::Settle => "exchange",
-        Kind::Confirm | Kind::Reap => "reap",
+        Kind::Compare | Kind::Keys => "exchange",
         _ => "other",
     }
 }

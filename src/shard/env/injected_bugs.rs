@@ -12,16 +12,12 @@ pub enum InjectedBug {
     KeepStandInActor,
     /// I1: an actor goes on minting after a record of its partition was lost.
     KeepActorOfLostRecord,
-    /// I3: a write that two owners coordinated is replaced under one of its dots only.
-    KeepTwins,
     /// A write without a context replaces what its coordinator's own copy shows.
     ReplaceOwnCopy,
     /// I3: replicas that are consulted do not say what they know of a write.
     ForgetWrites,
     /// I3: what they said is believed though the item has been written over since.
     ConsultOnce,
-    /// I3: a replica confirms a write that is replaced, or loses to a later one, and does not note its id.
-    ConfirmNameless,
     /// A range shows what its coordinator holds, and asks nobody else.
     TrustOwnPage,
     /// A scan lists what the first owner has who tells.
@@ -34,38 +30,24 @@ pub enum InjectedBug {
     CompareBeforeFsync,
     /// I7: a copy counts though its holder's connection broke before the quorum was met.
     CountGoneCopies,
-    /// I4: clocks are joined though one side lost a record since it was compared.
-    SettleOtherLife,
     /// Operations that waited for a lookup go on while the item is being looked up again.
     PassLatch,
-    /// I8: one of the other owners is not asked before an item is reaped.
-    ReapTooEarly,
-    /// I8: members are not asked about hints.
-    ReapDespiteHints,
-    /// I8: what the clock covers is joined all the same.
-    TakeObsoleteBack,
-    /// I8: a dot is obsolete though earlier ones of its actor were never seen.
-    ObsoleteOverGaps,
-    /// I8: an owner that may have lost something confirms what is to be reaped.
-    ConfirmUnverified,
-    /// I8: a read believes copies that it heard before others were reaped.
-    TrustEarlyCopies,
-    /// I8: a coordinator whose clock does not count shows what an owner in doubt has.
-    ShowUnjudged,
-    /// I8: a coordinator that cannot read its own copy shows what its clock may call obsolete.
-    ShowBesideUnreadable,
-    /// I8: a tombstone is refused as obsolete though the last write that it deleted is still here.
-    KeepLastWrite,
-    /// I8: what was refused stays until the clocks cover all that has entered its past since it was reaped.
-    AskByWholePast,
-    /// I8: with one damaged record a replica forgets what is obsolete of all other items.
-    ForgetWholeClock,
-    /// I8: the clock's record does not keep up with the end of the change log.
-    TrimNeededLog,
-    /// An owner drops what is over by itself, and tells nobody.
-    ExpireLocally,
-    /// I13: entries are stripped without asking anybody.
-    StripUnproven,
+    /// I3: a repeated write leaves no receipt in the record.
+    OmitReceipts,
+    /// I3: a forwarding node relays the reply to the first attempt although it has sent a repeat.
+    AcceptFirstAttemptReply,
+    /// I8, floor: a coordinator stamps writes by its wall clock alone.
+    StampBelowCut,
+    /// I8, repair: an epoch is reported without an exchange with the other owners.
+    ReportUnrepaired,
+    /// I8, drain: an epoch is reported despite hints and requests from earlier epochs.
+    ReportUndrained,
+    /// I8, hint age: a hint gets the current epoch, however old its data is.
+    RejuvenateHints,
+    /// I8, frame fence: frames are accepted from any epoch.
+    AcceptOldFrames,
+    /// I13: a write gives the vector entries that it takes from its context no new timestamp.
+    KeepContextStamps,
     /// H1: a replica answers whoever goes by another holding.
     AnswerUnderAnyName,
     /// H2: a read needs its quorum among the settled owners only.
@@ -80,59 +62,44 @@ pub enum InjectedBug {
     SettleUncompared,
     /// H5: a newcomer does not ask the owners of other open crews.
     CompareSettledCrewOnly,
-    /// H5: a newcomer is ready without clock and change log of the settled owners.
-    ReadyWithoutClock,
-    /// H7: an owner that has not caught up yet coordinates, and confirms what is to be reaped.
+    /// H7: an owner that has not caught up yet coordinates.
     JoinerJudges,
-    /// H8: who is to own a partition keeps what has been reaped since it was copied.
-    KeepReaped,
+    /// H8: an exchange counts without a recheck of the partners.
+    SkipRecheck,
     /// H9: a partition is dropped before its owners have what only this node had.
     DropBeforeLastExchange,
     /// H10: hints wait for an owner of before.
     KeepHintsOfFormerOwners,
     /// H11: a node that is to leave goes before others have what it holds.
     LeaveAtOnce,
-    /// H12: only the settled owners are asked before an item is reaped.
-    ReapBySettledCrew,
     /// H13: an actor goes on minting under another holding.
     KeepActorOnMove,
-    /// A partition that came back has the life that it had before it left.
-    TakeLateSettle,
 }
 
 impl InjectedBug {
     /// Every one of them.
-    pub const ALL: [Self; 46] = [
+    pub const ALL: [Self; 34] = [
         Self::JoinByNewPolicy,
         Self::KeepStandInActor,
         Self::KeepActorOfLostRecord,
-        Self::KeepTwins,
         Self::ReplaceOwnCopy,
         Self::ForgetWrites,
         Self::ConsultOnce,
-        Self::ConfirmNameless,
         Self::TrustOwnPage,
         Self::ListByOneOwner,
         Self::TrustHead,
         Self::WriteBesideHead,
         Self::CompareBeforeFsync,
         Self::CountGoneCopies,
-        Self::SettleOtherLife,
         Self::PassLatch,
-        Self::ReapTooEarly,
-        Self::ReapDespiteHints,
-        Self::TakeObsoleteBack,
-        Self::ObsoleteOverGaps,
-        Self::ConfirmUnverified,
-        Self::TrustEarlyCopies,
-        Self::ShowUnjudged,
-        Self::ShowBesideUnreadable,
-        Self::KeepLastWrite,
-        Self::AskByWholePast,
-        Self::ForgetWholeClock,
-        Self::TrimNeededLog,
-        Self::ExpireLocally,
-        Self::StripUnproven,
+        Self::OmitReceipts,
+        Self::AcceptFirstAttemptReply,
+        Self::StampBelowCut,
+        Self::ReportUnrepaired,
+        Self::ReportUndrained,
+        Self::RejuvenateHints,
+        Self::AcceptOldFrames,
+        Self::KeepContextStamps,
         Self::AnswerUnderAnyName,
         Self::ReadOldCrewOnly,
         Self::CountOldCrewOnly,
@@ -140,14 +107,11 @@ impl InjectedBug {
         Self::ForgetHolding,
         Self::SettleUncompared,
         Self::CompareSettledCrewOnly,
-        Self::ReadyWithoutClock,
         Self::JoinerJudges,
-        Self::KeepReaped,
+        Self::SkipRecheck,
         Self::DropBeforeLastExchange,
         Self::KeepHintsOfFormerOwners,
         Self::LeaveAtOnce,
-        Self::ReapBySettledCrew,
         Self::KeepActorOnMove,
-        Self::TakeLateSettle,
     ];
 }

@@ -31,11 +31,15 @@ use std::sync::Arc;
 
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::coordinator::JointQuorum;
+use quorate_protocol::membership::ClockBounds;
+use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::ring::{KeyHash, LayoutId, ReplicaConfig, ReplicaRole, partition_of};
-use quorate_protocol::types::{Address, ConflictPolicy, Durability, NodeId, PartitionId, Quorum, TableName};
+use quorate_protocol::types::{
+    Address, ConflictPolicy, Durability, Instant, NodeId, PartitionId, Quorum, TableName, WallTime,
+};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, Header, Kind, ReplicaConfigReply, WireError, encode_control,
+    Body, Failure, FailureCode, Frame, Header, Kind, ReplicaConfigReply, SenderRole, WireError, encode_control,
 };
 use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -46,6 +50,9 @@ use self::peers::Peers;
 
 /// Another owner that is asked something in the background answers within this time, or not at all.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
+/// Bounds of the delay before a condition of the purge report is tried again. Between them, the delay is half the time
+/// that the epoch has lasted.
+const PURGE_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 
 /// What a shard is told once.
 #[derive(Debug, Clone)]
@@ -67,9 +74,6 @@ pub struct ShardConfig {
     /// Bytes of the change log of one partition, about. [`quorate_protocol::replica::LOG_BYTES_MAX`], but for the
     /// simulated world.
     pub log_bytes_max: usize,
-    /// How long a deleted item is left alone before it may be reaped. [`crate::REAP_DELAY`], but for the
-    /// simulated world: nothing rests on it.
-    pub reap_delay: Duration,
     /// How long a move waits for an owner that it can do without. [`crate::ABSENT_AFTER`], but for the
     /// simulated world: nothing rests on it.
     pub absent_after: Duration,
@@ -77,14 +81,6 @@ pub struct ShardConfig {
     ///
     /// [`HLC_AHEAD_MAX`]: quorate_protocol::types::limits::HLC_AHEAD_MAX
     pub skew_max: Duration,
-}
-
-impl ShardConfig {
-    /// How far below this node's wall clock the stamp of a request that waited may be, given how far clocks may be
-    /// apart: reaping takes both into account.
-    pub(crate) fn stamp_lag_max(&self) -> Duration {
-        self.skew_max / 2
-    }
 }
 
 /// What everything in a shard stands on.
@@ -105,6 +101,12 @@ pub(crate) struct ShardEnv {
     pub(crate) stopping: bool,
     /// The last number that a question to another owner has, or an exchange.
     pub(crate) last_rpc_id: u64,
+    pub(crate) purge: PurgeState,
+    pub(crate) purge_epoch_entered_at: Instant,
+    /// Whether `purge` is valid. Until then, the shard takes no part in replication.
+    pub(crate) admitted: bool,
+    /// The range in which this node's wall clock agrees with those of most members.
+    pub(crate) clock_bounds: ClockBounds,
 }
 
 impl ShardEnv {
@@ -129,6 +131,10 @@ impl ShardEnv {
             injected_bug: None,
             stopping: false,
             last_rpc_id: 0,
+            purge: PurgeState::default(),
+            purge_epoch_entered_at: Instant::default(),
+            admitted: false,
+            clock_bounds: ClockBounds::NONE,
         }
     }
 
@@ -166,6 +172,54 @@ impl ShardEnv {
         }
     }
 
+    /// Returns whether data from the purge epoch `label` may be used: the frame fence of I8 (deletes are permanent).
+    pub(crate) fn accepts_epoch(&self, label: PurgeEpoch) -> bool {
+        self.admitted && (self.purge.epoch.accepts(label) || self.has_bug(InjectedBug::AcceptOldFrames))
+    }
+
+    /// Rejects a request while the shard is not admitted, and a request of another member if its purge epoch is too old.
+    pub(crate) fn check_purge_epoch(&mut self, header: &Header) -> Result<(), Failure> {
+        let kind = Kind::from_u8(header.kind);
+        if !self.admitted && !matches!(kind, Some(Kind::Ping | Kind::Inspect)) {
+            let message = "this node has an empty or restored data directory and has not yet learned the purge epoch \
+                           from another member; retry, or use another node";
+            return Err(Failure::new(FailureCode::Unreadable, message));
+        }
+        let is_from_member = header.forwarded() || kind.is_some_and(|kind| !kind.is_allowed_from(SenderRole::Client));
+        if !is_from_member || self.accepts_epoch(header.purge_epoch) {
+            return Ok(());
+        }
+        self.counters.frames_fenced += 1;
+        let (theirs, ours) = (header.purge_epoch, self.purge.epoch);
+        let message =
+            format!("the request is from purge epoch {theirs}, and this node is in {ours}; nothing was applied");
+        Err(Failure::new(FailureCode::Stale, message))
+    }
+
+    /// Returns the time at which to retry something that the purge report is waiting for.
+    pub(crate) fn purge_retry_at(&self, now: Instant) -> Instant {
+        now.after((now.since(self.purge_epoch_entered_at) / 2).clamp(PURGE_RETRY_DELAY.0, PURGE_RETRY_DELAY.1))
+    }
+
+    /// Returns by how many milliseconds this node's clock is ahead of most members' (negative if behind), if that is
+    /// more than `ShardConfig::skew_max`.
+    pub(crate) fn clock_error_ms(&self, now: Now) -> Option<i64> {
+        let error = self.clock_bounds.error(now.instant, now.wall_time);
+        (Duration::from_millis(error.unsigned_abs()) > self.config.skew_max).then_some(error)
+    }
+
+    /// Returns the wall time, or that of most members if this node's clock is known to be wrong.
+    pub(crate) fn corrected_wall_time(&self, now: Now) -> WallTime {
+        WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(self.clock_error_ms(now).unwrap_or(0)))
+    }
+
+    /// Returns whether this node's clock is known to agree with most members'. With fewer than three members, there is
+    /// no majority to disagree with.
+    pub(crate) fn is_clock_trusted(&self, now: Now) -> bool {
+        let has_bounds = self.clock_bounds != ClockBounds::NONE || self.view.others().nth(1).is_none();
+        has_bounds && self.clock_error_ms(now).is_none()
+    }
+
     /// Why a request is not begun, when its time is over.
     pub(crate) fn check_deadline(&mut self, now: Now, source: Source, header: &Header) -> Result<(), Failure> {
         if now.instant < deadline_of(source, header) {
@@ -185,11 +239,12 @@ impl ShardEnv {
     /// knows; a replica that knows it otherwise applies nothing.
     pub(crate) fn request_header(&self, kind: Kind, correlation: u64, budget: u32, partition: PartitionId) -> Header {
         Header::new(kind, correlation, budget, self.partition_table.config_id(partition))
+            .with_purge_epoch(self.purge.epoch)
     }
 
     /// The header of an answer. It names the layout that this node has.
     pub(crate) fn response_header(&self, kind: Kind, correlation: u64) -> Header {
-        Header::new(kind, correlation, 0, self.view.layout.id())
+        Header::new(kind, correlation, 0, self.view.layout.id()).with_purge_epoch(self.purge.epoch)
     }
 
     /// A replica applies nothing for a peer that knows other owners: it tells it those that it knows. Whether it did.

@@ -1,4 +1,4 @@
-//! Who owns the partitions of this shard now: by what requests, exchanges and reaping go.
+//! Who owns the partitions of this shard now: by what requests and exchanges go.
 //!
 //! That is a partition's [`ReplicaConfig`], not the layout: the layout says what is wanted, and ownership follows it,
 //! one partition after the other. An operation knows owners by *slots*. Each owner of a live crew has one, however many

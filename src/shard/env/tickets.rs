@@ -8,6 +8,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::purge::PurgeEpoch;
+
 /// Whose question an answer is to, and which.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ticket {
@@ -21,14 +23,12 @@ pub(crate) enum Ticket {
     ReplicaWrite(u64),
     /// An exchange's.
     Exchange(u64),
-    /// A round of reaping's.
-    Reaping(u64),
-    /// Of another owner's round.
-    Confirming(u64),
+    /// A record that the purger is reading.
+    Purge(u64),
+    /// The fsync that completes the confirmation of this purge epoch.
+    PurgeEpoch(PurgeEpoch),
     /// Of a hint that needs another home.
     OrphanHint(u64),
-    /// Of an item with something that is over.
-    Expiry,
     /// Of the item that is being restored.
     Repair,
     /// One of the hints that are read together for who is served.
@@ -58,6 +58,10 @@ impl<T> TicketTable<T> {
     /// The number of the next question that is kept.
     pub(crate) fn next_id(&self) -> u64 {
         self.last_id + 1
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.pending.len()
     }
 
     /// Keeps a question under that number.

@@ -33,13 +33,21 @@ pub(crate) struct CorruptItem {
     pub(crate) record: Bytes,
     /// Owners that have not answered yet.
     pub(crate) waiting: BTreeSet<u16>,
-    /// So many cannot read their copies either.
-    pub(crate) unreadable: u8,
+    /// The number of owners that could not read their copies, and of those whose copies are corrupt too.
+    pub(crate) unavailable: u8,
+    pub(crate) also_corrupt: u8,
     /// What the others have, joined.
     pub(crate) merged: Siblings,
     /// The record was seen damaged again, after the last owner had answered: nothing was written to it since.
     pub(crate) confirmed: bool,
     deadline: Instant,
+}
+
+impl CorruptItem {
+    /// Returns the number of copies that `merged` lacks, including this node's.
+    pub(crate) const fn missing_copies(&self) -> u8 {
+        1 + self.unavailable + self.also_corrupt
+    }
 }
 
 /// All of them.
@@ -83,7 +91,8 @@ impl CorruptItems {
             address: address.clone(),
             record,
             waiting: others,
-            unreadable: 0,
+            unavailable: 0,
+            also_corrupt: 0,
             merged: Siblings::default(),
             confirmed: false,
             deadline: now.instant.after(REPAIR_TIMEOUT),

@@ -16,8 +16,18 @@ pub(crate) enum Waiter {
     Ticket(Ticket),
     /// A frame that says that something is safe, or shows it.
     Frame(Output),
-    /// An exchange whose items are in this turn, or in earlier ones, and the name of the holding under which it was.
-    Exchange(ExchangePair, LayoutId),
+    /// An exchange whose items are in this turn, or in earlier ones.
+    Exchange(CompletedExchange),
+}
+
+/// An exchange that a move or a verification is waiting for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CompletedExchange {
+    pub(crate) pair: ExchangePair,
+    /// The replica configuration under which it counts toward a move.
+    pub(crate) config_id: LayoutId,
+    /// The partner's incarnation during the exchange.
+    pub(crate) incarnation: u64,
 }
 
 /// The turns that are committed and not fsynced, and who waits for them.
@@ -127,7 +137,7 @@ impl DurabilityQueue {
     pub(crate) fn cancel_exchanges(&mut self, partition: PartitionId) {
         let committed = self.unsynced_commits.iter_mut().map(|(_, waiters, _)| waiters);
         for waiters in committed.chain([&mut self.turn_waiters, &mut self.fsync_waiters]) {
-            waiters.retain(|waiter| !matches!(waiter, Waiter::Exchange(pair, _) if pair.partition == partition));
+            waiters.retain(|waiter| !matches!(waiter, Waiter::Exchange(it) if it.pair.partition == partition));
         }
     }
 

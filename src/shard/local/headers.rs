@@ -9,12 +9,10 @@
 //! that a write needs which replaces every value, and all that a peer needs who asked for a head. Whatever keeps or
 //! shows a value reads the copy.
 //!
-//! The hash of the trees stays one of the whole record, and is kept beside the head. One of the head alone would be
-//! another hash than older programs have, so that their trees would never agree with ours; and it would not tell a
-//! value that has rotted.
+//! The hash of the trees stays one of the whole record, and is kept beside the head. A hash of the header alone
+//! would not detect a corrupt value.
 
 use quorate_protocol::coordinator::ReplicaRead;
-use quorate_protocol::replica::PartitionClock;
 use quorate_protocol::types::{Address, WriteId};
 use quorate_protocol::version::{ConflictPolicy, Dot, ItemHeader, Siblings, Version};
 use quorate_protocol::wire::Header;
@@ -71,15 +69,10 @@ pub(crate) fn decode_header_reply(
 }
 
 /// Whether no value of `ours` is left when `theirs` is joined to it.
-pub(crate) fn replaces_values(
-    theirs: &Siblings,
-    ours: &Siblings,
-    clock: &PartitionClock,
-    initial_policy: ConflictPolicy,
-) -> bool {
-    // Between last writes the stamps decide, whatever the past says; and one that is obsolete is not joined.
+pub(crate) fn replaces_values(theirs: &Siblings, ours: &Siblings, initial_policy: ConflictPolicy) -> bool {
+    // Between last writes the stamps decide, whatever the past says.
     let is_lww = |version: &Version| version.policy(initial_policy) == ConflictPolicy::LastWriterWins;
-    let is_new = |version: &Version| !clock.covers(version.dot) && !ours.knows(version.dot);
+    let is_new = |version: &Version| !ours.knows(version.dot);
     let new_versions = || theirs.versions().iter().filter(|version| is_lww(version) && is_new(version));
     let loses =
         |version: &Version| !is_lww(version) || new_versions().any(|new| new.precedence() > version.precedence());

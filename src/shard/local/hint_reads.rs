@@ -1,8 +1,9 @@
 //! Reads of all hints that this node keeps for one item: what it knows of an item that it does not own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::replica::ItemKey;
+use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::replica::{HintId, ItemKey};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, PartitionId};
 use quorate_protocol::version::Siblings;
@@ -21,6 +22,8 @@ pub(crate) struct HintRead<A> {
     /// One of them cannot be read.
     pub(crate) unreadable: bool,
     pub(crate) item: Siblings,
+    /// The oldest purge epoch among the hints that were found, and that in which the read began.
+    pub(crate) epoch: PurgeEpoch,
     pub(crate) keys: Vec<ItemKey>,
 }
 
@@ -52,7 +55,9 @@ impl<A> HintReads<A> {
         ticket: fn(u64) -> Ticket,
     ) -> Option<HintRead<A>> {
         let key = ItemKey::new(address, hash);
-        let keys: Vec<ItemKey> = cx.env.owner_nodes(partition).map(|target| key.hint_key(target, partition)).collect();
+        let epochs: BTreeSet<PurgeEpoch> = cx.local.hints.epochs().chain([cx.env.purge.epoch]).collect();
+        let hints_of = |epoch| cx.env.owner_nodes(partition).map(move |target| HintId { target, partition, epoch });
+        let keys: Vec<ItemKey> = epochs.into_iter().flat_map(hints_of).map(|hint| key.hint_key(hint)).collect();
         self.last_id += 1;
         let id = self.last_id;
         let read = HintRead {
@@ -61,28 +66,38 @@ impl<A> HintReads<A> {
             remaining: keys.len(),
             unreadable: false,
             item: Siblings::default(),
+            epoch: cx.env.purge.epoch,
             keys: keys.clone(),
         };
         self.pending.insert(id, read);
         let mut completed = None;
         for key in keys {
             completed = match cx.read_local((partition, &key, address), ticket(id)) {
-                LocalRead::Ready(copy) => self.handle_read(cx, id, copy),
+                LocalRead::Ready(copy) => self.handle_read(cx, id, &key, copy),
                 LocalRead::Pending => None,
-                LocalRead::QueueFull => self.handle_read(cx, id, Err(latch_full_error())),
+                LocalRead::QueueFull => self.handle_read(cx, id, &key, Err(latch_full_error())),
             };
         }
         completed
     }
 
     /// One of the hints was read. Returns all of them when it was the last.
-    pub(crate) fn handle_read(&mut self, cx: &ShardContext<'_>, id: u64, copy: LocalCopy) -> Option<HintRead<A>> {
+    pub(crate) fn handle_read(
+        &mut self,
+        cx: &ShardContext<'_>,
+        id: u64,
+        key: &ItemKey,
+        copy: LocalCopy,
+    ) -> Option<HintRead<A>> {
         let read = self.pending.get_mut(&id)?;
         let initial_policy = cx.env.initial_policy(read.address.table());
         read.remaining = read.remaining.saturating_sub(1);
         match copy {
             Ok(None) => {}
-            Ok(Some(stored)) => drop(read.item.join(&stored.item, initial_policy)),
+            Ok(Some(stored)) => {
+                read.item.join(&stored.item, initial_policy);
+                read.epoch = key.hint_id().map_or(read.epoch, |hint| hint.epoch.min(read.epoch));
+            }
             Err(_) => read.unreadable = true,
         }
         if read.remaining > 0 {

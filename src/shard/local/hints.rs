@@ -1,13 +1,14 @@
 //! Hints: writes that this node keeps for owners that could not be reached (Dynamo 4.6).
 //!
-//! A hint is the whole item, under the name of its home node, with every dot unchanged. Hints for one item collapse
-//! into one: the second is joined into the first. An accepted hint is never dropped; `handoff` removes it once its home
+//! A hint is the whole item, under the name of its home node, with every dot unchanged. Hints for one item and
+//! purge epoch are joined into one. An accepted hint is never dropped; `handoff` removes it once its home
 //! node has reported that it is fsynced there. What does not fit is refused, and then does not count toward W.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{ItemKey, ReadId};
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
@@ -59,6 +60,8 @@ pub(crate) struct Hints {
     pub(crate) targets: BTreeMap<PeerIndex, HintTarget>,
     /// Kept for nodes that do not own their partition.
     pub(crate) orphans: OrphanHints,
+    /// The number of hints per purge epoch, including orphans.
+    by_epoch: BTreeMap<PurgeEpoch, u64>,
 }
 
 impl HintTarget {
@@ -80,6 +83,21 @@ impl HintTarget {
 }
 
 impl Hints {
+    /// Returns the purge epochs of which there are hints.
+    pub(crate) fn epochs(&self) -> impl Iterator<Item = PurgeEpoch> {
+        self.by_epoch.keys().copied()
+    }
+
+    pub(super) fn count_created(&mut self, epoch: PurgeEpoch) {
+        *self.by_epoch.entry(epoch).or_default() += 1;
+    }
+
+    pub(super) fn count_removed(&mut self, epoch: PurgeEpoch) {
+        if let Some(count) = self.by_epoch.remove(&epoch).filter(|count| *count > 1) {
+            self.by_epoch.insert(epoch, count - 1);
+        }
+    }
+
     /// Takes hints into the account.
     pub(super) fn add(&mut self, target: PeerIndex, partition: PartitionId, usage: HintUsage, now: Instant) {
         self.usage.entry((target, partition)).or_default().add(usage);
@@ -138,8 +156,7 @@ impl Hints {
             self.remove(target, partition, usage);
             // They are adopted now: a delivery would take them out of the account a second time.
             if let Some(target) = self.targets.get_mut(&target) {
-                let keep =
-                    |key: &ItemKey| key.hint_parts().is_none_or(|(_, hint_partition, _)| hint_partition != partition);
+                let keep = |key: &ItemKey| key.hint_id().is_none_or(|id| id.partition != partition);
                 target.in_flight.retain(|_, (key, _)| keep(key));
                 target.queue.retain(|(key, _)| keep(key));
             }

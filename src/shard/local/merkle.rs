@@ -16,7 +16,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_protocol::merkle::{FANOUT, MerkleTree, TreeMetadata};
+use quorate_protocol::merkle::{MerkleTree, TreeMetadata};
 use quorate_protocol::replica::{Batch, ItemPage, KeyKind, Mutation, is_in_hints_family};
 use quorate_protocol::types::{Instant, PartitionId, WallTime};
 
@@ -47,8 +47,6 @@ enum TreeKind {
 pub(crate) struct MerkleTrees {
     live: BTreeMap<PartitionId, MerkleTree>,
     scrubbing: BTreeMap<PartitionId, MerkleTree>,
-    /// While a tree is built again for damaged records: the one before it, and the leaves that may differ.
-    former: BTreeMap<PartitionId, (MerkleTree, BTreeSet<usize>)>,
     build_queue: VecDeque<PartitionId>,
     scrub_queue: VecDeque<PartitionId>,
     /// The page that is being read.
@@ -73,8 +71,8 @@ pub(crate) enum TreePageResult {
     Built,
     /// What is on the disk is what it should be.
     Scrubbed,
-    /// Bytes of this partition changed without a write, in these leaves.
-    Mismatch(PartitionId, Vec<usize>),
+    /// Bytes of this partition changed without a write.
+    Mismatch(PartitionId),
 }
 
 impl MerkleTrees {
@@ -92,9 +90,6 @@ impl MerkleTrees {
             if let Some(tree) = trees.get_mut(&partition) {
                 tree.update(key, bits, before, after);
             }
-        }
-        if let Some((tree, _)) = self.former.get_mut(&partition) {
-            tree.update(key, bits, before, after);
         }
     }
 
@@ -115,7 +110,6 @@ impl MerkleTrees {
         for queue in [&mut self.build_queue, &mut self.scrub_queue] {
             queue.retain(|waiting| *waiting != partition);
         }
-        self.former.remove(&partition);
         self.scrubbed_at.remove(&partition);
         for partitions in [&mut self.stored, &mut self.stored_up_to_date] {
             partitions.remove(&partition);
@@ -130,18 +124,6 @@ impl MerkleTrees {
         }
         self.stale |= self.reading.is_some_and(|(reading, _)| reading == partition);
         self.schedule_build(partition);
-    }
-
-    /// The same after a damaged record in this leaf was replaced. What else is not as it should be is still found: the
-    /// new tree would hide a record that is gone without a trace, and the clock would call it obsolete.
-    pub(crate) fn rebuild_for(&mut self, partition: PartitionId, leaf: usize) {
-        if let Some(tree) = self.live.get(&partition).filter(|tree| tree.is_ready()) {
-            self.former.insert(partition, (tree.clone(), BTreeSet::new()));
-        }
-        if let Some((_, leaves)) = self.former.get_mut(&partition) {
-            leaves.insert(leaf);
-        }
-        self.rebuild(partition);
     }
 
     /// Takes a tree that an earlier process stored. False when it is damaged, or not of what is stored: then there is
@@ -294,30 +276,16 @@ impl MerkleTrees {
         self.scrubbed_at.insert(partition, now.wall_time);
         self.stored_up_to_date.remove(&partition);
         queue.retain(|waiting| *waiting != partition);
-        match (kind, self.scrubbing.remove(&partition)) {
-            (TreeKind::Scrub, Some(scrubbed)) => {
-                let live = self.live.get(&partition).filter(|live| live.is_ready());
-                let leaves = live.map(|live| differing_leaves(live, &scrubbed)).unwrap_or_default();
-                self.live.insert(partition, scrubbed);
-                if leaves.is_empty() { TreePageResult::Scrubbed } else { TreePageResult::Mismatch(partition, leaves) }
-            }
-            (TreeKind::Live, scrubbed) => {
-                self.scrubbing.extend(scrubbed.map(|scrubbed| (partition, scrubbed)));
-                let before = self.former.remove(&partition).zip(self.live.get(&partition));
-                let Some(((former, known), built)) = before else { return TreePageResult::Built };
-                let leaves = differing_leaves(built, &former);
-                let is_known = leaves.iter().all(|leaf| known.contains(leaf));
-                if is_known { TreePageResult::Built } else { TreePageResult::Mismatch(partition, leaves) }
-            }
-            (TreeKind::Scrub, None) => TreePageResult::InProgress,
+        if kind == TreeKind::Live {
+            return TreePageResult::Built;
+        }
+        let Some(scrubbed) = self.scrubbing.remove(&partition) else { return TreePageResult::InProgress };
+        let root = scrubbed.root();
+        match self.live.insert(partition, scrubbed) {
+            Some(live) if live.is_ready() && live.root() != root => TreePageResult::Mismatch(partition),
+            _ => TreePageResult::Scrubbed,
         }
     }
-}
-
-/// The leaves in which two trees have other sums.
-fn differing_leaves(one: &MerkleTree, other: &MerkleTree) -> Vec<usize> {
-    let sums = (0..FANOUT).flat_map(|inner| one.leaves(inner).iter().zip(other.leaves(inner)));
-    sums.enumerate().filter(|(_, (one, other))| one != other).map(|(leaf, _)| leaf).collect()
 }
 
 #[cfg(test)]

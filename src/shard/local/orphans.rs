@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::replica::ItemKey;
+use quorate_protocol::replica::{HintId, ItemKey};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{NodeId, PartitionId};
 
@@ -76,9 +76,7 @@ impl OrphanHints {
     /// Whether what was read of one may not be all of it.
     pub(crate) fn has_changed(&self, key: &ItemKey) -> bool {
         self.changed.contains(key)
-            || key
-                .hint_parts()
-                .is_some_and(|(target, hint_partition, _)| self.reclaimed.contains(&(target, hint_partition)))
+            || key.hint_id().is_some_and(|id| self.reclaimed.contains(&(id.target, id.partition)))
     }
 
     /// Nothing that was read before now is of interest any more.
@@ -104,7 +102,7 @@ impl OrphanHints {
     }
 
     pub(crate) fn report(&mut self, key: &ItemKey, reason: OrphanReason) {
-        let Some((target, partition, item)) = key.hint_parts() else { return };
+        let Some((HintId { target, partition, .. }, item)) = key.hint_parts() else { return };
         if let Some((hash, _)) = item.parts().filter(|_| self.reports.len() < REPORTS_MAX) {
             self.reports.push(OrphanHint { target, partition, hash, reason });
         }

@@ -58,7 +58,7 @@ impl StoredItem {
 
     /// Whether an item has a version whose value is missing here.
     pub(super) fn lacks_value_of(&self, item: &Siblings) -> bool {
-        let is_kept = |ours: &Version| !ours.tombstone && item.versions().iter().any(|kept| kept.dot == ours.dot);
+        let is_kept = |ours: &Version| !ours.tombstone && item.version(ours.dot).is_some_and(|kept| !kept.tombstone);
         self.is_header_only() && self.item.versions().iter().any(is_kept)
     }
 }
@@ -85,8 +85,6 @@ pub(crate) struct PendingItems {
     pub(super) written: hashbrown::HashMap<ItemKey, StoredItem, BuildHasherDefault<KeyHasher>>,
     /// Hints and items removed in this turn: reads of the turn do not see them.
     pub(crate) removed: BTreeSet<ItemKey>,
-    /// Items of which this turn logs a write that is in no record: what is said of them waits as if it were.
-    logged: BTreeSet<ItemKey>,
     /// Partitions whose state has something to log.
     pub(crate) dirty_partitions: BTreeSet<PartitionId>,
     /// Operations behind a read that is under way, in order.
@@ -120,7 +118,7 @@ impl PendingItems {
     }
 
     pub(crate) fn is_written(&self, key: &ItemKey) -> bool {
-        self.written.contains_key(key) || self.logged.contains(key)
+        self.written.contains_key(key)
     }
 
     /// Items of a partition that this turn writes, with the hashes of what is written, 0 for what it removes: a listing
@@ -152,12 +150,6 @@ impl PendingItems {
         self.written.insert(key.clone(), stored);
     }
 
-    /// A write of an item is in this turn's entry of the change log, and nowhere else.
-    pub(super) fn record_log_entry(&mut self, partition: PartitionId, key: &ItemKey) {
-        self.dirty_partitions.insert(partition);
-        self.logged.insert(key.clone());
-    }
-
     /// The end of a hint or an item is in this turn's batch.
     pub(crate) fn record_removal(&mut self, key: &ItemKey) {
         self.written.remove(key);
@@ -172,7 +164,7 @@ impl PendingItems {
     /// The turn's writes are in the storage now. Which, in no order.
     pub(crate) fn finish_commit(&mut self) -> Vec<ItemKey> {
         self.removed.clear();
-        let written = self.written.drain().map(|(key, _)| key).chain(std::mem::take(&mut self.logged)).collect();
+        let written = self.written.drain().map(|(key, _)| key).collect();
         self.written.shrink_to(WRITTEN_CAPACITY);
         written
     }
@@ -180,7 +172,7 @@ impl PendingItems {
 
 /// A copy that cannot be waited for.
 pub(crate) fn latch_full_error() -> UnreadableCopy {
-    UnreadableCopy(format!("{LATCH_QUEUE_MAX} requests wait for this item already"))
+    UnreadableCopy::Unavailable(format!("{LATCH_QUEUE_MAX} requests wait for this item already"))
 }
 
 /// What those are told who cannot wait for an item.

@@ -4,35 +4,38 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{
-    Batch, KeyKind, Mutation, Partition, PartitionClock, ReadError, Storage, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,
+    Batch, ChangeLog, DotIssuer, HintId, KeyKind, Mutation, ReadError, Storage, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,
 };
 use quorate_protocol::ring::RemovedBy;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
+use rand_core::Rng;
 
 use super::corrupt::CorruptItems;
 use super::disk_space::{DiskLevel, DiskSpace};
+use super::due_rows::DueRows;
 use super::durability::DurabilityQueue;
-use super::epochs::PartitionEpochs;
 use super::events::ShardEvent;
-use super::expiry_queue::ExpiryQueue;
 use super::hint_usage::HintUsage;
 use super::hints::Hints;
+use super::incarnations::Incarnations;
 use super::merkle::MerkleTrees;
 use super::pending::PendingItems;
-use super::reap_queue::Candidates;
 use crate::env::{InjectedBug, Now, ShardEnv};
 
 /// What a node holds in one shard.
 #[derive(Debug)]
 pub(crate) struct LocalState {
-    pub(crate) partitions: BTreeMap<PartitionId, Partition>,
-    /// Partitions of others, for which this node mints as a stand-in.
-    pub(crate) fallback_partitions: BTreeMap<PartitionId, Partition>,
+    /// The partitions that are stored here, with their change logs.
+    pub(crate) partitions: BTreeMap<PartitionId, ChangeLog>,
+    /// The sources of dots for each partition's records (`None`) and for its hints of each purge epoch. Two hints for
+    /// one item are separate records, so they must not share an actor.
+    pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
     pub(crate) items: PendingItems,
     pub(crate) trees: MerkleTrees,
-    pub(crate) epochs: PartitionEpochs,
+    pub(crate) incarnations: Incarnations,
     /// Partitions whose copies may lack acknowledged writes, and the owners that each has yet to be compared with.
     pub(crate) unverified: BTreeMap<PartitionId, BTreeSet<u16>>,
     /// Those of them that this node owns by others' word: its disk had forgotten that, and what was acknowledged with
@@ -40,15 +43,16 @@ pub(crate) struct LocalState {
     pub(crate) lost: BTreeSet<PartitionId>,
     /// Those whose doubt is written down, and begins with its fsync: nothing may call them whole meanwhile.
     pub(crate) pending_lost: BTreeSet<PartitionId>,
+    /// Pairs whose other owner was unverified during their latest awaited exchange.
+    pub(super) unverified_partners: BTreeSet<ExchangePair>,
     /// Pairs whose next exchange a move waits for.
     pub(crate) awaited_exchanges: BTreeSet<ExchangePair>,
     /// Partitions of which not everything is here yet, and up to which item key it is: they are copied in pages before
     /// they are compared.
     pub(crate) transfer_cursors: BTreeMap<PartitionId, Bytes>,
-    /// Items that may be reaped.
-    pub(crate) reapable: Candidates,
-    /// Items with values that are over some time.
-    pub(crate) expiry_queue: ExpiryQueue,
+    /// The pairs that have completed an exchange with both sides in the current purge epoch.
+    pub(crate) repaired_in_epoch: BTreeSet<ExchangePair>,
+    pub(crate) due_rows: DueRows,
     pub(crate) hints: Hints,
     /// Copies that cannot be read, and what other owners have of them.
     pub(crate) corrupt: CorruptItems,
@@ -62,18 +66,19 @@ pub(crate) struct LocalState {
 }
 
 impl LocalState {
-    /// Reads clock, log and tree of this shard's partitions, and counts the hints.
+    /// Reads the log and tree of this shard's partitions, and counts the hints.
     ///
     /// # Errors
     /// A partition's own state cannot be read.
     pub(crate) fn load(env: &mut ShardEnv, storage: &mut dyn Storage) -> Result<Self, ReadError> {
         let (mut partitions, mut trees) = (BTreeMap::new(), MerkleTrees::default());
         let (mut transfer_cursors, mut lost) = (BTreeMap::new(), BTreeSet::new());
+        let mut due_rows = DueRows::default();
         // What it owns, and what it is to own, or to give away before it goes.
         for partition in env.partitions() {
             if storage.has_partition(partition) {
-                let (state, cursor) = load_partition(env, &mut trees, partition, storage)?;
-                let is_lost = env.config.unverified && *state.clock() == PartitionClock::default();
+                let (log, cursor) = load_partition(env, &mut trees, partition, storage)?;
+                let is_lost = env.config.unverified && log.last() == 0;
                 let is_future_owner = || env.view.layout.is_owner(partition, env.view.me) && !env.owns(partition);
                 // A newcomer is filled before it counts among those who have everything.
                 let is_current_owner = env.replica_config(partition).current().owners().contains(&env.view.me);
@@ -87,22 +92,24 @@ impl LocalState {
                     None if is_lost || is_future_owner() => drop(transfer_cursors.insert(partition, Bytes::new())),
                     None => {}
                 }
-                partitions.insert(partition, state);
+                partitions.insert(partition, log);
+                due_rows.add_partition(partition);
             }
         }
         let mut local = Self {
             partitions,
-            fallback_partitions: BTreeMap::new(),
+            issuers: BTreeMap::new(),
             items: PendingItems::default(),
             trees,
-            epochs: PartitionEpochs::default(),
+            incarnations: Incarnations::new(env.rng.next_u64()),
             unverified: BTreeMap::new(),
             lost: BTreeSet::new(),
             pending_lost: BTreeSet::new(),
+            unverified_partners: BTreeSet::new(),
             awaited_exchanges: BTreeSet::new(),
             transfer_cursors,
-            reapable: Candidates::new(env.config.reap_delay),
-            expiry_queue: ExpiryQueue::default(),
+            repaired_in_epoch: BTreeSet::new(),
+            due_rows,
             hints: Hints::default(),
             corrupt: CorruptItems::default(),
             durability: DurabilityQueue::new(env.config.durability),
@@ -128,17 +135,12 @@ impl LocalState {
         partition: PartitionId,
         storage: &mut dyn Storage,
     ) -> Result<(), ReadError> {
-        let (state, _) = load_partition(env, &mut self.trees, partition, storage)?;
-        self.partitions.insert(partition, state);
+        let (log, _) = load_partition(env, &mut self.trees, partition, storage)?;
+        self.partitions.insert(partition, log);
         self.transfer_cursors.insert(partition, Bytes::new());
-        // From here on there is one actor for copies and hints.
-        self.fallback_partitions.remove(&partition);
+        self.due_rows.add_partition(partition);
         self.trees.schedule_build(partition);
-        // What was settled with an earlier copy says nothing of this one. The name of the holding does not tell the two
-        // apart: who began an exchange with the earlier one may go by the new name before it ends (seed 4800010381).
-        if !env.has_bug(InjectedBug::TakeLateSettle) {
-            self.epochs.renew(partition);
-        }
+        self.incarnations.renew(partition);
         Ok(())
     }
 
@@ -146,6 +148,8 @@ impl LocalState {
     pub(crate) fn drop_partition(&mut self, partition: PartitionId) {
         self.partitions.remove(&partition);
         self.trees.remove(partition);
+        self.due_rows.remove_partition(partition);
+        self.rotate_actors(partition);
         self.unverified.remove(&partition);
         self.lost.remove(&partition);
         self.transfer_cursors.remove(&partition);
@@ -166,18 +170,11 @@ impl LocalState {
         if let Some(waiting) = self.unverified.get_mut(&partition) {
             *waiting = env.remaining_owners(partition).collect();
         }
-        if self.partitions.contains_key(&partition) {
-            self.reapable.miss(partition);
-        }
     }
 
     /// Whatever this node mints for a partition from now on has another actor.
     pub(crate) fn rotate_actors(&mut self, partition: PartitionId) {
-        for states in [&mut self.partitions, &mut self.fallback_partitions] {
-            if let Some(state) = states.get_mut(&partition) {
-                state.rotate_actor();
-            }
-        }
+        self.issuers.retain(|(issued_for, _), _| *issued_for != partition);
     }
 
     /// Counts the hints that are on the disk.
@@ -185,16 +182,25 @@ impl LocalState {
         let (shard, shards) = (env.config.shard, env.config.shards);
         let hints = &mut self.hints;
         storage.load_hints(&mut |key, bytes| {
-            let Some((target, partition, _)) = key.hint_parts() else { return };
+            let Some(HintId { target, partition, epoch }) = key.hint_id() else { return };
             if partition.as_u16() % shards != shard {
                 return;
             }
+            hints.count_created(epoch);
             match env.hint_target(target, partition) {
                 // The age of what an earlier process accepted is counted from here on.
                 Some(target) => hints.add(target, partition, HintUsage::of_record(bytes), Instant::from_nanos(0)),
                 None => hints.orphans.add(target, partition, HintUsage::of_record(bytes)),
             }
         })
+    }
+
+    /// Returns whether any partition does not count toward R yet. A disk that may have lost data may also have lost the
+    /// fact that this node owns a partition, so that has to be confirmed by another member first.
+    pub(crate) fn has_unverified(&self, env: &ShardEnv) -> bool {
+        let is_owner_unknown =
+            |partition| env.view.layout.is_owner(partition, env.view.me) && !env.replica_config(partition).is_known();
+        !self.unverified.is_empty() || env.config.unverified && env.partitions().any(is_owner_unknown)
     }
 
     /// A partition's copies are not believed until they were compared with all other owners'.
@@ -243,20 +249,37 @@ impl LocalState {
         }
     }
 
-    /// Nobody waits to be compared with members who are gone. What only they knew is lost, by an administrator's word.
+    /// Stops waiting for exchanges with removed members.
     pub(crate) fn remove_gone_peers(&mut self, env: &ShardEnv) {
-        let is_gone = |peer: &u16| env.is_gone(PeerIndex::new(*peer));
-        let has_left = |node| env.view.registry.removal(node).is_some_and(|gone| gone.by == RemovedBy::Itself);
-        self.unverified.retain(|partition, waiting| {
-            let count_before = waiting.len();
-            waiting.retain(|peer| !is_gone(peer));
-            // Who has left by itself gave what it knew to owners of whom this node has yet to hear.
-            let is_behind =
-                || env.remaining_owners(*partition).next().is_none() && env.owner_nodes(*partition).any(has_left);
-            // A doubt that nobody can end stays: there was no other owner from the first.
-            count_before == 0 || !waiting.is_empty() || is_behind()
-        });
-        self.persist_verified();
+        for waiting in self.unverified.values_mut() {
+            waiting.retain(|peer| !env.is_gone(PeerIndex::new(*peer)));
+        }
+        for partition in self.unverified.keys().copied().collect::<Vec<_>>() {
+            self.verify_if_complete(env, partition);
+        }
+    }
+
+    /// Marks a partition as verified if no exchange is outstanding, and no acknowledged write can be missing other than
+    /// by a loss that an administrator has accepted.
+    pub(super) fn verify_if_complete(&mut self, env: &ShardEnv, partition: PartitionId) {
+        if !self.unverified.get(&partition).is_some_and(BTreeSet::is_empty) {
+            return;
+        }
+        let view = &env.view;
+        let has_left = |node| view.registry.removal(node).is_some_and(|gone| gone.by == RemovedBy::Itself);
+        // A member that left gave its data to owners that this node has yet to learn of.
+        let has_no_source = env.remaining_owners(partition).next().is_none()
+            && (env.other_owners(partition).is_empty() || env.owner_nodes(partition).any(has_left));
+        let is_unverified = |node| {
+            let pair = view.peer_of(node).map(|peer| ExchangePair { partition, peer: peer.as_u16() });
+            node == view.me || pair.is_some_and(|pair| self.unverified_partners.contains(&pair))
+        };
+        let quorum = view.layout.parameters().replicas / 2 + 1;
+        let mut sets = env.replica_config(partition).replica_sets();
+        if !has_no_source && !sets.any(|set| set.has_unaccepted_loss(quorum, &view.registry, is_unverified)) {
+            self.unverified.remove(&partition);
+            self.persist_verified();
+        }
     }
 
     pub(crate) fn pairs(&self, env: &ShardEnv) -> Vec<ExchangePair> {
@@ -274,20 +297,19 @@ pub(crate) fn pairs_of(env: &ShardEnv, partition: PartitionId) -> impl Iterator<
     env.other_owners(partition).into_iter().map(move |peer| ExchangePair { partition, peer })
 }
 
-/// Reads clock and log of a partition, and its tree if one was left. With it, up to which item key it was filled.
+/// Reads the log of a partition, and its tree if one was left. With it, up to which item key it was filled.
 fn load_partition(
     env: &mut ShardEnv,
     trees: &mut MerkleTrees,
     partition: PartitionId,
     storage: &mut dyn Storage,
-) -> Result<(Partition, Option<Bytes>), ReadError> {
+) -> Result<(ChangeLog, Option<Bytes>), ReadError> {
     let image = storage.load(partition)?;
-    let mut state = Partition::load(partition, &image)?;
-    state.set_log_bytes_max(env.config.log_bytes_max);
+    let log = ChangeLog::load(&image.log, env.config.log_bytes_max)?;
     if let Some(record) = &image.tree {
-        let (bits, sequence) = (env.view.layout.partition_bits(), state.last_change());
+        let (bits, sequence) = (env.view.layout.partition_bits(), log.last());
         let loaded = trees.load_stored(record, partition, bits, sequence);
         env.counters.merkle_trees_loaded += u64::from(loaded);
     }
-    Ok((state, image.transfer_progress))
+    Ok((log, image.transfer_progress))
 }

@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{FANOUT, LEAVES, ListedItem, MerkleTree, running_hash};
-use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, PartitionClock, ReadError, ReadId};
+use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError, ReadId};
 use quorate_protocol::types::Instant;
 use quorate_protocol::wire::{
     CompareReply, CompareRequest, Failure, FailureCode, Frame, Header, KeysReply, KeysRequest, Kind, PageReply,
-    PageRequest, PageStatus, SettleRequest,
+    PageRequest, PageStatus,
 };
 
-use crate::env::{InjectedBug, RETRY_AFTER, Source, decode_failure};
+use crate::env::{RETRY_AFTER, Source, decode_failure};
 use crate::local::{PAGE_ITEMS, ShardContext};
 
 /// Pages that peers wait for at once.
@@ -36,8 +37,8 @@ struct PendingListing {
 enum ListingKind {
     /// Their keys and hashes, unless this is the running hash of what is here.
     Keys(u64),
-    /// All of them, whole.
-    Records,
+    /// Their records, which are labeled with the purge epoch in which they were requested.
+    Records(PurgeEpoch),
 }
 
 /// Those whose exchanges this node answers.
@@ -71,30 +72,19 @@ impl AntiEntropyServer {
         let unverified = cx.is_unverified(request.partition);
         // What is coming in pages is not to be given item by item as well, at many times the price.
         let is_transferring = cx.local.transfer_cursors.contains_key(&request.partition);
-        let is_ready = |tree: &&MerkleTree| tree.is_ready() && (!is_transferring || tree.root() == request.root);
-        let reply = match cx.local.trees.get(request.partition).filter(is_ready) {
-            None => {
-                cx.local.trees.schedule_build(request.partition);
-                CompareReply { ready: false, unverified, epoch: 0, clock: Bytes::new(), sums: Vec::new() }
-            }
-            // The clock is as old as the sums: both are of this very moment.
-            Some(tree) if request.inner.is_empty() => {
-                let (epoch, clock) = cx.clock_for(request.partition, request.clock);
-                let sums = if tree.root() == request.root { Vec::new() } else { tree.inner() };
-                CompareReply { ready: true, unverified, epoch, clock, sums }
-            }
-            Some(tree) => {
-                let (epoch, clock) = (cx.local.epochs.get(request.partition), Bytes::new());
-                let leaves = |node: &u8| tree.leaves(usize::from(*node)).iter().copied();
-                CompareReply {
-                    ready: true,
-                    unverified,
-                    epoch,
-                    clock,
-                    sums: request.inner.iter().flat_map(leaves).collect(),
-                }
-            }
-        };
+        let is_busy = is_transferring
+            || request.inner.is_empty() && cx.local.due_rows.is_purging(cx.now.instant, request.partition);
+        let is_ready = |tree: &&MerkleTree| tree.is_ready() && (!is_busy || tree.root() == request.root);
+        let sums = cx.local.trees.get(request.partition).filter(is_ready).map(|tree| match &request.inner[..] {
+            [] if tree.root() == request.root => Vec::new(),
+            [] => tree.inner(),
+            inner => inner.iter().flat_map(|node| tree.leaves(usize::from(*node))).copied().collect(),
+        });
+        if sums.is_none() {
+            cx.local.trees.schedule_build(request.partition);
+        }
+        let incarnation = cx.local.incarnations.get(request.partition);
+        let reply = CompareReply { ready: sums.is_some(), unverified, incarnation, sums: sums.unwrap_or_default() };
         let header = cx.env.response_header(Kind::CompareReply, header.correlation);
         let bytes = Frame::encode(header, &reply);
         cx.env.reply(source, bytes);
@@ -121,8 +111,10 @@ impl AntiEntropyServer {
         let (partition, from) = (request.partition, Bytes::from_static(&[KeyKind::Item as u8]));
         let (until, limit, record_bytes) = (None, PAGE_ITEMS, PAGE_RECORD_BYTES);
         let id = cx.local.items.next_read_id();
-        self.listings
-            .insert(id, PendingListing { source, correlation: header.correlation, kind: ListingKind::Records });
+        self.listings.insert(
+            id,
+            PendingListing { source, correlation: header.correlation, kind: ListingKind::Records(cx.env.purge.epoch) },
+        );
         self.queued_pages
             .push_back((id, ItemRange { partition, from, after: request.after, until, limit, record_bytes }));
         self.handle_tick(cx);
@@ -186,10 +178,10 @@ impl AntiEntropyServer {
                 let failure = Failure::new(FailureCode::Unreadable, error.to_string());
                 cx.env.reply_failure(source, correlation, &failure);
             }
-            (Ok(page), ListingKind::Records) => {
+            (Ok(page), ListingKind::Records(epoch)) => {
                 let keys = page.items.into_iter().map(|listed| listed.key);
                 let reply = PageReply { more: page.more, items: keys.zip(page.records).collect() };
-                let header = cx.env.response_header(Kind::PageReply, correlation);
+                let header = cx.env.response_header(Kind::PageReply, correlation).with_purge_epoch(epoch);
                 let bytes = Frame::encode(header, &reply);
                 let delay = cx.env.throttle.transfer_rate.record_sent(bytes.len());
                 if let Some((_, started_at)) = started_at {
@@ -240,33 +232,6 @@ impl AntiEntropyServer {
             Some(header) => self.serve_page(cx, source, &header, request),
             None => Ok(()),
         }
-    }
-
-    pub(crate) fn accept_settle(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
-        let request = SettleRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-        match cx.env.route_peer_partition(source, request.partition, frame)? {
-            Some(header) => Self::serve_settle(cx, source, &header, &request),
-            None => Ok(()),
-        }
-    }
-
-    /// A peer compared everything with this replica, and all of it is equal.
-    fn serve_settle(
-        cx: &mut ShardContext<'_>,
-        source: Source,
-        header: &Header,
-        request: &SettleRequest,
-    ) -> Result<(), Failure> {
-        if request.epoch != cx.local.epochs.get(request.partition) && !cx.env.has_bug(InjectedBug::SettleOtherLife) {
-            let message = "this replica was started again, or lost a record, since it was compared; compare again";
-            return Err(Failure::new(FailureCode::Stale, message));
-        }
-        let (clock, _) = PartitionClock::from_record(&request.clock)
-            .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
-        cx.join_clock(request.partition, &clock);
-        let header = cx.env.response_header(Kind::Settled, header.correlation);
-        cx.env.reply(source, Frame::new(header, Bytes::new()).to_bytes());
-        Ok(())
     }
 }
 

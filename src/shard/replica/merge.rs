@@ -1,12 +1,10 @@
 //! What peers give: an item is verified, and joined into this node's copy or into a hint for an owner.
 
-use quorate_protocol::replica::{ItemKey, Partition, decode_verified};
+use quorate_protocol::replica::{HintId, ItemKey, decode_verified};
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{Address, PartitionId};
-use quorate_protocol::version::{RetireCounts, Siblings};
-use quorate_protocol::wire::{
-    Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest, Refused, RetriedWrite,
-};
+use quorate_protocol::version::Siblings;
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest};
 
 use crate::env::{Destination, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{LocalCopy, LocalRead, ShardContext, StoredItem, latch_full_failure, replaces_values};
@@ -33,11 +31,8 @@ impl ReplicaWriter {
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let decoded = match frame.kind() {
-            Some(Kind::Repeat) => RetriedWrite::decode(frame.body.clone()).map(|(write, merge)| (Some(write), merge)),
-            _ => MergeRequest::decode(frame.body.clone()).map(|merge| (None, merge)),
-        };
-        let (repeated, MergeRequest { address, record }) = decoded.map_err(|error| decode_failure(&error))?;
+        let MergeRequest { address, record } =
+            MergeRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         let (partition, hash, header) = match cx.env.route_peer_request(source, &address, frame)? {
             Destination::Local(partition, hash, header) => (partition, hash, header),
             Destination::Remote(partition, _) => return Err(cx.env.not_an_owner(partition)),
@@ -48,9 +43,6 @@ impl ReplicaWriter {
         let item = decode_verified(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("the item to join is damaged: {error}")))?;
         let key = ItemKey::new(&address, hash);
-        if let Some(repeated) = repeated {
-            cx.record_acked_write((partition, &key), repeated);
-        }
         self.merge_into(cx, (source, header), (partition, &key, &address), StoredItem::new(item, record))
     }
 
@@ -92,7 +84,8 @@ impl ReplicaWriter {
         }
         let item = decode_verified(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("the item to keep is damaged: {error}")))?;
-        let key = ItemKey::new(&address, hash).hint_key(target, partition);
+        let epoch = header.purge_epoch.min(cx.env.purge.epoch);
+        let key = ItemKey::new(&address, hash).hint_key(HintId { target, partition, epoch });
         self.merge_into(cx, (source, header), (partition, &key, &address), StoredItem::new(item, record))
     }
 
@@ -105,9 +98,7 @@ impl ReplicaWriter {
         incoming: StoredItem,
     ) -> Result<(), Failure> {
         let initial_policy = cx.env.initial_policy(address.table());
-        let is_sufficient = |state: &Partition, ours: &Siblings| {
-            replaces_values(&incoming.item, ours, state.clock_of(key), initial_policy)
-        };
+        let is_sufficient = |ours: &Siblings| replaces_values(&incoming.item, ours, initial_policy);
         if let Some(item_header) = cx.read_cached_header((partition, key), is_sufficient) {
             Self::merge(cx, (source, header), address, partition, key, incoming, Ok(Some(item_header)));
             return Ok(());
@@ -132,7 +123,9 @@ impl ReplicaWriter {
         copy: LocalCopy,
     ) {
         let Some(IncomingMerge { source, header, address, incoming }) = self.pending.remove(id) else { return };
-        if let Err(failure) = cx.env.check_deadline(cx.now, source, &header) {
+        if let Err(failure) =
+            cx.env.check_deadline(cx.now, source, &header).and_then(|()| cx.env.check_purge_epoch(&header))
+        {
             return cx.env.reply_failure(source, header.correlation, &failure);
         }
         // Others may own the partition by now, and may have been compared with this copy already: what is joined to it
@@ -163,18 +156,7 @@ impl ReplicaWriter {
             }
         };
         let before = ours.as_ref().map_or(0, StoredItem::stored_bytes);
-        cx.record_superseded_writes(partition, key, ours.as_ref(), &theirs.item);
-        // A last write may lose in the join, and then no record here ever has it.
-        let may_lose = ours.is_some() && cx.env.view.may_have_lww_versions(address.table());
-        let incoming_writes: Vec<RetriedWrite> =
-            theirs.item.versions().iter().filter(|_| may_lose).map(RetriedWrite::of).collect();
-        let contested = header.is_contested();
-        let (theirs, retired) = match contested {
-            true => (theirs, RetireCounts::default()),
-            false => cx.without_obsolete((partition, key), ours.as_ref(), theirs),
-        };
-        cx.env.counters.reap_repairs_received += u64::from(contested);
-        if let Some(joined) = cx.joined((partition, key, address), ours.as_ref(), theirs) {
+        if let Some(joined) = cx.joined(address, ours.as_ref(), theirs) {
             let after = joined.record.len();
             if let Err(failure) = cx.check_hint_capacity(key, before, after) {
                 cx.env.counters.hints_rejected += 1;
@@ -185,15 +167,9 @@ impl ReplicaWriter {
             }
             cx.store(partition, key, ours.as_ref(), joined);
         }
-        for write in incoming_writes {
-            cx.record_acked_write((partition, key), write);
-        }
         let fsynced = cx.local.durability.is_sync() || header.wants_fsync();
-        let (kind, refused) = match key.is_hint() {
-            true => (Kind::HintReply, Refused::default()),
-            false => (Kind::MergeReply, retired.into()),
-        };
-        let reply = MergeReply { fsynced, refused };
+        let kind = if key.is_hint() { Kind::HintReply } else { Kind::MergeReply };
+        let reply = MergeReply { fsynced };
         let reply_header = cx.env.response_header(kind, header.correlation);
         let bytes = Frame::encode(reply_header, &reply);
         match header.wants_fsync() {

@@ -12,7 +12,8 @@ pub(super) use compare::AntiEntropyServer;
 pub(super) use merge::ReplicaWriter;
 pub(super) use scan::Scans;
 
-use quorate_protocol::replica::{HEADER_THRESHOLD_BYTES, ItemKey};
+use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::replica::{HEADER_THRESHOLD_BYTES, ItemKey, UnreadableCopy};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, PartitionId};
 use quorate_protocol::version::ItemHeader;
@@ -21,7 +22,7 @@ use quorate_protocol::wire::{
     ReadRequest, ReadResult,
 };
 
-use crate::env::{Destination, Source, Ticket, TicketTable, decode_failure};
+use crate::env::{Destination, InjectedBug, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{HintRead, HintReads, LocalCopy, LocalRead, ReadDetail, ShardContext, latch_full_failure};
 
 /// Who waits for this node's copy of an item, and what for.
@@ -66,7 +67,8 @@ impl ReplicaReader {
         let stored = match copy {
             Ok(Some(stored)) => stored,
             Ok(None) => return ReadResult::Absent,
-            Err(_) => return ReadResult::Unreadable,
+            Err(UnreadableCopy::Corrupt(_)) => return ReadResult::Corrupt,
+            Err(UnreadableCopy::Unavailable(_)) => return ReadResult::Unreadable,
         };
         match detail {
             _ if stored.is_header_only()
@@ -106,7 +108,9 @@ impl ReplicaReader {
         cx.env.counters.replica_reads += u64::from(matches!(requester, Requester::Peer));
         if cx.local.hints.count_of(partition) == 0 {
             return match requester {
-                Requester::Peer => Self::send_read_reply(cx, source, correlation, &[], ReadResult::Absent),
+                Requester::Peer => {
+                    Self::send_read_reply(cx, (source, correlation), (&[], cx.env.purge.epoch), ReadResult::Absent)
+                }
                 Requester::Operator => Self::send_inspected_hints(cx, source, correlation, &[], InspectResult::Absent),
             };
         }
@@ -122,8 +126,8 @@ impl ReplicaReader {
     }
 
     /// One of the hints that are read together was read.
-    pub(crate) fn handle_hint_read(&mut self, cx: &mut ShardContext<'_>, id: u64, copy: LocalCopy) {
-        if let Some(hint_read) = self.hint_reads.handle_read(cx, id, copy) {
+    pub(crate) fn handle_hint_read(&mut self, cx: &mut ShardContext<'_>, id: u64, key: &ItemKey, copy: LocalCopy) {
+        if let Some(hint_read) = self.hint_reads.handle_read(cx, id, key, copy) {
             Self::reply_with_hints(cx, &hint_read);
         }
     }
@@ -138,18 +142,20 @@ impl ReplicaReader {
             (Requester::Peer, false, true) => ReadResult::Absent,
             (Requester::Peer, false, false) => ReadResult::Found(hint_read.item.to_record()),
         };
-        Self::send_read_reply(cx, source, correlation, &hint_read.keys, result);
+        Self::send_read_reply(cx, (source, correlation), (&hint_read.keys, hint_read.epoch), result);
     }
 
+    /// Replies with the hints under `keys`. The reply is labeled with their oldest purge epoch, so that copies of them do
+    /// not look newer than they are.
     fn send_read_reply(
         cx: &mut ShardContext<'_>,
-        source: Source,
-        correlation: u64,
-        keys: &[ItemKey],
+        (source, correlation): (Source, u64),
+        (keys, epoch): (&[ItemKey], PurgeEpoch),
         result: ReadResult,
     ) {
         let reply = ReadReply { result, unverified: false };
-        let header = cx.env.response_header(Kind::ReadReply, correlation);
+        let epoch = if cx.env.has_bug(InjectedBug::RejuvenateHints) { cx.env.purge.epoch } else { epoch };
+        let header = cx.env.response_header(Kind::ReadReply, correlation).with_purge_epoch(epoch);
         let bytes = Frame::encode(header, &reply);
         match cx.newest_unsynced(keys) {
             Some(key) => cx.reply_when_durable(source, &key, bytes),
@@ -291,8 +297,7 @@ impl ReplicaReader {
     ) {
         cx.env.counters.replica_reads += 1;
         let key = ItemKey::new(address, hash);
-        let item_header =
-            detail.allows_header().then(|| cx.read_cached_header((partition, &key), |_, _| true)).flatten();
+        let item_header = detail.allows_header().then(|| cx.read_cached_header((partition, &key), |_| true)).flatten();
         let local_read = match item_header {
             Some(item_header) => LocalRead::Ready(Ok(Some(item_header))),
             None => cx.read_local((partition, &key, address), Ticket::ReplicaRead(self.pending.next_id())),
@@ -336,8 +341,9 @@ impl ReplicaReader {
         copy: LocalCopy,
         detail: &ReadDetail,
     ) {
-        let uses = match detail {
-            ReadDetail::PreRead { write_id, .. } => Some(cx.write_id_uses((partition, key), *write_id, &copy)),
+        let uses: Option<Vec<_>> = match detail {
+            ReadDetail::PreRead { .. } if cx.env.has_bug(InjectedBug::ForgetWrites) => Some(Vec::new()),
+            ReadDetail::PreRead { write_id, .. } => Some(cx.logged_writes((partition, key), *write_id).collect()),
             _ => None,
         };
         let result = Self::read_result(cx, copy, detail);

@@ -9,9 +9,6 @@
 //!   owner 1:  a b   e | end
 //! ```
 //!
-//! Clients of version 0.1 ask the owners of the layout one by one and merge the lists themselves. That is still
-//! answered, but a layout says who is *to* own a partition: while it moves those may be the wrong ones.
-//!
 //! *Caveat.* What only stand-ins hold is listed once it has come home.
 
 use std::collections::{BTreeMap, BTreeSet};

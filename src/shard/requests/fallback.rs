@@ -52,7 +52,7 @@ pub(super) fn send_hint(cx: &mut ShardContext<'_>, operation: &mut Operation, sl
     let Some(write) = &mut operation.write else { return };
     let (Some(peer), Some(target)) = (fallback, target) else { return write.mark_fallbacks_exhausted(slot) };
     write.assign_fallback(slot, u16::try_from(peer.as_index()).unwrap_or(u16::MAX));
-    let header = operation.request_header(cx, Kind::Hint);
+    let header = operation.request_header(cx, Kind::Hint).with_purge_epoch(operation.hint_epoch(cx.env));
     let hint = HintRequest { target, address: operation.address.clone(), record: operation.record.clone() };
     let bytes = Frame::encode(header, &hint);
     cx.env.counters.fallback_requests += 1;

@@ -1,12 +1,11 @@
 //! Forwarding of client requests to an owner of their partition.
 //!
 //! A client may send any request to any node. A node forwards the request if it does not own the partition, or if
-//! another owner is better placed to coordinate it. For example, the node may still be joining, its data may be
-//! unverified, or its copy of the item may be unreadable.
+//! another owner is better placed to coordinate it. For example, the node may still be joining, its clock may be
+//! wrong, or its copy of the item may be unreadable.
 //!
 //! 1. The node lists the other owners in the current replica set, and sends the request to the most responsive one with
-//!    the `forwarded` flag set. The flag prevents loops: the receiver does not forward the request again (except for a
-//!    get whose partition moves while it is in flight).
+//!    the `forwarded` flag set. The flag prevents loops: the receiver does not forward the request again.
 //! 2. That owner coordinates the request. The forwarding node relays the reply to the client.
 //! 3. If the owner is down, is slow, or fails for a reason that is specific to it, the node tries the next owner. It
 //!    still accepts a late reply from an earlier one.
@@ -14,24 +13,23 @@
 //!    Any other request fails when all owners have failed or its deadline passes. Fallback coordination is only for
 //!    owners that cannot be reached, so it is ruled out once an owner has returned an error.
 //!
-//! A put that is sent to several owners keeps its write ID. An owner that already has the write replies with the dot
-//! that the write was given: I3 (retries are idempotent). This holds only while the ID is in the change log. An attempt
-//! that is delayed beyond that can overwrite a newer write (see "Known violations" in `src/docs/invariants.md`).
+//! A put that is sent to several owners keeps its write ID, and every attempt after the first is marked as a repeat. A
+//! repeat leaves a receipt in the item, which keeps a delayed attempt from taking effect again: I3 (retries are
+//! idempotent). The first attempt leaves none, so once a repeat has been sent, the first attempt's reply is not relayed.
+//! Its owner is sent a repeat instead.
 //!
 //! A node that receives a flagged request although it is not an owner, or is still joining, replies with its replica
 //! configuration, because the two nodes disagree about the owners. If no other owner serves the request, the request
 //! waits for the configurations to converge and is then sent again (see `restart`).
 
-use bytes::Bytes;
 use quorate_protocol::types::{PartitionId, Strictness};
-use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Body, Failure, FailureCode, Frame, Header, Kind, PutRequest, WriteMode, decode_control};
+use quorate_protocol::view::PeerIndex;
+use quorate_protocol::wire::{Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, decode_control};
 
-use super::operation::{ClientRequest, ForwardedRequest};
+use super::operation::{ClientRequest, ForwardedRequest, Operation};
 use super::replicate::Replicator;
-use super::stats::Verb;
 use super::timers::TimerKind;
-use crate::env::{Output, Source, deadline_of};
+use crate::env::{InjectedBug, Output, Source, deadline_of};
 use crate::local::ShardContext;
 
 /// Timeout for a forwarded request, as a multiple of the timeout for a single replica request. It is longer because the
@@ -73,7 +71,7 @@ impl Forwarder {
             return Ok(());
         }
         let kind = frame.kind().expect("the request kind is validated before routing");
-        let (deadline, wants_expiries) = (deadline_of(source, &frame.header), frame.header.reads_expiries());
+        let deadline = deadline_of(source, &frame.header);
         let mut forward = ForwardedRequest::new(
             source,
             frame.header.correlation,
@@ -83,40 +81,17 @@ impl Forwarder {
             forward_candidates(cx, partition),
             deadline,
         );
-        (forward.strictness, forward.wants_expiries) = (strictness, wants_expiries);
+        (forward.strictness, forward.attempted) = (strictness, frame.header.is_repeat());
+        forward.purge_epoch = cx.env.purge.epoch;
         self.start(replicator, cx, forward)
     }
 
-    /// Forwards a get because this node's copy of the partition is unverified.
-    ///
-    /// The receiving owner coordinates the get even if it is unverified too.
-    pub(super) fn forward_read(
-        &mut self,
-        replicator: &mut Replicator,
-        cx: &mut ShardContext<'_>,
-        source: Source,
-        frame: Frame,
-        (partition, strictness): (PartitionId, Strictness),
-    ) -> Result<(), Failure> {
-        let message =
-            "read quorum not met: this node may lack acknowledged writes, and no other owner answered; ask again";
-        let deadline = deadline_of(source, &frame.header);
-        let candidates = forward_candidates(cx, partition);
-        let correlation = frame.header.correlation;
-        let mut forward =
-            ForwardedRequest::new(source, correlation, Kind::Get, frame.body, partition, candidates, deadline);
-        (forward.strictness, forward.wants_expiries) = (strictness, frame.header.reads_expiries());
-        // This node is an owner and must not coordinate as a fallback. Setting `last_failure` rules that out.
-        forward.last_failure = Some(Failure::new(FailureCode::QuorumNotMet, message));
-        self.start(replicator, cx, forward)
-    }
-
-    /// Turns a put that this node cannot coordinate into a forwarded request.
+    /// Turns an operation that this node cannot coordinate into a forwarded request.
     ///
     /// This happens when the local copy is unreadable, when the wall clock cannot be trusted, or when the partition has
-    /// moved. The client gets an error that includes `reason` if the put was already forwarded once, or if all other
+    /// moved. The client gets an error that includes `reason` if the request was already forwarded once, or if all other
     /// owners are down.
-    pub(super) fn forward_write(
+    pub(super) fn forward_operation(
         &mut self,
         replicator: &mut Replicator,
         cx: &mut ShardContext<'_>,
@@ -124,31 +99,31 @@ impl Forwarder {
         reason: &str,
     ) {
         let Some(operation) = replicator.in_flight.remove(id) else { return };
-        let ClientRequest::Put(put) = operation.request else { return };
-        let failure = Failure::new(FailureCode::Unreadable, format!("this node cannot coordinate the write: {reason}"));
-        if put.forwarded {
-            replicator.send_failure(cx, Verb::Put, operation.source, operation.correlation, &failure);
-            return;
+        let Operation { source, correlation, partition, strictness, .. } = operation;
+        let verb = operation.request.verb();
+        let failure =
+            Failure::new(FailureCode::Unreadable, format!("this node cannot coordinate the request: {reason}"));
+        if operation.forwarded {
+            return replicator.send_failure(cx, verb, source, correlation, &failure);
         }
-        let body = put.request.to_body();
-        let candidates = forward_candidates(cx, operation.partition);
-        let mut forward = ForwardedRequest::new(
-            operation.source,
-            operation.correlation,
-            Kind::Put,
-            body,
-            operation.partition,
-            candidates,
-            operation.deadline,
-        );
-        forward.last_failure = Some(failure);
+        let (kind, body, attempted) = match operation.request {
+            ClientRequest::Get { r, .. } => {
+                (Kind::Get, GetRequest { address: operation.address, r, strictness }.to_body(), false)
+            }
+            ClientRequest::Put(put) => (Kind::Put, put.request.to_body(), put.is_repeat || put.minted.is_some()),
+        };
+        let candidates = forward_candidates(cx, partition);
+        let mut forward =
+            ForwardedRequest::new(source, correlation, kind, body, partition, candidates, operation.deadline);
+        (forward.purge_epoch, forward.attempted, forward.last_failure) =
+            (operation.purge_epoch, attempted, Some(failure));
         if let Err(failure) = self.start(replicator, cx, forward) {
-            replicator.send_failure(cx, Verb::Put, operation.source, operation.correlation, &failure);
+            replicator.send_failure(cx, verb, source, correlation, &failure);
         }
     }
 
     /// Registers a forwarded request and sends it to the first owner. Fails if the shard is overloaded.
-    pub(super) fn start(
+    fn start(
         &mut self,
         replicator: &mut Replicator,
         cx: &mut ShardContext<'_>,
@@ -166,7 +141,6 @@ impl Forwarder {
     ///
     /// If no owner is left, the request waits for a new replica configuration, moves to `undelivered`, or fails.
     pub(super) fn try_next_owner(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
-        let layout = cx.env.view.layout.id();
         loop {
             let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
             let Some(peer) = forward.candidates.pop() else { break };
@@ -174,7 +148,8 @@ impl Forwarder {
                 continue;
             }
             (forward.peer, forward.sent_at) = (peer, cx.now.instant);
-            let header = forward.header(id, cx.now, layout).as_forwarded();
+            let header = forward.header(id, cx.now, cx.env).as_forwarded();
+            (forward.attempted, forward.repeated) = (true, header.is_repeat());
             let bytes = Frame::new(header, forward.body.clone()).to_bytes();
             let partition = forward.partition;
             // Split the remaining time evenly among this owner, the remaining candidates and fallback coordination.
@@ -211,7 +186,13 @@ impl Forwarder {
     }
 
     /// Relays an owner's reply to the client, or tries the next owner if this one could not serve the request.
-    pub(super) fn handle_reply(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, frame: Frame) {
+    pub(super) fn handle_reply(
+        &mut self,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
+        peer: PeerIndex,
+        frame: Frame,
+    ) {
         let id = frame.header.correlation;
         let Some(forward) = replicator.in_flight.forward_mut(id) else {
             cx.env.counters.responses_ignored += 1;
@@ -237,17 +218,12 @@ impl Forwarder {
             self.try_next_owner(replicator, cx, id);
             return;
         }
-        if let Some(failure) = old_version_failure(forward, &frame, &cx.env.view) {
-            forward.last_failure = Some(failure);
-            return self.try_next_owner(replicator, cx, id);
-        }
-        if let Some(body) = legacy_put_body(forward, &frame) {
-            // Send the downgraded request to the same owner.
-            let peer = forward.peer;
-            forward.body = body;
+        let lacks_receipt = forward.repeated && frame.kind() == Some(Kind::PutReply) && !frame.header.is_repeat();
+        if lacks_receipt && !cx.env.has_bug(InjectedBug::AcceptFirstAttemptReply) {
             forward.candidates.push(peer);
             return self.try_next_owner(replicator, cx, id);
         }
+        forward.peer = peer;
         let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
         let decoded_failure =
             (frame.kind() == Some(Kind::Error)).then(|| decode_control::<Failure>(&frame.body, "error"));
@@ -288,31 +264,6 @@ pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardCon
     };
     let failure = Failure::new(FailureCode::TimedOut, message);
     replicator.send_failure(cx, forward.verb(), forward.source, forward.correlation, &failure);
-}
-
-/// Returns a downgraded request body if `reply` may be a version 0.1 owner's rejection of a `WriteMode::Replace` put.
-///
-/// Version 0.1 does not support that mode, so the put is sent again as `WriteMode::Put`. Until that owner is upgraded,
-/// the value becomes a sibling of the versions that it should have replaced. The new body has the same length as the
-/// old one, which keeps the memory accounting of `InFlightRequests` correct.
-fn legacy_put_body(forward: &ForwardedRequest, reply: &Frame) -> Option<Bytes> {
-    if reply.kind() != Some(Kind::Error) || forward.kind != Kind::Put {
-        return None;
-    }
-    decode_control::<Failure>(&reply.body, "error").ok().filter(|failure| failure.code == FailureCode::BadInput)?;
-    let request = PutRequest::decode(forward.body.clone()).ok().filter(|request| request.mode == WriteMode::Replace)?;
-    let body = PutRequest { mode: WriteMode::Put, ..request }.to_body();
-    Some(body)
-}
-
-/// Returns a descriptive failure if `reply` shows that the owner runs version 0.1 and cannot coordinate the request.
-///
-/// Such an owner cannot coordinate a put with an expiry time, or a quorum scan. It can still be a replica for the put,
-/// and it stores the expiry time with the copy that it receives, so the caller tries another owner. Sending the put
-/// again without its expiry time would be wrong, because the value would never expire.
-fn old_version_failure(forward: &ForwardedRequest, reply: &Frame, view: &View) -> Option<Failure> {
-    let failure = (reply.kind() == Some(Kind::Error)).then(|| decode_control::<Failure>(&reply.body, "error"))?;
-    failure.ok()?.of_old_version(forward.kind, &view.name_of(forward.peer))
 }
 
 /// Returns the other owners in the partition's current replica set, with the most responsive one last, so that `pop`

@@ -1,8 +1,8 @@
 //! Retry detection for puts, which implements I3 (retries are idempotent).
 //!
 //! A client sends the same write ID with every attempt of a write. Before minting a dot, the coordinator looks for
-//! earlier uses of that ID in the item, in the partition's change log and in the replies to the pre-read, if there was
-//! one. Each use consists of a dot and a [`RequestFingerprint`], which identifies the value and the context.
+//! earlier uses of that ID in the item's versions and receipts, in the partition's change log and in the replies to the
+//! pre-read, if there was one. Each use consists of a dot and a [`RequestFingerprint`], which identifies the value and the context.
 //!
 //! | Earlier use of the write ID                 | The request is                                             |
 //! |---------------------------------------------|------------------------------------------------------------|
@@ -13,7 +13,8 @@
 //! | Only different values                       | a conflict                                                 |
 //!
 //! A retry gets no new dot. The coordinator replicates the item again, because the first attempt may have missed its
-//! quorum, and replies with the original dot. A conflict is rejected with `FailureCode::Conflict` (HTTP 409).
+//! quorum, and replies with the original dot. If it is marked as a repeat, it adds a receipt first (see
+//! `quorate_protocol::version::Receipts`). A conflict is rejected with `FailureCode::Conflict` (HTTP 409).
 //!
 //! # Why a retry cannot have seen its own write
 //!
@@ -26,19 +27,21 @@
 //!
 //! # Limitations
 //!
-//! An owner that never stored the first attempt, or whose change log has dropped it (after at most 15 minutes), treats
-//! the ID as unused. Two writes then share one ID, and their fingerprints show whether they came from the same request.
-//! A put that overwrites without a context would replace newer writes in this situation, so it first checks the ID with
-//! a quorum (see `overwrite`).
+//! A late attempt is executed as a new write in two cases:
+//!
+//! - The first attempt was stored but never acknowledged, has been replaced, and has left the change logs. They keep at
+//!   most 15 minutes and about 10,000 writes per partition, and do not move with it.
+//! - The write's receipt has been purged, or has been evicted and the ID was supplied by the caller. An evicted ID that
+//!   Quorate generated is rejected with `FailureCode::OutcomeUnknown` instead.
 
 use quorate_protocol::coordinator::WriteQuorum;
-use quorate_protocol::replica::Partition;
+use quorate_protocol::types::limits::RECEIPTS_MAX;
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode};
 
 use super::operation::{ClientRequest, Operation};
 use super::replicate::Replicator;
-use super::write::{covers_context, live_version_count};
+use super::write::{add_receipt, covers_context, live_version_count};
 use crate::env::{InjectedBug, Ticket};
 use crate::local::{ShardContext, StoredItem};
 
@@ -47,6 +50,8 @@ use crate::local::{ShardContext, StoredItem};
 enum WriteIdStatus {
     /// The ID has no known use, so the put is a new write.
     Unused,
+    /// The ID has no known use, but the item may have evicted its receipt.
+    Forgotten,
     /// The put is a retry of the write with this dot.
     Retry(Dot),
     /// The ID belongs to the write with this dot, which the client has already seen.
@@ -67,16 +72,23 @@ pub(super) fn try_handle_retry(
     cx: &mut ShardContext<'_>,
     id: u64,
     existing: Option<&StoredItem>,
-    item: &Siblings,
+    item: &mut Siblings,
 ) -> bool {
     let Some(operation) = replicator.operation(id) else { return false };
-    let state = cx.state_for(operation.partition, &operation.key);
-    let status = write_id_status(operation, state, item);
+    let status = write_id_status(cx, operation, item);
     let ClientRequest::Put(put) = &mut operation.request else { return false };
     let write_id = put.request.write_id;
     let dot = match status {
         WriteIdStatus::Unused => return false,
         WriteIdStatus::Retry(dot) => dot,
+        WriteIdStatus::Forgotten => {
+            let message = format!(
+                "the item has had more than {RECEIPTS_MAX} retried writes since write id {write_id} was generated, and \
+                 cannot tell whether that write was applied; read the item and write again, and check the client's clock"
+            );
+            replicator.reject(cx, id, &Failure::new(FailureCode::OutcomeUnknown, message));
+            return true;
+        }
         WriteIdStatus::AlreadySeen(_) | WriteIdStatus::DifferentValue | WriteIdStatus::DifferentContext => {
             let conflict = match status {
                 WriteIdStatus::AlreadySeen(dot) => format!("a write of this item that the context has seen ({dot})"),
@@ -88,11 +100,12 @@ pub(super) fn try_handle_retry(
             return true;
         }
     };
+    add_receipt(cx, put, dot, item);
     // Store anything that was read from peers, which may include the first attempt itself. The local copy is about to
     // count toward W.
     let changed = existing.map_or(!item.is_empty(), |existing| existing.item != *item);
     let (partition, key) = (operation.partition, operation.key.clone());
-    let old_bytes = existing.map_or(0, |existing| existing.record.len());
+    let old_bytes = existing.map_or(0, |existing| existing.stored_bytes());
     if changed && let Err(failure) = cx.check_hint_capacity(&key, old_bytes, item.record_bytes()) {
         cx.env.counters.hints_rejected += 1;
         replicator.reject(cx, id, &failure);
@@ -116,20 +129,21 @@ pub(super) fn try_handle_retry(
 }
 
 /// Classifies a put by the uses of its write ID that appear in the item, the change log and the pre-read.
-fn write_id_status(operation: &Operation, state: Option<&Partition>, item: &Siblings) -> WriteIdStatus {
+fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings) -> WriteIdStatus {
     let ClientRequest::Put(put) = &operation.request else { return WriteIdStatus::Unused };
     let write_id = put.request.write_id;
-    let in_item = item.versions_of(write_id).map(|version| (version.dot, version.fingerprint()));
-    // The change log can name a write that the item no longer knows. If the partition clock covers the dot, the write
-    // was reaped or pruned, and the entry is valid. Otherwise it was lost with a corrupt copy and must be redone.
-    let is_valid = |dot: Dot| item.knows(dot) || state.is_some_and(|state| state.clock().covers_up_to(dot));
-    let in_log = state.into_iter().flat_map(|state| state.uses_of(write_id, &operation.key));
-    let from_peers = put.prior_writes.iter().copied();
-    let prior_writes: Vec<(Dot, RequestFingerprint)> =
-        in_item.chain(in_log.filter(|(dot, _)| is_valid(*dot))).chain(from_peers).collect();
+    let versions = item.versions_of(write_id).map(|version| (version.dot, version.fingerprint()));
+    let receipts = item.receipts().of(write_id).map(|receipt| (receipt.dot, receipt.fingerprint));
+    // A log can name a write that the item does not know, because it was lost or its value never arrived. Taking that
+    // for the first attempt would acknowledge a write that the replicated item does not contain.
+    let logged =
+        cx.logged_writes((operation.partition, &operation.key), write_id).chain(put.prior_writes.iter().copied());
+    let prior_writes: Vec<_> = versions.chain(receipts).chain(logged.filter(|(dot, _)| item.knows(*dot))).collect();
+    if prior_writes.is_empty() && item.receipts().may_have_evicted(write_id) {
+        return WriteIdStatus::Forgotten;
+    }
     let has_unreplaced = || item.versions().iter().any(|version| put.client_context.covers(version.dot));
-    let has_nothing_to_replace =
-        || !has_unreplaced() && covers_context(state.map(Partition::clock), item, &put.client_context);
+    let has_nothing_to_replace = || !has_unreplaced() && covers_context(cx, operation, item, &put.client_context);
     classify_write_id(&prior_writes, put.fingerprint(), &put.client_context, has_nothing_to_replace)
 }
 
@@ -143,13 +157,11 @@ fn classify_write_id(
     has_nothing_to_replace: impl FnOnce() -> bool,
 ) -> WriteIdStatus {
     let unseen = || prior_writes.iter().filter(|(dot, _)| !client_context.covers(*dot));
-    // The value can match while the context differs: the client read the item again and did not find its first attempt,
-    // or an older release that did not record contexts stored that attempt. This counts as a retry only if there is
-    // nothing left to replace. Otherwise a delete could be acknowledged while the versions it targets remain readable.
+    // The value can match while the context differs: the client read the item again and did not find its first attempt.
+    // This counts as a retry only if there is nothing left to replace. Otherwise a delete could be acknowledged while the versions it targets remain readable.
     let same_value = unseen().find(|(_, prior)| prior.is_same_value(fingerprint));
-    let retried = unseen()
-        .find(|(_, prior)| prior.is_same_request(fingerprint))
-        .or_else(|| same_value.filter(|_| has_nothing_to_replace()));
+    let retried =
+        unseen().find(|(_, prior)| *prior == fingerprint).or_else(|| same_value.filter(|_| has_nothing_to_replace()));
     match (retried, prior_writes.iter().find(|(dot, _)| client_context.covers(*dot))) {
         (Some((dot, _)), _) => WriteIdStatus::Retry(*dot),
         (None, Some((dot, _))) => WriteIdStatus::AlreadySeen(*dot),

@@ -23,6 +23,7 @@
 //! The number of requests is limited as well ([`OPERATIONS_MAX`]), because the cost of a small request is mostly fixed
 //! overhead.
 
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Body, Failure};
@@ -224,6 +225,12 @@ impl InFlightRequests {
             .filter(|(_, forward)| forward.partition == partition)
             .map(|(_, forward)| forward.id)
             .collect()
+    }
+
+    /// Returns the purge epoch of every coordinated and forwarded request.
+    pub(crate) fn purge_epochs(&self) -> impl Iterator<Item = PurgeEpoch> {
+        let forwards = self.forwards.iter().map(|(_, forward)| forward.purge_epoch);
+        self.operations.iter().map(|(_, operation)| operation.purge_epoch).chain(forwards)
     }
 
     /// Returns the IDs of all operations, excluding forwarded requests.

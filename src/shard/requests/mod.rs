@@ -26,12 +26,10 @@
 //! - **Context**: the set of dots that a client has seen for an item. The client receives it as an opaque token with
 //!   each successful get or put and sends it with its next put, which replaces the versions that the context *covers*.
 //!   An item *knows* a dot if it holds that version or has replaced it.
-//! - **Write ID**: an identifier that the client chooses for a write and repeats in every retry. Each owner keeps the
-//!   recent ones in the partition's *change log*.
+//! - **Write ID**: an identifier that the client chooses for a write and sends with every attempt. Any attempt after the
+//!   first is a *repeat*, and leaves a *receipt* with the ID in the item.
 //! - **Pre-read**: a quorum read that the coordinator runs before some puts, to learn which versions to replace and
 //!   whether the write ID has been used already.
-//! - **Partition clock**: the set of dots that an owner has stored or knows to be obsolete. It identifies a deleted
-//!   version even after the tombstone has been *reaped* (garbage collected).
 //!
 //! # Steps of a put
 //!
@@ -40,7 +38,7 @@
 //!    this node coordinates it after all (`coordinate_as_fallback`).
 //! 2. **Admit.** `start_put` checks disk space, value size, checksum and context token, and registers an `Operation`.
 //! 3. **Pre-read, if needed.** `prepare_put` reads from R owners if the put replaces "the current value" instead of a
-//!    context, or if the table is last-writer-wins. Other puts skip this step.
+//!    context, if the table is last-writer-wins, or if the put is a repeat. Other puts skip this step.
 //! 4. **Read the local copy.** `advance` reads the coordinator's own copy of the item and passes it to
 //!    `coordinate_write`.
 //! 5. **Detect retries.** If the write ID belongs to an earlier attempt of this request, `try_handle_retry` keeps that
@@ -62,16 +60,13 @@
 //!
 //! # Steps of a get
 //!
-//! 1. **Route.** `handle_get` routes like `handle_put`. In addition, an owner that may have lost acknowledged writes
-//!    (an *unverified* owner) forwards the get if another owner is reachable.
+//! 1. **Route.** `handle_get` routes like `handle_put`.
 //! 2. **Read.** `start_get` registers an `Operation`, and `ReadCoordinator::start_read` reads the local copy and R - 1
 //!    others. If an owner fails or is slow, the coordinator queries one more. A sloppy get queries fallbacks once it
 //!    runs out of owners.
 //! 3. **Merge.** `ReadCoordinator::poll_read` waits for R usable replies, which `ReadQuorum` merges. For a large item,
 //!    peers send only the item header (its metadata), and the coordinator then fetches any values that it lacks.
-//! 4. **Drop obsolete versions.** If the replies differ, the coordinator uses its own copy and partition clock to
-//!    remove versions that have been deleted and reaped.
-//! 5. **Repair and reply.** `ReadCoordinator::complete_read` returns the live versions and a context. If the replies
+//! 4. **Repair and reply.** `ReadCoordinator::complete_read` returns the live versions and a context. If the replies
 //!    differed, a strict get first stores the merged item on W owners (*write-back*). A sloppy get sends it to the
 //!    stale owners without waiting for them (*read repair*).
 //!
@@ -85,7 +80,7 @@
 //! - I5 (checksums are end to end): the client's checksum is verified before the write and stored with the version.
 //! - I7 (acknowledgments are accurate): a copy counts toward W only once it is committed and, with `sync` durability,
 //!   fsynced.
-//! - I8 (deletes are permanent): a stale copy read from a peer does not bring back a reaped version.
+//! - I8 (deletes are permanent): a write is stamped above the cut, and hints keep the purge epoch of their data.
 //! - I9 (strict reads are monotonic): a strict get completes its write-back before it replies.
 //! - H2 (quorums are joint): while a partition moves, a request needs a quorum in the current replica set and in every
 //!   pending one.
@@ -94,8 +89,7 @@
 //!
 //! # Limitations
 //!
-//! - The change log keeps write IDs for at most 15 minutes and 1 MiB per partition. A retry that arrives later can be
-//!   applied as a new write (see `idempotency` and `overwrite`).
+//! - A write ID is remembered for a limited time, after which a retry is a new write (see `idempotency`).
 //! - A sloppy get is not monotonic. Any get can miss an acknowledged sloppy put whose copies are still hints.
 //! - Last-writer-wins tables depend on the nodes' wall clocks (see `lww`).
 //!
@@ -118,7 +112,6 @@
 //! | `reply`       | Replies and quorum errors for the client                                       |
 //! | `read`        | Quorum reads, write-back and read repair                                       |
 //! | `fanout`      | Choosing the replicas to read from, and hedging                                |
-//! | `obsolete`    | Removing deleted and reaped versions from a read result                        |
 //! | `range`       | Range reads, which have their own state machine (`RangeCoordinator`)           |
 //! | `stats`       | Request counters and latency histograms                                        |
 //! | `timings`     | The time at which a request reached each step                                  |
@@ -134,7 +127,6 @@ mod forward;
 mod idempotency;
 mod in_flight;
 mod lww;
-mod obsolete;
 mod operation;
 mod overwrite;
 mod range;
@@ -156,8 +148,7 @@ pub(super) use restart::RequestRestarter;
 pub use slow_log::{PeerTiming, SlowRequest};
 pub use stats::{PEERS_MAX, RequestStats, TABLES_MAX, TableRequestStats, Verb, VerbStats};
 
-use quorate_protocol::membership::ClockBounds;
-use quorate_protocol::replica::{ItemKey, Partition};
+use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{ConflictPolicy, PartitionId, Strictness};
 use quorate_protocol::version::Siblings;
@@ -167,7 +158,7 @@ use quorate_protocol::wire::{Failure, Frame, GetRequest, Header, Kind, PutReques
 use self::forward::{Forwarder, on_forward_deadline};
 use self::idempotency::try_handle_retry;
 use self::in_flight::is_forward_id;
-use self::lww::clock_skew_error;
+use self::lww::{clock_skew_error, needs_clock};
 use self::operation::{
     ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PutState, ReadPurpose,
 };
@@ -187,15 +178,13 @@ pub(crate) struct RequestCoordinator {
     pub(crate) replicator: Replicator,
     reads: ReadCoordinator,
     forwarder: Forwarder,
-    /// The earliest and latest wall-clock times that agree with most members' clocks, to detect this node's skew.
-    pub(crate) clock_bounds: ClockBounds,
 }
 
 impl RequestCoordinator {
     /// Creates the coordinator for one of the node's `shards` shards, which share the node's memory budget.
     pub(crate) fn new(shards: u16) -> Self {
         let (reads, forwarder) = (ReadCoordinator::default(), Forwarder::default());
-        Self { replicator: Replicator::new(shards), reads, forwarder, clock_bounds: ClockBounds::NONE }
+        Self { replicator: Replicator::new(shards), reads, forwarder }
     }
 
     /// Handles a `Get` frame by coordinating it, forwarding it to an owner or passing it to the responsible shard.
@@ -213,11 +202,6 @@ impl RequestCoordinator {
             // H7 (joining owners defer).
             Destination::Local(partition, _, header) if cx.env.should_forward(partition) => {
                 self.forward(cx, source, Frame::new(header, body), (partition, request.strictness))
-            }
-            // This node is unverified, so it cannot tell which of its versions have since been deleted and reaped.
-            Destination::Local(partition, _, header) if cx.should_forward_read(partition, &header) => {
-                let (frame, placement) = (Frame::new(header, body), (partition, request.strictness));
-                self.forwarder.forward_read(&mut self.replicator, cx, source, frame, placement)
             }
             Destination::Local(partition, hash, header) => {
                 self.start_get(cx, source, header, request, (partition, CoordinatorRole::Owner), hash)
@@ -264,7 +248,7 @@ impl RequestCoordinator {
     ) -> Result<(), Failure> {
         // Zero selects the default. A get needs W only for a write-back.
         let quorum = cx.env.quorum(request.r, 0)?;
-        let get = ClientRequest::Get { r: quorum.r(), w: quorum.w(), wants_expiries: header.reads_expiries() };
+        let get = ClientRequest::Get { r: quorum.r(), w: quorum.w() };
         let GetRequest { address, strictness, .. } = request;
         let operation = Operation::new(cx.env, source, header, address, placement, hash, strictness, get);
         let id = self.replicator.register(cx, operation)?;
@@ -302,7 +286,9 @@ impl RequestCoordinator {
             remote_item: None,
             prior_writes: Vec::new(),
             pre_read_vectors: Vec::new(),
-            forwarded: header.forwarded(),
+            pre_read_epoch: cx.env.purge.epoch,
+            fetched_context: false,
+            is_repeat: header.is_repeat(),
             minted: None,
         };
         let put = ClientRequest::Put(Box::new(put));
@@ -318,14 +304,16 @@ impl RequestCoordinator {
     /// The put is forwarded to another owner instead if this node's clock is too skewed to timestamp it.
     fn prepare_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.replicator.operation(id) else { return };
-        let ClientRequest::Put(put) = &operation.request else { return };
+        let ClientRequest::Put(put) = &mut operation.request else { return };
         // In a last-writer-wins table every put needs a pre-read. Otherwise a delayed attempt of a write that already
         // succeeded elsewhere would get the newest timestamp and replace everything that its client has written since.
         let policy = cx.env.view.policy(operation.address.table());
-        let needs_pre_read = put.request.mode.reads_first() || policy == ConflictPolicy::LastWriterWins;
+        let needs_pre_read =
+            put.request.mode.reads_first() || policy == ConflictPolicy::LastWriterWins || put.is_repeat;
+        put.pre_read_epoch = cx.env.purge.epoch;
         let r = if cx.env.has_bug(InjectedBug::ReplaceOwnCopy) { 1 } else { put.r };
-        if let Some(reason) = clock_skew_error(cx, self.clock_bounds, policy) {
-            self.forwarder.forward_write(&mut self.replicator, cx, id, &reason);
+        if let Some(reason) = clock_skew_error(cx).filter(|_| needs_clock(cx, &put.request)) {
+            self.forwarder.forward_operation(&mut self.replicator, cx, id, &reason);
         } else if needs_pre_read {
             let next = self.reads.start_read(&mut self.replicator, cx, id, r, ReadPurpose::PreRead);
             set_pre_read_deadline(&mut self.replicator, cx, id);
@@ -335,16 +323,28 @@ impl RequestCoordinator {
         }
     }
 
-    /// Reads the local copy for a put that is ready to write, and passes it to `coordinate_write`. Does nothing for
-    /// `NextStep::Wait`.
+    /// Reads the local copy for a put that is ready to write, and passes it to `coordinate_write`. Forwards a get
+    /// that this node cannot answer. Does nothing for `NextStep::Wait`.
     ///
     /// If the read has to wait for the disk, the put resumes in `handle_local_read`.
     fn advance(&mut self, cx: &mut ShardContext<'_>, next: NextStep) {
-        let NextStep::Write(id) = next else { return };
+        let id = match next {
+            NextStep::Wait => return,
+            NextStep::Write(id) => id,
+            NextStep::ForwardGet(id) => {
+                let reason = clock_skew_error(cx).unwrap_or_default();
+                return self.forwarder.forward_operation(&mut self.replicator, cx, id, &reason);
+            }
+        };
         let Some(operation) = self.replicator.operation(id) else { return };
-        // A put that replaces every stored value needs only the item's metadata, which the storage may have cached.
-        let header_suffices =
-            |state: &Partition, local_item: &Siblings| operation.can_write_from_header(state, local_item);
+        // The put may have read older hints, and its own hint then belongs to their purge epoch.
+        if operation.role == CoordinatorRole::Fallback {
+            operation.relocate_local_copy(cx.env);
+        }
+        // A put that is not a retry and replaces every stored value needs only the item's metadata, which may be cached.
+        let ClientRequest::Put(put) = &operation.request else { return };
+        let is_logged = cx.logged_writes((operation.partition, &operation.key), put.request.write_id).next().is_some();
+        let header_suffices = |local_item: &Siblings| !is_logged && operation.can_write_from_header(local_item);
         if let Some(item_header) = cx.read_cached_header((operation.partition, &operation.key), header_suffices) {
             return self.coordinate_write(cx, id, Ok(Some(item_header)));
         }
@@ -365,7 +365,7 @@ impl RequestCoordinator {
             Ok(stored) => stored,
             // I4 (unknown is not absent): a node that cannot read its copy must not treat the item as empty.
             Err(error) => {
-                return self.forwarder.forward_write(replicator, cx, id, &error.to_string());
+                return self.forwarder.forward_operation(replicator, cx, id, &error.to_string());
             }
         };
         let Some(operation) = replicator.operation(id) else { return };
@@ -374,23 +374,27 @@ impl RequestCoordinator {
             return replicator.fail(cx, id);
         }
         operation.timings.record_local_read(cx.now);
-        let item = merge_remote_item(cx, operation, existing.as_ref());
-        if try_handle_retry(replicator, cx, id, existing.as_ref(), &item) {
+        let mut item = merge_remote_item(cx, operation, existing.as_ref());
+        if try_handle_retry(replicator, cx, id, existing.as_ref(), &mut item) {
             return;
         }
         let Some(operation) = replicator.operation(id) else { return };
+        let policy = cx.env.view.policy(operation.address.table());
+        let lacks_context = matches!(&operation.request, ClientRequest::Put(put) if !covers_context(cx, operation, &item, &put.context));
         let ClientRequest::Put(put) = &mut operation.request else { return };
-        let clock = cx.state_for(operation.partition, &operation.key).map(Partition::clock);
-        // The client has seen versions that this node has not received. Try to fetch them from all other owners
-        // (`u8::MAX` is capped at their number), unless this put has already read from its peers.
-        if put.remote_item.is_none() && !covers_context(clock, &item, &put.context) {
+        // The client has seen versions that this node has not received. Try once to fetch them from all other owners
+        // (`u8::MAX` is capped at their number). A last-writer-wins put replaces them by its timestamp.
+        if lacks_context && policy == ConflictPolicy::Siblings && !std::mem::replace(&mut put.fetched_context, true) {
             cx.env.counters.fetches += 1;
+            // Use a new operation ID so that a late reply to the pre-read cannot be mistaken for a reply to the fetch.
+            let id = replicator.in_flight.reassign_id(id).expect("the operation was looked up above");
             let next = self.reads.start_read(replicator, cx, id, u8::MAX, ReadPurpose::FetchContext);
             return self.advance(cx, next);
         }
-        let policy = cx.env.view.policy(operation.address.table());
-        // Repeat the pre-read if its replies may predate another attempt of this write (see `overwrite`).
-        if is_pre_read_stale(put, &item, policy) && !cx.env.has_bug(InjectedBug::ConsultOnce) {
+        // Repeat the pre-read if its replies may predate another attempt of this write (see `overwrite`). The same goes for
+        // a new purge epoch, whose cut can raise a delayed attempt's timestamp above those of later writes.
+        let is_cut_raised = policy == ConflictPolicy::LastWriterWins && put.pre_read_epoch != cx.env.purge.epoch;
+        if (is_cut_raised || is_pre_read_stale(put, &item, policy)) && !cx.env.has_bug(InjectedBug::ConsultOnce) {
             put.pre_read_vectors.clear();
             put.remote_item = Some(item);
             // Use a new operation ID so that a late reply to the first pre-read cannot be mistaken for a reply to the
@@ -399,8 +403,8 @@ impl RequestCoordinator {
             return self.prepare_put(cx, id);
         }
         // `prepare_put` checked this too, but the clock may have jumped while the reads were pending.
-        if let Some(reason) = clock_skew_error(cx, self.clock_bounds, policy) {
-            return self.forwarder.forward_write(replicator, cx, id, &reason);
+        if let Some(reason) = clock_skew_error(cx).filter(|_| needs_clock(cx, &put.request)) {
+            return self.forwarder.forward_operation(replicator, cx, id, &reason);
         }
         match apply_write(replicator, cx, id, existing.as_ref(), item) {
             Ok(()) => replicator.poll_write(cx, id),
@@ -430,7 +434,7 @@ impl RequestCoordinator {
 
     /// Coordinates a sloppy request that no owner answered, as permitted by I2 (fallbacks coordinate last).
     fn coordinate_as_fallback(&mut self, cx: &mut ShardContext<'_>, forward: &ForwardedRequest) {
-        let header = forward.header(forward.correlation, cx.now, cx.env.view.layout.id());
+        let header = forward.header(forward.correlation, cx.now, cx.env);
         let (source, partition, body) = (forward.source, forward.partition, forward.body.clone());
         // `header` carries the remaining time budget, so the budget must be measured from now.
         let source = Source { arrived: cx.now.instant, ..source };
@@ -458,14 +462,13 @@ impl RequestCoordinator {
     pub(crate) fn handle_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
         let replicator = &mut self.replicator;
         if is_forward_id(frame.header.correlation) {
-            return self.forwarder.handle_reply(replicator, cx, frame);
+            return self.forwarder.handle_reply(replicator, cx, peer, frame);
         }
         let next = match frame.kind() {
             Some(Kind::ReadReply) => self.reads.handle_read_reply(replicator, cx, peer, frame),
             Some(Kind::PreReadReply) => self.reads.handle_pre_read_reply(replicator, cx, peer, &frame),
             Some(Kind::MergeReply) => return replicator.handle_merge_replies(cx, peer, frame),
             Some(Kind::HintReply) => return replicator.handle_hint_reply(cx, peer, &frame),
-            Some(Kind::Error) if replicator.resend_as_plain_merge(cx, peer, &frame) => return,
             Some(Kind::Error) => self.reads.handle_peer_error(replicator, cx, peer, frame.header.correlation),
             // The peer has a different replica configuration. The request restarts once the two nodes agree.
             Some(Kind::ReplicaConfigReply) => return,
@@ -533,13 +536,14 @@ impl RequestCoordinator {
     ) {
         let next = match self.reads.local_reads.remove(read_id) {
             Some(LocalReadPurpose::QuorumRead(id)) => self.reads.on_local_read(&mut self.replicator, cx, id, local),
-            Some(LocalReadPurpose::ObsoleteCheck(id)) => self.reads.check_obsolete(&mut self.replicator, cx, id, local),
             Some(LocalReadPurpose::Write(id)) => return self.coordinate_write(cx, id, local),
             Some(LocalReadPurpose::Merge(id)) => return self.replicator.merge_into_local_copy(cx, id, local),
-            Some(LocalReadPurpose::ReadRepair { address, merged }) => {
+            Some(LocalReadPurpose::ReadRepair { address, merged, purge_epoch })
+                if cx.env.accepts_epoch(purge_epoch) =>
+            {
                 return cx.repair(&address, partition, key, merged, local);
             }
-            None => return,
+            Some(LocalReadPurpose::ReadRepair { .. }) | None => return,
         };
         self.advance(cx, next);
     }
@@ -547,8 +551,14 @@ impl RequestCoordinator {
     /// Handles the completed disk read of one hint.
     ///
     /// A fallback coordinator has no copy of its own, so it reads all hints that it holds for the item instead.
-    pub(crate) fn handle_hint_read(&mut self, cx: &mut ShardContext<'_>, read_id: u64, local: LocalCopy) {
-        let next = self.reads.handle_hint_read(&mut self.replicator, cx, read_id, local);
+    pub(crate) fn handle_hint_read(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        read_id: u64,
+        key: &ItemKey,
+        local: LocalCopy,
+    ) {
+        let next = self.reads.handle_hint_read(&mut self.replicator, cx, read_id, key, local);
         self.advance(cx, next);
     }
 

@@ -11,18 +11,19 @@
 //! | `Some` | `Some`  | write-back  |                                                        |
 
 use bytes::Bytes;
-use quorate_protocol::coordinator::{ReadQuorum, ReplicaRead, Slot, SlotSet, WriteQuorum};
-use quorate_protocol::replica::{ItemKey, Partition};
-use quorate_protocol::ring::{KeyHash, LayoutId};
+use quorate_protocol::coordinator::{ReadQuorum, Slot, SlotSet, WriteQuorum};
+use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::replica::{HintId, ItemKey};
+use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::REPLICAS_MAX;
 use quorate_protocol::types::{Address, Instant, PartitionId, Strictness};
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, Header, Kind, PutRequest, RetriedWrite};
+use quorate_protocol::wire::{Failure, Header, Kind, PutRequest};
 
 use super::stats::Verb;
 use super::timings::RequestTimings;
-use crate::env::{Now, Output, Owners, ShardEnv, Source, deadline_of, remaining_ms};
+use crate::env::{InjectedBug, Now, Output, Owners, ShardEnv, Source, deadline_of, remaining_ms};
 use crate::local::{ShardContext, StoredItem};
 
 /// A get or put that this shard coordinates.
@@ -44,6 +45,11 @@ pub(crate) struct Operation {
     pub(crate) local_slot: Slot,
     pub(crate) role: CoordinatorRole,
     pub(crate) strictness: Strictness,
+    /// Whether another node forwarded this request. A request is never forwarded a second time.
+    pub(super) forwarded: bool,
+    /// The oldest purge epoch that the request or any copy that it has read comes from. Its hints get this epoch, and the
+    /// node reports no later epoch while the request is in flight.
+    pub(super) purge_epoch: PurgeEpoch,
     pub(crate) arrived_at: Instant,
     /// The time at which the current read or replication phase began.
     pub(super) sent_at: Instant,
@@ -79,7 +85,8 @@ impl Operation {
         strictness: Strictness,
         request: ClientRequest,
     ) -> Self {
-        let (local_slot, key) = local_slot_and_key(env, &address, hash, partition, role);
+        let purge_epoch = request_epoch(env, &header);
+        let (local_slot, key) = local_slot_and_key(env, ItemKey::new(&address, hash), (partition, role), purge_epoch);
         Self {
             id: 0,
             source,
@@ -91,6 +98,8 @@ impl Operation {
             local_slot,
             role,
             strictness,
+            forwarded: header.forwarded(),
+            purge_epoch,
             arrived_at: source.arrived,
             sent_at: source.arrived,
             slot_sent_at: [source.arrived; REPLICAS_MAX],
@@ -106,15 +115,26 @@ impl Operation {
         }
     }
 
+    /// Returns the purge epoch for the hints that this operation creates.
+    pub(super) fn hint_epoch(&self, env: &ShardEnv) -> PurgeEpoch {
+        if env.has_bug(InjectedBug::RejuvenateHints) { env.purge.epoch } else { self.purge_epoch }
+    }
+
+    /// Recomputes `local_slot` and `key` after a change of `role`, the owners or `purge_epoch`.
+    pub(super) fn relocate_local_copy(&mut self, env: &ShardEnv) {
+        let key = self.key.hint_parts().map_or_else(|| self.key.clone(), |(_, item_key)| item_key);
+        (self.local_slot, self.key) = local_slot_and_key(env, key, (self.partition, self.role), self.hint_epoch(env));
+    }
+
     /// Returns whether this is a put that can be applied using only the header of the local copy, without its values.
     ///
     /// The put must replace every stored value, and it must not be a retry, which replicates the item as it is. A put
     /// that has read from peers does not qualify, because it has already read the full local copy.
-    pub(super) fn can_write_from_header(&self, state: &Partition, local_item: &Siblings) -> bool {
+    pub(super) fn can_write_from_header(&self, local_item: &Siblings) -> bool {
         let ClientRequest::Put(put) = &self.request else { return false };
         let write_id = put.request.write_id;
         let is_retry =
-            local_item.versions_of(write_id).next().is_some() || state.uses_of(write_id, &self.key).next().is_some();
+            local_item.versions_of(write_id).next().is_some() || local_item.receipts().of(write_id).next().is_some();
         let is_superseded = |version: &Version| version.tombstone || put.context.covers(version.dot);
         put.remote_item.is_none() && !is_retry && local_item.versions().iter().all(is_superseded)
     }
@@ -167,9 +187,8 @@ pub(crate) enum OperationStage {
 /// The part of an operation that is specific to a get or a put.
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
-    /// A read from `r` replicas. `w` is the quorum for a write-back, and `wants_expiries` says whether the reply should
-    /// include the expiry time of each value.
-    Get { r: u8, w: u8, wants_expiries: bool },
+    /// A read from `r` replicas. `w` is the quorum for a write-back.
+    Get { r: u8, w: u8 },
     /// A write or a delete.
     Put(Box<PutState>),
 }
@@ -180,16 +199,6 @@ impl ClientRequest {
             Self::Get { .. } => Verb::Get,
             Self::Put(_) => Verb::Put,
         }
-    }
-
-    /// Returns the identity of this put if it has a dot but `item` has no version with that dot.
-    ///
-    /// This happens when the put is a retry and a later write has already replaced its first attempt.
-    pub(super) fn superseded_retry(&self, item: &Siblings) -> Option<RetriedWrite> {
-        let Self::Put(put) = self else { return None };
-        let dot = put.minted.as_ref().map(|(dot, _, _)| *dot)?;
-        let is_superseded = item.versions().iter().all(|version| version.dot != dot);
-        is_superseded.then(|| RetriedWrite { write_id: put.request.write_id, dot, fingerprint: put.fingerprint() })
     }
 }
 
@@ -206,14 +215,18 @@ pub(crate) struct PutState {
     pub(crate) w: u8,
     /// The merged result of the pre-read or the context fetch. `None` until one of them has finished.
     pub(super) remote_item: Option<Siblings>,
-    /// The earlier uses of the write ID that peers reported and that `ReadState::confirmed_prior_writes` accepted.
+    /// The earlier uses of the write ID that peers reported.
     pub(crate) prior_writes: Vec<(Dot, RequestFingerprint)>,
     /// For each peer's reply to the latest pre-read, a version vector of the writes that preceded that reply.
     ///
     /// `is_pre_read_stale` checks these. The list is empty if no check is needed.
     pub(super) pre_read_vectors: Vec<VersionVector>,
-    /// Whether another node forwarded this put. A put is never forwarded a second time.
-    pub(crate) forwarded: bool,
+    /// The node's purge epoch when the latest pre-read began.
+    pub(super) pre_read_epoch: PurgeEpoch,
+    /// Whether the put has tried to fetch the versions that its context covers.
+    pub(super) fetched_context: bool,
+    /// Whether an earlier attempt of this write may have been sent. The put then leaves a receipt in the item.
+    pub(super) is_repeat: bool,
     /// The dot, context token and live version count for the reply. Set once the write has a dot, whether newly minted
     /// or taken from an earlier attempt.
     pub(super) minted: Option<(Dot, Bytes, u16)>,
@@ -237,21 +250,8 @@ pub(crate) enum LocalReadPurpose {
     Write(u64),
     /// The item that the operation is replicating will be merged into the copy.
     Merge(u64),
-    /// The copy will show which versions read from peers are obsolete.
-    ObsoleteCheck(u64),
     /// The result of a get that has already been answered will be merged into the copy.
-    ReadRepair { address: Address, merged: StoredItem },
-}
-
-/// A local read result that an operation must not use until the copy is fsynced.
-///
-/// Each `u64` is an operation ID.
-#[derive(Debug)]
-pub(super) enum DeferredRead {
-    /// This node's reply in a quorum read.
-    Reply(u64, ReplicaRead),
-    /// The copy that the check for obsolete versions read.
-    ObsoleteCheck(u64, Siblings),
+    ReadRepair { address: Address, merged: StoredItem, purge_epoch: PurgeEpoch },
 }
 
 /// The reason for a quorum read.
@@ -274,10 +274,6 @@ pub(crate) struct ReadState {
     pub(crate) contacted: SlotSet,
     /// The number of fallbacks that have been queried and have not replied.
     pub(super) fallbacks_pending: u8,
-    /// Whether the read is waiting for the local copy in order to check the merged result for obsolete versions.
-    pub(super) checking_obsolete: bool,
-    /// The value of `ReadQuorum::revision` at the last check for obsolete versions.
-    pub(super) checked_revision: u32,
     /// The time at which a sloppy put stops waiting for the replicas that its pre-read has contacted.
     pub(super) pre_read_deadline: Option<Instant>,
     /// Whether the pre-read has timed out once and has contacted all remaining replicas.
@@ -288,8 +284,8 @@ pub(crate) struct ReadState {
     ///
     /// These are kept apart from `quorum`, because a later value fetch from the same peer can return newer versions.
     pub(super) peer_vectors: Vec<VersionVector>,
-    /// The earlier uses of the write ID, each with the slot of the owner that reported it.
-    prior_writes: Vec<(Slot, Dot, RequestFingerprint)>,
+    /// The earlier uses of the write ID that the owners have reported.
+    pub(super) prior_writes: Vec<(Dot, RequestFingerprint)>,
     /// The time at which each slot's owner was queried. Cleared when it is used for a latency sample.
     sent_at: [Option<Instant>; REPLICAS_MAX],
 }
@@ -304,8 +300,6 @@ impl ReadState {
             purpose,
             contacted,
             fallbacks_pending: 0,
-            checking_obsolete: false,
-            checked_revision: 0,
             pre_read_deadline: None,
             contacted_all: false,
             is_slow: false,
@@ -319,30 +313,6 @@ impl ReadState {
         if let Some(at) = self.sent_at.get_mut(slot.as_index()) {
             *at = Some(now);
         }
-    }
-
-    /// Records the uses of the write ID that an owner reported in its pre-read reply.
-    ///
-    /// Does nothing if the slot already has a result. The quorum ignores the copy in a late or duplicate reply, so the
-    /// uses that came with that copy must be ignored too.
-    pub(super) fn record_prior_writes(&mut self, slot: Slot, prior_writes: Vec<(Dot, RequestFingerprint)>) {
-        if !self.quorum.has_replied(slot) {
-            self.prior_writes.extend(prior_writes.into_iter().map(|(dot, fingerprint)| (slot, dot, fingerprint)));
-        }
-    }
-
-    /// Returns the reported uses of the write ID that are safe to treat as earlier attempts.
-    ///
-    /// `merged` is the item that the put continues with. A use is kept if `merged` knows its dot. It is also kept if
-    /// the reporting owner's own copy no longer knows the dot, which means that the write was deleted and reaped.
-    ///
-    /// This excludes a write that an owner reported but whose value never arrived. Treating that write as the first
-    /// attempt would acknowledge it although the item being replicated does not contain it.
-    pub(super) fn confirmed_prior_writes(&self, merged: &Siblings) -> Vec<(Dot, RequestFingerprint)> {
-        let is_reaped = |slot: Slot, dot: Dot| self.quorum.copy_of(slot).is_some_and(|item| !item.knows(dot));
-        let is_confirmed =
-            |(slot, dot, _): &&(Slot, Dot, RequestFingerprint)| merged.knows(*dot) || is_reaped(*slot, *dot);
-        self.prior_writes.iter().filter(is_confirmed).map(|(_, dot, fingerprint)| (*dot, *fingerprint)).collect()
     }
 
     /// Takes the time at which the owner in `slot` was queried, so that each query yields at most one latency sample.
@@ -361,6 +331,11 @@ pub(crate) enum CoordinatorRole {
     Fallback,
 }
 
+/// Returns the purge epoch that a request comes from: that of the node which forwarded it, or else this node's.
+fn request_epoch(env: &ShardEnv, header: &Header) -> PurgeEpoch {
+    if header.forwarded() { header.purge_epoch.min(env.purge.epoch) } else { env.purge.epoch }
+}
+
 /// Returns the slot and the storage key of the coordinator's local copy.
 ///
 /// An owner uses its own slot and the item's key. A fallback uses slot 0 and the key of a hint for that slot's owner.
@@ -368,14 +343,13 @@ pub(crate) enum CoordinatorRole {
 /// # Panics
 ///
 /// Panics if `role` is `Owner` but this node does not own the partition.
-pub(super) fn local_slot_and_key(
+fn local_slot_and_key(
     env: &ShardEnv,
-    address: &Address,
-    hash: KeyHash,
-    partition: PartitionId,
-    role: CoordinatorRole,
+    key: ItemKey,
+    (partition, role): (PartitionId, CoordinatorRole),
+    epoch: PurgeEpoch,
 ) -> (Slot, ItemKey) {
-    let (owners, key) = (env.owners(partition), ItemKey::new(address, hash));
+    let owners = env.owners(partition);
     match role {
         CoordinatorRole::Owner => {
             let local_slot = owners.slot_of(env.view.my_index());
@@ -384,7 +358,7 @@ pub(super) fn local_slot_and_key(
         CoordinatorRole::Fallback => {
             let local_slot = Slot::new(0);
             let target = env.view.node_of(owners.peer(local_slot));
-            (local_slot, target.map_or_else(|| key.clone(), |target| key.hint_key(target, partition)))
+            (local_slot, target.map_or_else(|| key.clone(), |target| key.hint_key(HintId { target, partition, epoch })))
         }
     }
 }
@@ -408,8 +382,12 @@ pub(crate) struct ForwardedRequest {
     pub(crate) deadline: Instant,
     /// If `Sloppy`, this node may coordinate the request itself when no owner answers.
     pub(crate) strictness: Strictness,
-    /// Whether the reply should include the expiry time of each value.
-    pub(super) wants_expiries: bool,
+    /// The purge epoch in which the request reached this node.
+    pub(super) purge_epoch: PurgeEpoch,
+    /// Whether an attempt has been sent, by this node or by the client. Any further attempt of a put is a repeat.
+    pub(super) attempted: bool,
+    /// Whether a repeat has been sent, so that only a reply to a repeat acknowledges the put.
+    pub(super) repeated: bool,
     /// Whether an owner replied with a different replica configuration. The request restarts once the two nodes
     /// agree on the owners.
     pub(super) stale_owners: bool,
@@ -431,12 +409,13 @@ impl ForwardedRequest {
     }
 
     /// Returns a frame header for this request, with its remaining time as the budget.
-    pub(super) fn header(&self, correlation: u64, now: Now, layout: LayoutId) -> Header {
-        let header = Header::new(self.kind, correlation, remaining_ms(now, self.deadline), layout);
-        if self.wants_expiries { header } else { header.without_expiries() }
+    pub(super) fn header(&self, correlation: u64, now: Now, env: &ShardEnv) -> Header {
+        let header = Header::new(self.kind, correlation, remaining_ms(now, self.deadline), env.view.layout.id());
+        let header = header.with_purge_epoch(env.purge.epoch);
+        if self.attempted && self.kind == Kind::Put { header.as_repeat() } else { header }
     }
 
-    /// Creates a request that has not been registered or sent yet. It starts as strict, with `wants_expiries` set.
+    /// Creates a request that has not been registered or sent yet. It starts as strict.
     pub(crate) fn new(
         source: Source,
         correlation: u64,
@@ -460,7 +439,9 @@ impl ForwardedRequest {
             candidates,
             deadline,
             strictness,
-            wants_expiries: true,
+            purge_epoch: PurgeEpoch::NONE,
+            attempted: false,
+            repeated: false,
             stale_owners: false,
             last_failure: None,
             started_at,

@@ -8,22 +8,22 @@
 //! |-----------------------------|----------------------------------------------------------------------------------|
 //! | An owner knows the write    | The put is a retry and gets the result of its first attempt (see `idempotency`). |
 //! | No owner knows the write    | The put replaces all that was read. A concurrent write becomes a sibling.        |
-//! | No quorum, `Replace`        | The put replaces what could be read. Other versions become siblings.             |
-//! | No quorum, `DeleteCurrent`  | The delete fails, because it would be unclear which versions it had deleted.     |
+//! | No quorum, sloppy put       | The put replaces what could be read. Other versions become siblings.             |
+//! | No quorum otherwise         | The request fails, because it would be unclear which versions it had replaced.   |
 //!
-//! Unreachable owners therefore do not block a `Replace`, and versions that only they hold are not lost. If owners are
-//! unresponsive but not known to be down, a sloppy `Replace` continues after a short wait ([`set_pre_read_deadline`]).
-//! A strict one waits for them and fails at its deadline.
+//! Unreachable owners therefore do not block a sloppy put, and versions that only they hold are not lost. If owners are
+//! unresponsive but not known to be down, it continues after a short wait ([`set_pre_read_deadline`]).
 //!
 //! # Why the write ID is checked
 //!
-//! Suppose that a client writes A and then B, and a delayed retry of A reaches an owner that missed the first attempt.
-//! That owner would read B and replace it with A, losing an acknowledged write. However, A had W copies when it was
-//! acknowledged. Given R + W > N, at least one owner in the pre-read has A's write ID in its change log, which upholds
-//! I3 (retries are idempotent).
+//! Suppose that a client writes A and then B, and a delayed attempt of A reaches an owner that missed the other one.
+//! That owner would read B and replace it with A, losing an acknowledged write. However, A was attempted twice, so it
+//! was acknowledged with a receipt on W owners. Given R + W > N, the pre-read finds that receipt, which upholds I3
+//! (retries are idempotent).
 //!
 //! In a last-writer-wins table, a delayed attempt would get the newest timestamp and win regardless of its context.
-//! Every put to such a table therefore runs a pre-read. If the put has a context of its own, it keeps that context.
+//! Every put to such a table therefore runs a pre-read. So does every repeat, to find a first attempt whose reply was
+//! lost. If these puts have a context of their own, they keep it.
 //!
 //! # Concurrent attempts
 //!
@@ -43,8 +43,8 @@
 //! In these cases a retry is applied as a new write and replaces the writes made since its first attempt:
 //!
 //! - The first attempt missed its quorum and none of the queried owners has it. The effect is that of one slow write.
-//! - The write ID has left the change logs, which keep at most 15 minutes and 1 MiB per partition.
-//! - The pre-read does not reach a quorum.
+//! - The write ID is no longer known (see `idempotency`).
+//! - The put is sloppy, and its pre-read does not reach a quorum.
 //! - In a last-writer-wins table, another attempt is acknowledged and then overwritten during a repeated pre-read that
 //!   completes within the normal read latency.
 
@@ -75,9 +75,7 @@ const PRE_READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 /// When the timer fires, `ReadCoordinator::on_pre_read_timeout` contacts all remaining replicas and waits once more.
 /// After that, the put continues with the replies it has. Does nothing for a strict put or a `DeleteCurrent`.
 pub(super) fn set_pre_read_deadline(replicator: &mut Replicator, cx: &ShardContext<'_>, id: u64) {
-    let is_bounded =
-        |operation: &&mut Operation| can_skip_read_quorum(operation) && operation.strictness == Strictness::Sloppy;
-    let Some(operation) = replicator.operation(id).filter(is_bounded) else { return };
+    let Some(operation) = replicator.operation(id).filter(|operation| can_skip_read_quorum(operation)) else { return };
     let (owners, remote_slots) = (operation.owners, operation.remote_slots());
     let remaining = Duration::from_millis(u64::from(remaining_ms(cx.now, operation.deadline)));
     let Some(read) = &mut operation.read else { return };
@@ -114,7 +112,8 @@ pub(super) fn encode_read_request(
 
 /// Returns whether the operation is a put that may continue if its pre-read does not reach a quorum.
 pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
-    matches!(&operation.request, ClientRequest::Put(put) if put.request.mode != WriteMode::DeleteCurrent)
+    operation.strictness == Strictness::Sloppy
+        && matches!(&operation.request, ClientRequest::Put(put) if put.request.mode != WriteMode::DeleteCurrent)
 }
 
 /// Returns whether the put is about to replace a version that one of its pre-read replies did not know.
@@ -127,7 +126,7 @@ pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
 pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: ConflictPolicy) -> bool {
     put.pre_read_vectors.iter().any(|vector| match policy {
         ConflictPolicy::LastWriterWins => !vector.descends(&item.context()),
-        ConflictPolicy::Siblings => !vector.descends(&put.context.vector),
+        ConflictPolicy::Siblings => put.request.mode.reads_first() && !vector.descends(&put.context.vector),
     })
 }
 

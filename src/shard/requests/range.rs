@@ -19,8 +19,8 @@
 //! ```
 //!
 //! Usually the owners agree, and each peer then costs one storage scan and about 60 bytes of traffic. An item also
-//! needs a point read if the local copy is corrupt, is too large for a page, or is still waiting for its fsync. Leaving
-//! these cases to gets keeps merging, repair and the other consistency rules in one place (see `read`).
+//! needs a point read if the local copy is corrupt, is too large for a page, is still waiting for its fsync, or has an
+//! expiry time while this node's clock is wrong. Leaving these cases to gets keeps merging, repair and the other consistency rules in one place (see `read`).
 //!
 //! Deleted items are compared like any others but are not returned. A page may therefore be empty without being the
 //! last one.
@@ -41,8 +41,8 @@ use quorate_protocol::types::{Address, Instant, PartitionId, SortKey, WallTime};
 use quorate_protocol::version::{Siblings, SingleValue, TokenSigner};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    EncodedItems, EncodedPage, Failure, FailureCode, Frame, GetReply, KeysReply, Kind, PageStatus, RANGE_BYTES_MAX,
-    RANGE_ITEMS_MAX, RangeDigestReply, RangeDigestRequest, RangeRequest,
+    EncodedItems, EncodedPage, Failure, FailureCode, Frame, GetReply, Header, KeysReply, Kind, PageStatus,
+    RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply, RangeDigestRequest, RangeRequest,
 };
 
 use crate::env::{
@@ -56,6 +56,13 @@ use crate::local::{ShardContext, ShardEvent};
 const RANGES_MAX: usize = 256;
 /// Maximum number of point reads that one page may require of the client. The page ends early at this limit.
 const POINT_READS_MAX: usize = 256;
+
+/// Returns whether this node is unverified and can forward a range read instead. Its own page may lack most items, and
+/// the client would have to read each of them separately.
+fn prefers_verified_owner(cx: &ShardContext<'_>, partition: PartitionId, header: &Header) -> bool {
+    let is_other_owner_up = || cx.env.coordinators(partition).any(|peer| cx.env.peers.is_up(peer));
+    cx.is_unverified(partition) && !header.forwarded() && is_other_owner_up()
+}
 
 /// Coordinates a shard's range reads and answers the digest requests of its peers.
 #[derive(Debug, Default)]
@@ -148,7 +155,7 @@ impl RangeCoordinator {
             }
             // This node is an owner, but it is still joining or is unverified, and another owner is up.
             Destination::Local(partition, _, header)
-                if cx.env.should_forward(partition) || cx.should_forward_read(partition, &header) =>
+                if cx.env.should_forward(partition) || prefers_verified_owner(cx, partition, &header) =>
             {
                 cx.local.events.push(ShardEvent::ForwardToOwner { source, frame: original, partition });
                 Ok(())
@@ -451,7 +458,8 @@ impl RangeCoordinator {
                 continue;
             }
             // `None` marks the item for a point read.
-            let reply = row.and_then(|row| query.decode_item(&last_sort_key, row)).map(|item| {
+            let item = row.and_then(|row| query.decode_item(&last_sort_key, row));
+            let reply = item.filter(|item| cx.can_judge_expiry(item)).map(|item| {
                 let mut visible = item.into_visible(cx.now.wall_time).with_policy(policy);
                 if query.request.without_values {
                     visible.live.iter_mut().for_each(|version| version.value = Bytes::new());

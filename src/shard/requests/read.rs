@@ -12,9 +12,7 @@
 //! 3. **Fetch missing values.** For a large item, peers send only the item header, which lists the versions without
 //!    their values. If the merged item has a value that no reply included, the coordinator fetches it from a replica
 //!    that listed it.
-//! 4. **Drop obsolete versions.** If the replies differ, one of them may contain a value that has since been deleted
-//!    and reaped. The coordinator checks for this against its partition clock (see `obsolete`).
-//! 5. **Reply.** If the replies agree, the coordinator replies at once. If they differ, a sloppy get sends the merged
+//! 4. **Reply.** If the replies agree, the coordinator replies at once. If they differ, a sloppy get sends the merged
 //!    item to the stale replicas (read repair) and replies without waiting. A strict get first stores the merged item
 //!    on W owners (write-back), to uphold I9 (strict reads are monotonic).
 //!
@@ -39,7 +37,7 @@ use core::time::Duration;
 use quorate_protocol::coordinator::{
     GetFinalAction, GetResponse, QuorumStatus, ReadQuorum, ReplicaAck, ReplicaRead, Slot, WriteQuorum,
 };
-use quorate_protocol::replica::decode_verified;
+use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::Strictness;
 use quorate_protocol::version::{CausalContext, Siblings};
@@ -47,18 +45,13 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult};
 
 use super::fanout::{fill_read_quorum, schedule_hedge, send_next_read};
-use super::obsolete::{ignores_unverified_replies, needs_obsolete_check, retire_obsolete, unreadable_copy_failure};
-use super::operation::{
-    ClientRequest, CoordinatorRole, DeferredRead, LocalReadPurpose, Operation, ReadPurpose, ReadState,
-};
+use super::operation::{ClientRequest, CoordinatorRole, LocalReadPurpose, Operation, ReadPurpose, ReadState};
 use super::overwrite::{can_skip_read_quorum, complete_item, set_pre_read_deadline};
 use super::replicate::Replicator;
 use super::stats::Verb;
 use super::timers::TimerKind;
 use crate::env::{Correlation, InjectedBug, Output, Ticket, TicketTable};
-use crate::local::{
-    HintRead, HintReads, LocalCopy, LocalRead, ShardContext, StoredItem, decode_header_reply, latch_full_failure,
-};
+use crate::local::{HintRead, HintReads, LocalCopy, LocalRead, ShardContext, StoredItem, decode_header_reply};
 
 /// Age of a request at which a slow replica is presumed unresponsive, so that the read hedges even if the hedge budget
 /// is exhausted.
@@ -72,8 +65,8 @@ const FORCED_HEDGE_DELAY: Duration = Duration::from_millis(200);
 pub(super) struct ReadCoordinator {
     /// The purpose of each local read that storage has not yet completed.
     pub(super) local_reads: TicketTable<LocalReadPurpose>,
-    /// Results of local reads that cannot be used until the local copy is fsynced.
-    deferred: TicketTable<DeferredRead>,
+    /// Results of local reads that cannot be used until the local copy is fsynced, by operation ID.
+    deferred: TicketTable<(u64, ReplicaRead)>,
     /// Reads of local hints, by operations that this node coordinates as a fallback.
     hint_reads: HintReads<u64>,
 }
@@ -86,6 +79,9 @@ pub(super) enum NextStep {
     Wait,
     /// The read before a write has finished. The caller must continue the put that has this operation ID.
     Write(u64),
+    /// The get with this operation ID has read a value with an expiry time, and this node's clock is too wrong to judge
+    /// it. The caller must forward the get.
+    ForwardGet(u64),
 }
 
 impl ReadCoordinator {
@@ -160,14 +156,13 @@ impl ReadCoordinator {
         let unverified = cx.is_unverified(operation.partition);
         let reply = match local {
             Err(_) => ReplicaRead::Unknown,
-            Ok(_) if unverified && ignores_unverified_replies(cx, operation) => ReplicaRead::Unknown,
             Ok(stored) => ReplicaRead::Full { item: stored.map(|stored| stored.item).unwrap_or_default(), unverified },
         };
         if cx.poll_durable(&operation.key, Ticket::Request(self.deferred.next_id())) {
             let local_slot = operation.local_slot;
             return self.on_replica_read(replicator, cx, id, local_slot, reply);
         }
-        self.deferred.insert(DeferredRead::Reply(id, reply));
+        self.deferred.insert((id, reply));
         NextStep::Wait
     }
 
@@ -178,14 +173,9 @@ impl ReadCoordinator {
         cx: &mut ShardContext<'_>,
         wait_id: u64,
     ) -> NextStep {
-        match self.deferred.remove(wait_id) {
-            Some(DeferredRead::Reply(id, reply)) => {
-                match replicator.operation(id).map(|operation| operation.local_slot) {
-                    Some(local_slot) => self.on_replica_read(replicator, cx, id, local_slot, reply),
-                    None => NextStep::Wait,
-                }
-            }
-            Some(DeferredRead::ObsoleteCheck(id, item)) => self.finish_obsolete_check(replicator, cx, id, Some(item)),
+        let Some((id, reply)) = self.deferred.remove(wait_id) else { return NextStep::Wait };
+        match replicator.operation(id).map(|operation| operation.local_slot) {
+            Some(local_slot) => self.on_replica_read(replicator, cx, id, local_slot, reply),
             None => NextStep::Wait,
         }
     }
@@ -196,9 +186,10 @@ impl ReadCoordinator {
         replicator: &mut Replicator,
         cx: &mut ShardContext<'_>,
         read_id: u64,
+        key: &ItemKey,
         local: LocalCopy,
     ) -> NextStep {
-        let hint_read = self.hint_reads.handle_read(cx, read_id, local);
+        let hint_read = self.hint_reads.handle_read(cx, read_id, key, local);
         hint_read.map_or(NextStep::Wait, |hint_read| self.on_local_hints_read(replicator, cx, &hint_read))
     }
 
@@ -216,12 +207,12 @@ impl ReadCoordinator {
         // extra state, so ignore the hints instead. If the read fails as a result, the client retries.
         let id = hint_read.requester;
         let durable_item = cx.newest_unsynced(&hint_read.keys).is_none().then_some(&hint_read.item);
-        let Some(local_slot) = replicator.operation(id).map(|operation| operation.local_slot) else {
-            return NextStep::Wait;
-        };
+        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        operation.purge_epoch = operation.purge_epoch.min(hint_read.epoch);
+        let local_slot = operation.local_slot;
         match self.on_replica_read(replicator, cx, id, local_slot, ReplicaRead::Unknown) {
             NextStep::Wait => self.merge_hint(replicator, cx, id, durable_item),
-            next @ NextStep::Write(_) => next,
+            next => next,
         }
     }
 
@@ -238,6 +229,7 @@ impl ReadCoordinator {
             cx.env.counters.responses_ignored += 1;
             return NextStep::Wait;
         };
+        operation.purge_epoch = operation.purge_epoch.min(frame.header.purge_epoch);
         // Only owners have a slot, so `None` means that the peer is a fallback.
         let slot = operation.owners.slot_of(peer);
         if let Some(slot) = slot.filter(|_| operation.write.is_none()) {
@@ -274,7 +266,7 @@ impl ReadCoordinator {
                     _ => ReplicaRead::Unknown,
                 }
             }
-            Ok(ReadReply { result: ReadResult::Unreadable, .. }) | Err(_) => ReplicaRead::Unknown,
+            Ok(ReadReply { result: ReadResult::Unreadable | ReadResult::Corrupt, .. }) | Err(_) => ReplicaRead::Unknown,
         };
         match (slot, reply) {
             (Some(slot), reply) => self.on_replica_read(replicator, cx, id, slot, reply),
@@ -299,10 +291,8 @@ impl ReadCoordinator {
         let Ok(PreReadReply { uses: prior_writes, read: read_body }) = PreReadReply::decode(frame.body.clone()) else {
             return self.handle_peer_error(replicator, cx, peer, id);
         };
-        if let Some(operation) = replicator.operation(id)
-            && let (Some(slot), Some(read_state)) = (operation.owners.slot_of(peer), &mut operation.read)
-        {
-            read_state.record_prior_writes(slot, prior_writes);
+        if let Some(read) = replicator.operation(id).and_then(|operation| operation.read.as_mut()) {
+            read.prior_writes.extend(prior_writes);
         }
         self.handle_read_reply(replicator, cx, peer, Frame::new(frame.header, read_body))
     }
@@ -361,7 +351,6 @@ impl ReadCoordinator {
             ReplicaRead::Unknown => true,
             ReplicaRead::Full { unverified, .. } | ReplicaRead::Header { unverified, .. } => unverified,
         };
-        let reply = if unusable && ignores_unverified_replies(cx, operation) { ReplicaRead::Unknown } else { reply };
         let Some(read) = &mut operation.read else { return NextStep::Wait };
         if let ReplicaRead::Full { item, .. } | ReplicaRead::Header { item, .. } = &reply
             && read.purpose == ReadPurpose::PreRead
@@ -419,7 +408,7 @@ impl ReadCoordinator {
     fn poll_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let Some(read) = &operation.read else { return NextStep::Wait };
-        if operation.write.is_some() || read.checking_obsolete {
+        if operation.write.is_some() {
             return NextStep::Wait;
         }
         match (read.purpose, read.quorum.status()) {
@@ -435,8 +424,8 @@ impl ReadCoordinator {
             (_, QuorumStatus::Failed) => replicator.fail(cx, id),
             (_, QuorumStatus::Met) if !read.quorum.is_complete() => return self.fetch_values(replicator, cx, id),
             (ReadPurpose::PreRead, QuorumStatus::Met) => return finish_read_before_write(cx, operation),
-            (ReadPurpose::ClientRead, QuorumStatus::Met) if needs_obsolete_check(cx, operation, read) => {
-                return self.start_obsolete_check(replicator, cx, id);
+            (ReadPurpose::ClientRead, QuorumStatus::Met) if !cx.can_judge_expiry(read.quorum.merged()) => {
+                return NextStep::ForwardGet(id);
             }
             (ReadPurpose::ClientRead, QuorumStatus::Met) => self.complete_read(replicator, cx, id),
         }
@@ -563,68 +552,6 @@ impl ReadCoordinator {
         self.poll_read(replicator, cx, id)
     }
 
-    /// Reads the local copy again, so that [`Self::check_obsolete`] can run before the client gets its reply.
-    fn start_obsolete_check(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
-        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
-        if let Some(read) = &mut operation.read {
-            read.checking_obsolete = true;
-        }
-        match self.read_local(cx, operation, LocalReadPurpose::ObsoleteCheck(id)) {
-            LocalRead::Ready(local) => return self.check_obsolete(replicator, cx, id, local),
-            LocalRead::Pending => {}
-            // Skipping the check could return a deleted value, so fail and let the client retry.
-            LocalRead::QueueFull => replicator.reject(cx, id, &latch_full_failure()),
-        }
-        NextStep::Wait
-    }
-
-    /// Removes obsolete versions from the read, to uphold I8 (deletes are permanent).
-    ///
-    /// `local` is compared with the partition clock as of the same moment. It may differ from the copy that the quorum
-    /// read saw, and in that case it must become part of the result: another replica may have returned a version that
-    /// has since been replaced here, and the result needs the replacement. With `sync` durability, a changed copy is
-    /// used only after it is fsynced.
-    pub(super) fn check_obsolete(
-        &mut self,
-        replicator: &mut Replicator,
-        cx: &mut ShardContext<'_>,
-        id: u64,
-        local: LocalCopy,
-    ) -> NextStep {
-        if let Some(failure) = unreadable_copy_failure(cx, &local) {
-            replicator.reject(cx, id, &failure);
-            return NextStep::Wait;
-        }
-        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
-        let changed = retire_obsolete(cx, operation, local);
-        match changed {
-            Some(item) if !cx.poll_durable(&operation.key, Ticket::Request(self.deferred.next_id())) => {
-                self.deferred.insert(DeferredRead::ObsoleteCheck(id, item));
-                NextStep::Wait
-            }
-            changed => self.finish_obsolete_check(replicator, cx, id, changed),
-        }
-    }
-
-    /// Ends the obsolete check and resumes the read. `local` is the current local copy, if it has changed since the
-    /// quorum read saw it.
-    fn finish_obsolete_check(
-        &mut self,
-        replicator: &mut Replicator,
-        cx: &mut ShardContext<'_>,
-        id: u64,
-        local: Option<Siblings>,
-    ) -> NextStep {
-        let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
-        let Some(read) = &mut operation.read else { return NextStep::Wait };
-        read.checking_obsolete = false;
-        // An unverified local copy must stay out of the result, and `replace_reply` would count it toward R.
-        if let Some(local) = local.filter(|_| !cx.local.unverified.contains_key(&operation.partition)) {
-            read.quorum.replace_reply(operation.local_slot, local);
-        }
-        self.poll_read(replicator, cx, id)
-    }
-
     /// Completes a get whose quorum is met.
     ///
     /// If the replies differ, a sloppy get starts read repair and replies at once. A strict get starts a write-back
@@ -693,7 +620,8 @@ impl ReadCoordinator {
             match cx.read_local((partition, key, address), Ticket::Request(self.local_reads.next_id())) {
                 LocalRead::Ready(local) => cx.repair(address, partition, key, merged, local),
                 LocalRead::Pending => {
-                    self.local_reads.insert(LocalReadPurpose::ReadRepair { address: address.clone(), merged });
+                    let (address, purge_epoch) = (address.clone(), operation.purge_epoch);
+                    self.local_reads.insert(LocalReadPurpose::ReadRepair { address, merged, purge_epoch });
                 }
                 LocalRead::QueueFull => cx.env.counters.responses_ignored += 1,
             }
@@ -716,8 +644,8 @@ fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation
     cx.env.counters.overwrites_without_read_quorum += u64::from(quorum_missed && put.remote_item.is_none());
     put.pre_read_vectors = std::mem::take(&mut read.peer_vectors);
     if let Some(previous) = put.remote_item.take() {
-        // This is a repeated pre-read, whose only purpose is to find another attempt of the same write. Keep the
-        // context of the first pre-read, so that the put does not replace writes that raced with it.
+        // This is a context fetch, or a repeated pre-read whose only purpose is to find another attempt of the same write.
+        // Keep the context of the first pre-read, so that the put does not replace writes that raced with it.
         merged.join(&previous, cx.env.initial_policy(operation.address.table()));
         // Allow yet another pre-read only if this one was slow. On a hot key, the repeats would otherwise never end.
         put.pre_read_vectors.retain(|_| read.is_slow);
@@ -729,7 +657,7 @@ fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation
             put.context = CausalContext::of(&merged);
         }
     }
-    put.prior_writes = read.confirmed_prior_writes(&merged);
+    put.prior_writes.append(&mut read.prior_writes);
     put.remote_item = Some(merged);
     // Fallbacks that served the read may be chosen again to store hints for the write.
     operation.fallbacks.clear();

@@ -27,11 +27,9 @@ use core::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::coordinator::{QuorumStatus, ReplicaAck, Slot, WriteQuorum};
 use quorate_protocol::replica::decode_verified;
-use quorate_protocol::version::{CausalContext, Siblings};
+use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{
-    Failure, FailureCode, Frame, Kind, MergeReplies, MergeReply, MergeRequest, Refused, decode_control,
-};
+use quorate_protocol::wire::{Failure, Frame, Kind, MergeReplies, MergeReply, MergeRequest};
 
 use super::fallback::{hint_failed_owners, send_hint};
 use super::in_flight::{InFlightRequests, shard_bytes_max};
@@ -115,15 +113,7 @@ impl Replicator {
             write.add_result(*slot, ReplicaAck::Stored { fsynced });
         }
         let header = operation.request_header(cx, Kind::Merge).with_batched_acks();
-        let bytes = match operation.request.superseded_retry(item) {
-            None => MergeRequest::encode_frame(header, &operation.address, item),
-            // The item no longer holds the retried write, so replicas cannot learn the write ID from it. Record the ID
-            // here and send it explicitly: every replica that counts toward W must recognize the next retry.
-            Some(retry) => {
-                cx.record_acked_write((operation.partition, &operation.key), retry);
-                retry.encode_frame(header, &operation.address, item)
-            }
-        };
+        let bytes = MergeRequest::encode_frame(header, &operation.address, item);
         let record = bytes.slice(bytes.len() - item.record_bytes()..);
         let mut timeout = None;
         for slot in operation.remote_slots().filter(|slot| !up_to_date.contains(slot)) {
@@ -165,10 +155,7 @@ impl Replicator {
         let (local_slot, initial_policy) = (operation.local_slot, cx.env.initial_policy(operation.address.table()));
         let Ok(stored) = local else { return self.on_replica_write_failed(cx, id, local_slot) };
         let mut item = stored.as_ref().map(|stored| stored.item.clone()).unwrap_or_default();
-        let merged = StoredItem::new(merged, Bytes::new());
-        let (merged, _) = cx.without_obsolete((partition, &key), stored.as_ref(), merged);
-        if item.join(&merged.item, initial_policy) {
-            cx.retire_duplicate_dots((partition, &key), initial_policy, &mut item, &CausalContext::default());
+        if item.join(&merged, initial_policy) {
             let record = item.to_record();
             let old_bytes = stored.as_ref().map_or(0, |stored| stored.record.len());
             let space_check = cx.check_space_for_merge(old_bytes, record.len());
@@ -213,14 +200,6 @@ impl Replicator {
     /// Counts an owner's reply toward the write quorum of one operation.
     fn handle_merge_reply(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64, reply: MergeReply) {
         let Some(operation) = self.in_flight.get_mut(id) else { return };
-        // An owner drops the versions that it knows to be deleted and reaped. Its reply does not count in two cases.
-        let result = match reply.refused {
-            // A get must not return a value as if this owner had confirmed it, when the owner knows it to be deleted.
-            Refused { value: true, .. } if operation.read.is_some() => ReplicaAck::Unknown,
-            // The owner dropped every version, so it holds nothing of the write.
-            Refused { value: true, all: true, .. } => ReplicaAck::Unknown,
-            _ => ReplicaAck::Stored { fsynced: reply.fsynced },
-        };
         let slot = operation.owners.slot_of(peer);
         let latency = slot.map(|slot| operation.elapsed_since_sent(slot, cx.now.instant));
         let (Some(slot), Some(latency), Some(write)) = (slot, latency, &mut operation.write) else {
@@ -229,26 +208,8 @@ impl Replicator {
         };
         self.stats.record_round_trip(peer, latency);
         operation.timings.record_reply(slot, cx.now);
-        write.add_result(slot, result);
+        write.add_result(slot, ReplicaAck::Stored { fsynced: reply.fsynced });
         self.poll_write(cx, id);
-    }
-
-    /// Resends the item as a plain `Merge` if an owner answered with `Unsupported`.
-    ///
-    /// Such an owner runs an older release that does not know `Repeat`, the merge that also carries a retry's write ID.
-    /// Returns `false` for any other error, which the caller must then handle.
-    pub(super) fn resend_as_plain_merge(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, error: &Frame) -> bool {
-        let is_replicating =
-            |operation: &&mut Operation| operation.write.is_some() && operation.owners.slot_of(peer).is_some();
-        let Some(operation) = self.operation(error.header.correlation).filter(is_replicating) else { return false };
-        let failure = decode_control::<Failure>(&error.body, "error");
-        if !failure.is_ok_and(|failure| failure.code == FailureCode::Unsupported) {
-            return false;
-        }
-        let request = MergeRequest { address: operation.address.clone(), record: operation.record.clone() };
-        let header = operation.request_header(cx, Kind::Merge);
-        operation.send(cx, peer, Frame::encode(header, &request));
-        true
     }
 
     /// Handles a fallback's reply to a hint. A malformed reply counts as a failure.

@@ -20,10 +20,6 @@ pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -
     let versions = visible.live.len();
     let token = visible.context.to_token(&operation.address, &cx.env.view.token_keys);
     let reply = GetReply { token, versions: visible.live };
-    let reply = match operation.request {
-        ClientRequest::Get { wants_expiries: false, .. } => reply.without_expiries(),
-        _ => reply,
-    };
     let header = cx.env.response_header(Kind::GetReply, operation.correlation);
     let bytes = Frame::encode(header, &reply);
     cx.env.reply(operation.source, bytes);
@@ -46,6 +42,7 @@ pub(super) fn send_put_reply(cx: &mut ShardContext<'_>, operation: &Operation) {
         stored: StoredCopies { copies: stored_copies(operation, &cx.env.view, &acks) },
     };
     let header = cx.env.response_header(Kind::PutReply, operation.correlation);
+    let header = if put.is_repeat { header.as_repeat() } else { header };
     cx.env.reply(operation.source, Frame::encode(header, &reply));
 }
 

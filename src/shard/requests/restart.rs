@@ -15,16 +15,11 @@
 
 use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::replica::decode_verified;
-use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::PartitionId;
-use quorate_protocol::wire::{Body, GetRequest, Kind};
 
 use super::RequestCoordinator;
 use super::forward::forward_candidates;
-use super::operation::{
-    ClientRequest, CoordinatorRole, ForwardedRequest, OperationStage, ReadPurpose, local_slot_and_key,
-};
-use super::stats::Verb;
+use super::operation::{ClientRequest, CoordinatorRole, OperationStage, ReadPurpose};
 use crate::env::InjectedBug;
 use crate::local::ShardContext;
 
@@ -44,7 +39,7 @@ impl RequestRestarter<'_> {
 
     /// Gives an operation a new ID, and then restarts, forwards or ends it as described in the module documentation.
     fn restart_operation(&mut self, cx: &mut ShardContext<'_>, id: u64) {
-        let RequestCoordinator { replicator, reads, .. } = &mut *self.0;
+        let RequestCoordinator { replicator, reads, forwarder } = &mut *self.0;
         let Some(id) = replicator.in_flight.reassign_id(id) else { return };
         let Some(operation) = replicator.operation(id) else { return };
         if operation.stage != OperationStage::Pending {
@@ -52,16 +47,19 @@ impl RequestRestarter<'_> {
         }
         let (partition, is_owner) = (operation.partition, cx.env.owns(operation.partition));
         if !is_owner && operation.role == CoordinatorRole::Owner || cx.env.should_forward(partition) {
-            return self.forward_operation(cx, id);
+            return forwarder.forward_operation(replicator, cx, id, "its partition has other owners now");
         }
         if let Err(failure) = cx.env.check_owner_limit(partition) {
-            return replicator.reject(cx, id, &failure);
+            // A write that has been sent may still take effect, and only `fail` says so.
+            return if operation.write.is_some() {
+                replicator.fail(cx, id)
+            } else {
+                replicator.reject(cx, id, &failure)
+            };
         }
-        let hash = KeyHash::of(&operation.address, cx.env.view.layout.parameters().hash_seed);
         operation.role = if is_owner { CoordinatorRole::Owner } else { CoordinatorRole::Fallback };
         operation.owners = *cx.env.owners(partition);
-        (operation.local_slot, operation.key) =
-            local_slot_and_key(cx.env, &operation.address, hash, partition, operation.role);
+        operation.relocate_local_copy(cx.env);
         (operation.read, operation.write) = (None, None);
         operation.fallbacks.clear();
         match &mut operation.request {
@@ -76,7 +74,7 @@ impl RequestRestarter<'_> {
                 self.resend_write(cx, id);
             }
             ClientRequest::Put(put) => {
-                (put.remote_item, put.context) = (None, put.client_context.clone());
+                (put.remote_item, put.context, put.fetched_context) = (None, put.client_context.clone(), false);
                 put.prior_writes.clear();
                 put.pre_read_vectors.clear();
                 self.0.prepare_put(cx, id);
@@ -92,35 +90,6 @@ impl RequestRestarter<'_> {
         replicator.replicate(cx, id, &item, &[]);
         reads.start_local_merge(replicator, cx, id);
         replicator.poll_write(cx, id);
-    }
-
-    /// Forwards an operation that this node may no longer coordinate.
-    fn forward_operation(&mut self, cx: &mut ShardContext<'_>, id: u64) {
-        let RequestCoordinator { replicator, forwarder, .. } = &mut *self.0;
-        let Some(operation) = replicator.operation(id) else { return };
-        match &operation.request {
-            ClientRequest::Put(_) => {
-                forwarder.forward_write(replicator, cx, id, "its partition has other owners now");
-            }
-            ClientRequest::Get { .. } => self.forward_get(cx, id),
-        }
-    }
-
-    /// Turns an in-flight get into a forwarded request with the same options and deadline.
-    fn forward_get(&mut self, cx: &mut ShardContext<'_>, id: u64) {
-        let RequestCoordinator { replicator, forwarder, .. } = &mut *self.0;
-        let Some(operation) = replicator.in_flight.remove(id) else { return };
-        let ClientRequest::Get { r, wants_expiries, .. } = operation.request else { return };
-        let request = GetRequest { address: operation.address, r, strictness: operation.strictness };
-        let body = request.to_body();
-        let (source, correlation, partition) = (operation.source, operation.correlation, operation.partition);
-        let candidates = forward_candidates(cx, partition);
-        let mut forward =
-            ForwardedRequest::new(source, correlation, Kind::Get, body, partition, candidates, operation.deadline);
-        (forward.strictness, forward.wants_expiries) = (request.strictness, wants_expiries);
-        if let Err(failure) = forwarder.start(replicator, cx, forward) {
-            replicator.send_failure(cx, Verb::Get, source, correlation, &failure);
-        }
     }
 
     /// Sends a forwarded request to the present owners if a peer has answered it with a different replica

@@ -144,7 +144,7 @@ impl SlowLog {
             ClientRequest::Put(put) => (Verb::Put, Some(put.request.write_id)),
         };
         // A fallback coordinator's key is a hint key, which wraps the item key.
-        let item_key = operation.key.hint_parts().map(|(_, _, key)| key);
+        let item_key = operation.key.hint_parts().map(|(_, key)| key);
         let item_key: &ItemKey = item_key.as_ref().unwrap_or(&operation.key);
         self.entries.push(SlowRequest {
             verb,

@@ -4,7 +4,7 @@
 //! in `write::validate_put`.
 
 use quorate_protocol::types::Address;
-use quorate_protocol::types::limits::{ITEM_BYTES_MAX, VERSIONS_MAX};
+use quorate_protocol::types::limits::{ITEM_BYTES_MAX, VECTOR_ENTRIES_WRITABLE, VERSIONS_MAX};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, Header, PutRequest};
 
@@ -48,6 +48,21 @@ pub(super) fn validate_context(
         }
         _ => Ok(()),
     }
+}
+
+/// Rejects a put to an item whose version vector is about to become too large to decode.
+///
+/// Entries are pruned as the purge horizon advances, so this happens only if the horizon has been stuck for long.
+pub(super) fn validate_vector_size(item: &Siblings) -> Result<(), Failure> {
+    let entries = item.vector().len();
+    if entries < VECTOR_ENTRIES_WRITABLE {
+        return Ok(());
+    }
+    let message = format!(
+        "the item's version vector has {entries} entries; the limit is {VECTOR_ENTRIES_WRITABLE}: it shrinks when the \
+         purge horizon advances, and `quorate status` shows what holds that back"
+    );
+    Err(Failure::new(FailureCode::TooLarge, message))
 }
 
 /// Rejects a put that would leave the item with more than `VERSIONS_MAX` versions or `ITEM_BYTES_MAX` value bytes.

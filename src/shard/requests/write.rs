@@ -10,17 +10,17 @@
 //! Steps 2 to 4 run while the shard handles a single input, so no other write to the item can come between them.
 
 use quorate_protocol::coordinator::WriteQuorum;
-use quorate_protocol::replica::{Partition, PartitionClock};
-use quorate_protocol::types::{Expiry, WallTime};
-use quorate_protocol::version::{CausalContext, Dot, Siblings, Version, checksum};
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::types::{Expiry, Hlc, WallTime};
+use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, VectorEntry, Version, VersionVector, checksum};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
-use super::lww::{arrival_time, next_timestamp};
-use super::operation::{ClientRequest, Operation};
+use super::lww::next_timestamp;
+use super::operation::{ClientRequest, CoordinatorRole, Operation, PutState};
 use super::replicate::Replicator;
-use super::validate::{validate_context, validate_item_limits};
-use crate::env::{InjectedBug, Ticket};
-use crate::local::{ShardContext, StoredItem, has_lost_a_write};
+use super::validate::{validate_context, validate_item_limits, validate_vector_size};
+use crate::env::{InjectedBug, Now, Ticket};
+use crate::local::{ShardContext, StoredItem};
 
 /// Runs the checks on a put that do not need the stored item, and returns the client's decoded context.
 ///
@@ -39,8 +39,20 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
                     send it again";
         return Err(Failure::new(FailureCode::BadInput, message));
     }
-    if let Err(error) = request.expires_at.validate(cx.now.wall_time) {
+    // A node with a wrong clock forwards a put that has a time, and must not reject it first.
+    let now = cx.env.corrected_wall_time(cx.now);
+    if let Err(error) = request.expires_at.validate(now) {
         return Err(Failure::new(FailureCode::BadInput, error.to_string()));
+    }
+    if let Some(ahead) = request.preserved_time.map(|time| time.ahead_of(now))
+        && ahead > HLC_AHEAD_MAX
+    {
+        let (ahead, limit) = (ahead.as_secs(), HLC_AHEAD_MAX.as_secs());
+        let message = format!(
+            "the write time is {ahead} s in the future, and clocks may differ by at most {limit} s; correct the time \
+             or omit it"
+        );
+        return Err(Failure::new(FailureCode::BadInput, message));
     }
     if request.token.is_empty() {
         return Ok(CausalContext::default());
@@ -50,31 +62,17 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
 }
 
 /// Returns the merge of the local copy (`existing`) and the copies that the put has read from peers, if any.
-///
-/// A peer's copy may be stale. Versions that this node knows to be deleted and reaped are removed from it first, to
-/// uphold I8 (deletes are permanent).
 pub(super) fn merge_remote_item(
-    cx: &mut ShardContext<'_>,
+    cx: &ShardContext<'_>,
     operation: &Operation,
     existing: Option<&StoredItem>,
 ) -> Siblings {
     let mut item = existing.map(|stored| stored.item.clone()).unwrap_or_default();
-    let ClientRequest::Put(put) = &operation.request else { return item };
-    let Some(remote_item) = &put.remote_item else { return item };
-    let clock = cx.state_for(operation.partition, &operation.key).map(|state| state.clock_of(&operation.key));
-    // If the local disk has lost a write, a dot that is in the clock but not in the item was not necessarily reaped.
-    let clock = clock.filter(|clock| !has_lost_a_write(clock, &item, remote_item));
-    let is_obsolete = |dot: Dot| clock.is_some_and(|clock| clock.covers_up_to(dot)) && !item.knows(dot);
-    let mut remote_item = remote_item.clone();
-    remote_item.retire_reaped(is_obsolete);
-    let initial_policy = cx.env.initial_policy(operation.address.table());
-    item.join(&remote_item, initial_policy);
-    cx.retire_duplicate_dots(
-        (operation.partition, &operation.key),
-        initial_policy,
-        &mut item,
-        &CausalContext::default(),
-    );
+    if let ClientRequest::Put(put) = &operation.request
+        && let Some(remote_item) = &put.remote_item
+    {
+        item.join(remote_item, cx.env.initial_policy(operation.address.table()));
+    }
     item
 }
 
@@ -94,26 +92,22 @@ pub(super) fn apply_write(
     mut item: Siblings,
 ) -> Result<(), Failure> {
     let operation = replicator.operation(id).expect("the caller checked that the operation is in flight");
+    let is_complete = has_all_history(cx, operation);
     let ClientRequest::Put(put) = &mut operation.request else { unreachable!("only puts apply a write") };
     let table = operation.address.table();
     let (initial_policy, policy) = (cx.env.initial_policy(table), cx.env.view.policy(table));
     let may_have_lww_versions = cx.env.view.may_have_lww_versions(table);
-    let clock = cx.state_for(operation.partition, &operation.key).map(Partition::clock);
-    let is_obsolete = |dot: Dot, item: &Siblings| {
-        clock.is_some_and(|partition_clock| partition_clock.covers_up_to(dot)) && !item.knows(dot)
-    };
     let mut context = put.context.clone();
-    // `context.own` is the client's previous write. If that write has been reaped, no replica has it any longer, but
-    // the partition clock accounts for it and there is nothing to validate.
-    if !context.own.is_some_and(|own_dot| is_obsolete(own_dot, &item)) {
+    // `context.own` is the client's previous write. If it has been replaced and purged, no replica knows it any longer.
+    if !(is_complete && context.hlc < cx.env.purge.horizon) {
         validate_context(&item, &context, policy)?;
-        // Only a last-writer-wins put gets here with an unknown dot. It wins by its timestamp, so it does not need to
-        // name the write that it replaces.
-        context.own = context.own.filter(|own_dot| item.knows(*own_dot));
     }
-    let arrival = arrival_time(cx.now, operation.arrived_at, cx.env.config.stamp_lag_max());
-    let hlc = next_timestamp(arrival, item.hlc().max(context.hlc), policy, may_have_lww_versions)?;
+    // A dot that is still unknown needs no replacing: it was purged, or the put wins over it by its timestamp.
+    context.own = context.own.filter(|own_dot| item.knows(*own_dot));
+    let arrival = Now { wall_time: cx.env.corrected_wall_time(cx.now), ..cx.now }.wall_time_at(operation.arrived_at);
+    let hlc = next_timestamp(above_cut(cx, arrival), item.hlc().max(context.hlc), policy, may_have_lww_versions)?;
     let (partition, key, request) = (operation.partition, operation.key.clone(), &put.request);
+    validate_vector_size(&item)?;
     validate_item_limits(&item, &context, request, policy)?;
     let old_bytes = existing.map_or(0, StoredItem::stored_bytes);
     // Estimate the new record's size in case it is a hint. `item` already includes the data read from peers, and the
@@ -121,11 +115,11 @@ pub(super) fn apply_write(
     let new_bytes = item.record_bytes() + request.value.len() + request.token.len() + HINT_GROWTH_BYTES;
     let space_check = cx.check_hint_capacity(&key, old_bytes, new_bytes);
     space_check.inspect_err(|_| cx.env.counters.hints_rejected += 1)?;
-    let dot = cx.mint(partition, &item);
+    let dot = cx.mint(partition, &key, existing);
     // In a request, `NEVER` means "not specified" and selects the table's default TTL. `EXPLICIT_NEVER` overrides it.
     let expires_at = match (request.mode.is_delete(), request.expires_at) {
         (true, _) | (false, Expiry::EXPLICIT_NEVER) => Expiry::NEVER,
-        (false, Expiry::NEVER) => cx.env.view.default_expiry(table, arrival.wall_time),
+        (false, Expiry::NEVER) => cx.env.view.default_expiry(table, arrival),
         (false, explicit) => explicit,
     };
     cx.env.counters.expiring_writes += u64::from(expires_at != Expiry::NEVER);
@@ -137,16 +131,18 @@ pub(super) fn apply_write(
         expires_at,
         context_hash: put.client_context.fingerprint(),
         policy_flipped: policy != initial_policy,
+        preserved_time: request.preserved_time,
         checksum: request.checksum,
         value: request.value.clone(),
     };
-    // Two coordinators may have given an earlier write a dot each. Replacing one of those dots must replace both.
-    cx.retire_duplicate_dots((partition, &key), initial_policy, &mut item, &context);
-    match cx.env.has_bug(InjectedBug::KeepTwins) {
-        #[cfg(any(test, feature = "fault-injection"))]
-        true => item.put_keeping_duplicates(&context, version, initial_policy),
-        _ => item.put(&context, version, initial_policy),
+    if cx.env.has_bug(InjectedBug::KeepContextStamps) {
+        context.vector = context.vector.iter().fold(VersionVector::new(), |mut vector, dot| {
+            vector.add(dot, context.hlc);
+            vector
+        });
     }
+    item.put(&context, version, initial_policy);
+    add_receipt(cx, put, dot, &mut item);
     let token = context.after_write(dot, &item).to_token(&operation.address, &cx.env.view.token_keys);
     put.minted = Some((dot, token, live_version_count(&item, cx.now.wall_time)));
     let quorums = cx.env.quorums(&operation.owners, put.w, InjectedBug::CountOldCrewOnly);
@@ -156,25 +152,46 @@ pub(super) fn apply_write(
     // Ask the storage to cache this item, because later requests for it are likely to be coordinated here too.
     cx.local.batch.coordinated.push(cx.local.batch.mutations.len());
     cx.store(partition, &key, existing, StoredItem::new(item, record));
-    // The item was written in this turn, so it cannot be committed yet. The ticket comes back after the commit (and the
-    // fsync, if required) and triggers `Replicator::on_local_write_stored`.
-    cx.poll_stored(&key, Ticket::Operation(id));
+    // The ticket comes back after the commit (and the fsync, if required).
+    if cx.poll_stored(&key, Ticket::Operation(id)) {
+        replicator.on_local_write_stored(cx, id);
+    }
     Ok(())
 }
 
-/// Returns whether this node knows every dot in `context`.
-///
-/// A dot is known if `item` holds it or has replaced it. It is also known if the partition clock covers it, which
-/// accounts for versions that were reaped and for version vector entries that were pruned. `clock` is `None` if the
-/// local copy is a hint.
-pub(super) fn covers_context(clock: Option<&PartitionClock>, item: &Siblings, context: &CausalContext) -> bool {
-    if item.knows_all(context) {
-        return true;
+/// Adds the receipt for the write `dot` to `item`, if the put is a repeat.
+pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item: &mut Siblings) {
+    if put.is_repeat && !cx.env.has_bug(InjectedBug::OmitReceipts) {
+        let stamp = Hlc::at(above_cut(cx, cx.env.corrected_wall_time(cx.now)));
+        let receipt = Receipt { write_id: put.request.write_id, fingerprint: put.fingerprint(), dot, stamp };
+        item.add_receipt(receipt, cx.env.initial_policy(put.request.address.table()));
     }
-    let Some(clock) = clock else { return false };
-    let vector = item.context();
-    let covers_own_dot = context.own.is_none_or(|dot| item.knows(dot) || clock.covers_up_to(dot));
-    covers_own_dot && context.vector.iter().all(|dot| vector.covers(dot) || clock.covers_up_to(dot))
+}
+
+/// Raises the time of a write to the cut of the purge epoch, so that the horizon cannot pass the write early: I8
+/// (deletes are permanent). A cut is always a whole millisecond.
+fn above_cut(cx: &ShardContext<'_>, time: WallTime) -> WallTime {
+    if cx.env.has_bug(InjectedBug::StampBelowCut) { time } else { time.max(cx.env.purge.cut.wall_time()) }
+}
+
+/// Returns whether the coordinator's copy includes every write below the purge horizon that has not been replaced.
+fn has_all_history(cx: &ShardContext<'_>, operation: &Operation) -> bool {
+    let partition = operation.partition;
+    operation.role == CoordinatorRole::Owner && !cx.is_unverified(partition) && !cx.env.is_catching_up(partition)
+}
+
+/// Returns whether `item` knows every version in `context`, or has purged it.
+pub(super) fn covers_context(
+    cx: &ShardContext<'_>,
+    operation: &Operation,
+    item: &Siblings,
+    context: &CausalContext,
+) -> bool {
+    let horizon = cx.env.purge.horizon;
+    let is_known =
+        |entry: &VectorEntry| entry.stamp < horizon || item.counter(entry.dot.actor()) >= entry.dot.counter();
+    context.own.is_none_or(|dot| item.knows(dot)) && context.vector.entries().iter().all(is_known)
+        || context.hlc < horizon && has_all_history(cx, operation)
 }
 
 /// A generous estimate of the bytes that a new version adds to a hint's record, excluding the value.

@@ -473,6 +473,7 @@ pub(super) fn put_request(address: &Address, id: u128, value: &str, token: &Byte
         checksum: checksum(address, write_id, false, &value),
         value,
         expires_at: Expiry::NEVER,
+        preserved_time: None,
     }
 }
 

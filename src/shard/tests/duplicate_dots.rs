@@ -170,6 +170,7 @@ fn put_over_two_twins_replaces_the_one_that_was_written_as_a_last_write() {
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped: turned,
+        preserved_time: None,
         checksum: 7,
         value: Bytes::new(),
     };

@@ -18,6 +18,7 @@ mod node_removal;
 mod orphan_hints;
 mod overload;
 mod overwrite;
+mod preserved_time;
 mod range;
 mod reaping;
 mod rebalance;

@@ -492,6 +492,7 @@ pub(super) fn remote_version(address: &Address, counter: u64, tombstone: bool) -
         expires_at: Expiry::NEVER,
         context_hash: 0,
         policy_flipped: false,
+        preserved_time: None,
         checksum,
         value,
     }

@@ -26,10 +26,7 @@ const fn enabled(checker: Checker, scope: &'static str) -> CheckerCoverage {
 pub const CHECKER_COVERAGE: [CheckerCoverage; 11] = [
     enabled(Checker::AckedWrites, "by strict reads during the load and after it, and by looking into the stores"),
     enabled(Checker::Siblings, "of every committed state and every answer"),
-    enabled(
-        Checker::Convergence,
-        "of records, hash trees, hints and standing; not of what rotted with two of its owners",
-    ),
+    enabled(Checker::Convergence, "of records, Merkle trees, hints, verification, expiry and purging"),
     enabled(Checker::Deletes, "of every removal, of every commit after it, and of every read that begins after it"),
     enabled(
         Checker::Sessions,

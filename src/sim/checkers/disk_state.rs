@@ -1,10 +1,10 @@
-//! Checkers that look into disks and clocks, and ask no node: what is said to be there, or to be known, is.
+//! Checkers that look into disks, and ask no node: what is said to be there, or to be known, is.
 
 use std::collections::BTreeMap;
 
 use quorate_protocol::replica::{ItemKey, KeyKind, Mutation, decode_verified};
 use quorate_protocol::ring::ReplicaConfig;
-use quorate_protocol::types::{NodeId, PartitionId, WriteId};
+use quorate_protocol::types::{NodeId, WriteId};
 use quorate_protocol::version::{Dot, VersionVector};
 use quorate_protocol::wire::{Frame, Kind, PutReply};
 
@@ -13,7 +13,7 @@ use super::violation::{Checker, Violation};
 use crate::cluster::SimCluster;
 use crate::event::MS;
 use crate::network::NOTICE_NS_MAX;
-use crate::node::{SimNode, shard_of};
+use crate::node::SimNode;
 use crate::options::Fault;
 use crate::workload::sessions::OperationKind;
 
@@ -74,7 +74,7 @@ pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
             let node = &sim.nodes[usize::from(*owner)];
             joined.join(&item.vector_of(node.disk.stored(item.partition, item.key.as_bytes())).unwrap_or_default());
         }
-        let lost_data = |node: u16| sim.nodes[usize::from(node)].lost_data;
+        let lost_data = |node: u16| sim.nodes[usize::from(node)].is_damaged();
         if let Some((write, dot)) = sim.oracle.find_lost_write(at, &joined, usize::from(sim.options.w), &lost_data) {
             let message = format!(
                 "acknowledged write {write} (dot {dot}) of {:?} is on no owner any more, and nothing replaced it; \
@@ -82,7 +82,12 @@ pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
                 item.address,
                 item.owners,
                 sim.oracle.writes.get(&write).map(|write| &write.acked),
-                sim.nodes.iter().enumerate().filter(|(_, node)| node.lost_data).map(|(at, _)| at).collect::<Vec<_>>()
+                sim.nodes
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, node)| node.is_damaged())
+                    .map(|(at, _)| at)
+                    .collect::<Vec<_>>()
             );
             sim.report_violation(Checker::AckedWrites, message);
             return;
@@ -97,7 +102,8 @@ pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
             let node = &sim.nodes[usize::from(*node_idx)];
             let record = node.disk.stored(item.partition, item.key.as_bytes());
             let decoded = record.and_then(|record| decode_verified(&item.address, record).ok());
-            if node.lost_data || item.is_forgotten(dot) || decoded.is_some_and(|stored| stored.context().covers(dot)) {
+            if node.is_damaged() || item.is_forgotten(dot) || decoded.is_some_and(|stored| stored.context().covers(dot))
+            {
                 continue;
             }
             let message = format!(
@@ -112,7 +118,7 @@ pub(crate) fn check_acked_writes(sim: &mut SimCluster) {
     }
 }
 
-/// Checker 9: what a node counts of its hints is what lies on its disk: reaping goes by that. And it keeps no more
+/// Checker 9: what a node counts of its hints is what lies on its disk: purging goes by that. And it keeps no more
 /// bytes of them for one node than it was told to.
 pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
     for (node, node_idx) in sim.nodes.iter().zip(1..) {
@@ -135,8 +141,8 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
         let mut targets: BTreeMap<NodeId, u64> = BTreeMap::new();
         for (key, record) in node.disk.stored_hints() {
             let parts = ItemKey::from_hint_bytes(key.clone()).and_then(|key| key.hint_parts());
-            let Some((target, _, _)) = parts else { continue };
-            *targets.entry(target).or_default() += record.len() as u64;
+            let Some((hint, _)) = parts else { continue };
+            *targets.entry(hint.target).or_default() += record.len() as u64;
         }
         if let Some((target, bytes)) = targets.into_iter().find(|(_, bytes)| *bytes > limit) {
             let message = format!("n{node_idx} keeps {bytes} bytes of hints for {target}; {limit} are the limit");
@@ -144,34 +150,6 @@ pub(crate) fn check_hint_usage(sim: &mut SimCluster) {
             return;
         }
     }
-}
-
-/// Checker 3, the other way round: what a clock covers is held here or was replaced. I8 will refuse it
-/// otherwise.
-pub(crate) fn check_clocks(sim: &mut SimCluster) {
-    let of_owners = |item: &ItemHistory| item.owners.iter().find_map(|owner| unfounded(sim, *owner, item));
-    if let Some(message) = sim.oracle.items.iter().find_map(of_owners) {
-        sim.report_violation(Checker::Convergence, message);
-    }
-}
-
-/// The same of clocks that a node has just joined with another's. By the end of a run an exchange has mostly brought
-/// what such a clock lacks, or every owner has dropped it.
-pub(crate) fn check_joined_clocks(sim: &mut SimCluster, node_idx: u16, partitions: &[PartitionId]) {
-    let mut items = sim.oracle.items.iter().filter(|item| partitions.contains(&item.partition));
-    if let Some(message) = items.find_map(|item| unfounded(sim, node_idx, item)) {
-        sim.report_violation(Checker::Convergence, message);
-    }
-}
-
-/// A write that a node's clock covers, and its copy does not know.
-fn unfounded(sim: &SimCluster, node_idx: u16, item: &ItemHistory) -> Option<String> {
-    let node = &sim.nodes[usize::from(node_idx)];
-    let clock = shard_of(node, item.partition)?.clock(item.partition)?;
-    let stored = item.vector_of(node.disk.stored(item.partition, item.key.as_bytes()))?;
-    let is_obsolete = |dot: Dot| item.is_forgotten(dot) || item.is_buried(dot);
-    let dot = item.all_dots().find(|dot| !stored.covers(*dot) && clock.covers(*dot) && !is_obsolete(*dot))?;
-    Some(format!("the clock of n{} covers {dot} of {:?}, which its copy does not know", node_idx + 1, item.address))
 }
 
 /// Checker 10: a node that counts again because it was compared has on its platter all that it once called fsynced. A
@@ -184,7 +162,7 @@ pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
     }
     let is_missing = |(_, item, dot, copies): &(WriteId, &ItemHistory, Dot, &Vec<(u16, bool)>)| {
         let is_intact_owner =
-            |(other, _): &(u16, bool)| item.owners.contains(other) && !sim.nodes[usize::from(*other)].lost_data;
+            |(other, _): &(u16, bool)| item.owners.contains(other) && !sim.nodes[usize::from(*other)].is_damaged();
         let is_owed =
             item.owners.contains(&node_idx) && copies.contains(&(node_idx, true)) && copies.iter().any(is_intact_owner);
         let stored = || item.vector_of(node.disk.stored_durably(item.partition, item.key.as_bytes()));
@@ -209,7 +187,7 @@ pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operati
     let Ok(PutReply { dot, stored, .. }) = PutReply::decode(response.body.clone()) else { return };
     // Where another node was asked too, this one may pass on what that has said long before.
     let is_coordinator = sim.oracle.writes.get(write_id).is_some_and(|write| write.coordinators == [node_idx]);
-    if !is_coordinator || item.is_forgotten(dot) || item.is_buried(dot) {
+    if !is_coordinator || item.is_forgotten(dot) {
         return;
     }
     let is_reported = |node: &&SimNode| stored.copies.iter().any(|copy| copy.primary && copy.node == node.view.me);
@@ -217,7 +195,7 @@ pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operati
         |node: &&SimNode| node.stopped_at.max(coordinator.paused_until) + EXIT_NOTICED_NS < sim.now;
     let lacks = |node: &&SimNode| {
         let stored_vector = || item.vector_of(node.disk.stored(item.partition, item.key.as_bytes()));
-        node.lost_data
+        node.is_damaged()
             && !node.corrupt
             && !node.cloned
             && stored_vector().is_some_and(|stored_vector| !stored_vector.covers(dot))
@@ -231,24 +209,4 @@ pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operati
         node.stopped_at / MS
     );
     sim.report_violation(Checker::Durability, message);
-}
-
-/// Checker 3: what a process loads of its clock covers all that it holds, for both were written as one.
-pub(crate) fn check_loaded_clock(sim: &mut SimCluster, node_idx: u16) {
-    let node = &sim.nodes[usize::from(node_idx)];
-    // To cover less is always safe. A clock is forgotten where a record was damaged, and on an old disk as well:
-    // that may hold what was replaced and stripped since, and whoever tells it so seems to have what it has lost.
-    if node.corrupt || node.forgot_clock {
-        return;
-    }
-    let unfounded = |item: &ItemHistory| {
-        let clock = shard_of(node, item.partition)?.clock(item.partition)?;
-        let stored = decode_verified(&item.address, node.disk.stored(item.partition, item.key.as_bytes())?).ok()?;
-        let known = stored.versions().iter().map(|version| version.dot).chain(stored.vector().iter());
-        let missing = known.into_iter().find(|dot| !clock.covers(*dot))?;
-        Some(format!("n{} starts with a clock without {missing} of {:?}, which it holds", node_idx + 1, item.address))
-    };
-    if let Some(message) = sim.oracle.items.iter().find_map(unfounded) {
-        sim.report_violation(Checker::Convergence, message);
-    }
 }

@@ -1,12 +1,12 @@
 //! The history of an item: its writes, what each had seen, and whether a state can follow from them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::types::{Address, Expiry, Hlc, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::{
-    CausalContext, ConflictPolicy, Dot, Precedence, RequestFingerprint, Siblings, Version, VersionVector,
+    CausalContext, ConflictPolicy, Dot, RequestFingerprint, Siblings, Version, VersionVector,
 };
 
 /// What the nodes' clocks say.
@@ -44,7 +44,7 @@ pub(crate) struct ObservedVersion {
     pub(crate) dot: Dot,
     pub(crate) write_id: WriteId,
     pub(crate) hlc: Hlc,
-    pub(crate) precedence: Precedence,
+    pub(crate) precedence: (Hlc, Dot),
     pub(crate) tombstone: bool,
     /// It was written where the last write wins.
     pub(crate) is_lww: bool,
@@ -54,6 +54,10 @@ pub(crate) struct ObservedVersion {
     pub(crate) context: WriteContext,
     /// Dots that replace this one. One whose past has another of them is left out: it proves nothing more.
     pub(crate) replaced_by: Vec<usize>,
+    /// Whether the purge horizon allows a replica to keep no trace of this version.
+    forgotten: bool,
+    /// The time from which no node may hold this version, because the record of its replacement can be purged.
+    extinct_at: Option<u64>,
 }
 
 /// An item and all that happened to it.
@@ -71,20 +75,10 @@ pub(crate) struct ItemHistory {
     pub(crate) index_by_dot: BTreeMap<Dot, usize>,
     /// What a strict read that begins now must know.
     pub(crate) required: VersionVector,
-    /// What some owner has reaped: deleted, and forgotten since (I8).
-    pub(crate) reaped: VersionVector,
-    /// The pasts of copies that had nothing but tombstones, by the dots of those.
-    pub(crate) graves: BTreeMap<Vec<Dot>, VersionVector>,
-    /// What some owner has stripped from the item's past (I13).
-    pub(crate) pruned: VersionVector,
-    /// Some owner has stripped an entry, also one that a newer version of its actor stands in for.
-    pub(crate) shortened: bool,
-    /// Versions that lived on when an entry was stripped that covers them: an entry of an actor goes up to a write that
-    /// was replaced, and an earlier sibling of the same actor may stand beside it. They are not over before an entry
-    /// that covers them is stripped where they are not held.
-    pub(crate) spared: BTreeSet<Dot>,
-    /// What each node last wanted confirmed of it while partitions move: a record's hash, and who owned it then.
-    pub(crate) rounds: BTreeMap<u16, (u64, Vec<u16>)>,
+    /// The writes that were acknowledged, including sloppy ones.
+    pub(crate) acked: VersionVector,
+    /// The lowest timestamp in any copy that the purge horizon has yet to pass.
+    pub(crate) oldest_stamp: Hlc,
     /// Sessions that write it, when all of them read first.
     pub(crate) rmw_sessions: Option<usize>,
     /// Attempts of writes whose outcome no client knows.
@@ -119,13 +113,15 @@ impl ItemHistory {
             write_id: version.write_id,
             hlc: version.hlc,
             precedence: version.precedence(),
-            tombstone: version.tombstone,
+            tombstone: is_delete(version),
             is_lww,
             expires_at: version.expires_at,
             fingerprint: version.fingerprint(),
             checksum: version.checksum,
             context,
             replaced_by: Vec::new(),
+            forgotten: false,
+            extinct_at: None,
         });
     }
 
@@ -147,33 +143,29 @@ impl ItemHistory {
         known.filter(is_required).map(|observed| observed.dot).next()
     }
 
-    /// A delete among what is known that replaced a dot, and was reaped with it.
-    pub(crate) fn reaped_delete_of(&self, dot: Dot, known: &VersionVector) -> Option<Dot> {
-        let of = self.version(dot).filter(|_| self.reaped.covers(dot))?;
-        let deletes =
-            |by: &&ObservedVersion| by.tombstone && by.context.context.vector.covers(dot) && known.covers(by.dot);
-        of.replaced_by.iter().map(|by| &self.versions[*by]).find(deletes).map(|by| by.dot)
-    }
-
-    /// Whether an owner may know nothing of a dot any more: it was deleted and reaped, or replaced and stripped.
+    /// Returns whether a replica may have purged every trace of a write.
     pub(crate) fn is_forgotten(&self, dot: Dot) -> bool {
-        self.reaped.covers(dot) || self.is_pruned(dot)
+        self.version(dot).is_some_and(|observed| observed.forgotten)
     }
 
-    /// Whether a dot gave way to tombstones that are all reaped, perhaps from copies that had not met it: a twin that
-    /// came late (seed 772945588565414).
-    ///
-    /// A clock may cover it without a copy. It was replaced, as `check_dominance` has checked of the copy that said so:
-    /// to refuse it is right. And who has reaped those tombstones refuses them as well (I8), so that nothing is left
-    /// there in whose past it could stand. It is not `reaped`: an owner that has not heard of it may still take it.
-    pub(crate) fn is_buried(&self, dot: Dot) -> bool {
-        let are_reaped = |deletes: &[Dot]| !deletes.is_empty() && deletes.iter().all(|it| self.reaped.covers(*it));
-        self.graves.iter().any(|(deletes, vector)| vector.covers(dot) && are_reaped(deletes))
+    /// Returns whether a version had to be gone from all nodes before `time`.
+    pub(crate) fn was_extinct_at(&self, dot: Dot, time: u64) -> bool {
+        self.version(dot).and_then(|observed| observed.extinct_at).is_some_and(|since| since < time)
     }
 
-    /// Whether some owner has stripped a dot's entry from the item's past.
-    fn is_pruned(&self, dot: Dot) -> bool {
-        self.pruned.covers(dot) && !self.spared.contains(&dot)
+    /// Marks the versions that a replica with this `copy` may forget under `horizon`, and those that must be extinct.
+    pub(crate) fn apply_horizon(&mut self, copy: &Siblings, horizon: Hlc, now: u64) {
+        // A last-writer-wins version keeps replacing earlier ones by its timestamp, without a vector entry.
+        let is_lww = |version: &&Version| version.policy(self.initial_policy) == ConflictPolicy::LastWriterWins;
+        let has_recent_winner = copy.versions().iter().filter(is_lww).any(|version| version.hlc >= horizon);
+        for observed in &mut self.versions {
+            let entry = copy.vector().entry(observed.dot.actor()).filter(|_| copy.has_replaced(observed.dot));
+            let is_settled = entry.is_some_and(|entry| entry.stamp < horizon);
+            observed.forgotten |= is_settled || copy.version(observed.dot).is_some_and(|it| end_of(it) < horizon);
+            if is_settled && !(observed.is_lww && has_recent_winner) {
+                observed.extinct_at.get_or_insert(now);
+            }
+        }
     }
 
     /// Whether a write replaces all that its coordinator sees, whatever its client has seen.
@@ -181,19 +173,9 @@ impl ItemHistory {
         self.initial_policy == ConflictPolicy::LastWriterWins && !self.policy_changes
     }
 
-    /// The policy under which a version was written.
-    pub(crate) fn policy_of(&self, version: &Version) -> ConflictPolicy {
-        version.policy(self.initial_policy)
-    }
-
     /// What a stored copy knows; where there is none, nothing. Of a damaged one nobody can tell.
     pub(crate) fn vector_of(&self, record: Option<&Bytes>) -> Option<VersionVector> {
         record.map_or(Some(VersionVector::new()), |record| Some(decode_verified(&self.address, record).ok()?.context()))
-    }
-
-    /// Every dot that a commit ever showed.
-    pub(crate) fn all_dots(&self) -> impl Iterator<Item = Dot> {
-        self.versions.iter().map(|observed| observed.dot)
     }
 
     /// How many writes the item has seen.
@@ -203,25 +185,6 @@ impl ItemHistory {
 
     pub(crate) fn version(&self, dot: Dot) -> Option<&ObservedVersion> {
         self.index_by_dot.get(&dot).and_then(|index| self.versions.get(*index))
-    }
-
-    /// A tombstone in the place of a value must be that of one whose time is over, whoever is asked.
-    pub(crate) fn check_expiry(&self, version: &Version, of: Dot, clock_range: ClockRange) -> Result<(), String> {
-        let expired =
-            self.version(of).filter(|observed| !observed.tombstone && observed.expires_at == version.expires_at);
-        let Some(expired) =
-            expired.filter(|observed| observed.hlc == version.hlc && version.has_valid_checksum(&self.address))
-        else {
-            return Err(format!("{:?} with {} for the end of {of}, which has no such end", self.address, version.dot));
-        };
-        if expired.expires_at.is_expired(clock_range.known_earliest) {
-            return Ok(());
-        }
-        let (end, known_earliest) = (expired.expires_at.as_millis(), clock_range.known_earliest.as_millis());
-        Err(format!(
-            "{:?} with {} in place of {of}, which lives until {end} ms: some clock may say {known_earliest} ms",
-            self.address, version.dot
-        ))
     }
 
     /// A write that replaces what a quorum shows has seen what was known before it was sent.
@@ -282,9 +245,8 @@ impl ItemHistory {
             let replaced =
                 |of: &&&ObservedVersion| of.dot != by.dot && by.context.covers(of.dot) && !is_unknown_own_dot(of);
             if let Some(of) = observed.iter().find(replaced) {
-                let pruned_note = if self.pruned.covers(of.dot) { ", and whose entry was stripped since" } else { "" };
                 return Err(format!(
-                    "{:?} with {} (write {}{pruned_note}) beside {} (write {}), whose client had seen the former and \
+                    "{:?} with {} (write {}) beside {} (write {}), whose client had seen the former and \
                      replaced it",
                     self.address, of.dot, of.write_id, by.dot, by.write_id
                 ));
@@ -295,23 +257,21 @@ impl ItemHistory {
 
     /// No false dominance.
     pub(crate) fn check_dominance(&self, vector: &VersionVector, stored_dots: &[Dot]) -> Result<(), String> {
-        // A later last write that was replaced since is in the past, or stripped from it: that happens only where all
-        // owners hold the same, whose past had it (I13).
-        let was_there =
-            |dot: Dot| stored_dots.contains(&dot) || self.policy_changes && (vector.covers(dot) || self.is_pruned(dot));
+        // The winner may have been purged since, or replaced by a sibling after a change of the table's policy.
+        let was_there = |dot: Dot| {
+            stored_dots.contains(&dot) || self.is_forgotten(dot) || self.policy_changes && vector.covers(dot)
+        };
         let known = |observed: &&ObservedVersion| observed.is_lww && was_there(observed.dot);
         let winner = self.versions.iter().filter(known).map(|observed| observed.precedence).max();
         let lost_to_lww = |of: &ObservedVersion| of.is_lww && winner.is_some_and(|winner| winner > of.precedence);
         let dropped = |observed: &&ObservedVersion| {
-            vector.covers(observed.dot) && !stored_dots.contains(&observed.dot) && !self.reaped.covers(observed.dot)
+            vector.covers(observed.dot) && !stored_dots.contains(&observed.dot) && !observed.forgotten
         };
         for observed in self.versions.iter().filter(dropped) {
             let known = |by: &usize| vector.covers(self.versions[*by].dot) || self.is_forgotten(self.versions[*by].dot);
             let is_replaced = |of: &ObservedVersion| of.replaced_by.iter().any(known);
-            // A delete that was reaped under one of its dots has nothing left to delete under the other.
-            let reaped = |of: &ObservedVersion| observed.tombstone && self.reaped.covers(of.dot);
             let is_replaced_duplicate = |of: &ObservedVersion| {
-                let ended = is_replaced(of) || reaped(of) || lost_to_lww(of);
+                let ended = is_replaced(of) || lost_to_lww(of);
                 of.write_id == observed.write_id && of.fingerprint == observed.fingerprint && ended
             };
             // Where nothing but last writes ever was, the stamps alone decide.
@@ -335,4 +295,21 @@ impl ItemHistory {
         }
         Ok(())
     }
+}
+
+/// Returns whether a version was written as a delete, as opposed to a value that may have expired since.
+pub(crate) fn is_delete(version: &Version) -> bool {
+    version.tombstone && version.expires_at == Expiry::NEVER
+}
+
+/// Returns the lowest timestamp in `copy` that the horizon has yet to pass.
+pub(crate) fn oldest_stamp(copy: &Siblings, horizon: Hlc) -> Hlc {
+    let entries = copy.vector().entries().iter().map(|entry| entry.stamp);
+    let versions = copy.versions().iter().flat_map(|version| [version.hlc, end_of(version)]);
+    entries.chain(versions).filter(|stamp| *stamp >= horizon).min().unwrap_or(Hlc::MAX)
+}
+
+/// Returns the timestamp from which a version has no value.
+fn end_of(version: &Version) -> Hlc {
+    if is_delete(version) { version.hlc } else { version.expires_at.time().map_or(Hlc::MAX, Hlc::at).max(version.hlc) }
 }

@@ -6,7 +6,7 @@
 //! | `history` | The writes of one item and their causal dependencies |
 //! | `convergence` | Checks that replicas become identical and traffic stops after all faults are healed |
 //! | `deletes` | Checks of I8 (deletes are permanent) and I13 (pruning needs proof) |
-//! | `disk_state` | Checks that read disks and partition clocks directly |
+//! | `disk_state` | Checks that read disks directly |
 //! | `violation` | The description of a failed check |
 //! | [`coverage`] | The list of checkers, and the capability that each one requires |
 

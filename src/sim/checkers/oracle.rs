@@ -33,7 +33,7 @@ use quorate_protocol::types::limits::{MERGED_VERSIONS_MAX, VECTOR_ENTRIES_MAX};
 use quorate_protocol::types::{Address, Expiry, Hlc, PartitionId, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, VersionVector};
 
-use super::history::{ClockRange, ItemHistory, ObservedVersion, WriteContext};
+use super::history::{ClockRange, ItemHistory, ObservedVersion, WriteContext, is_delete};
 use super::violation::{Checker, Violation};
 use crate::node::owners_of;
 
@@ -90,7 +90,8 @@ pub(crate) struct Oracle {
     rebalancing: bool,
     /// What tables do with concurrent versions changes.
     policy_changes: bool,
-    /// Partitions that moved without so many owners as answer a request alone: there a read may miss a write.
+    /// Partitions in which a read may miss a write: their loss was accepted, or they moved without enough owners to
+    /// answer a request.
     pub(crate) unsafe_partitions: BTreeSet<PartitionId>,
     /// What the nodes' clocks say.
     pub(crate) clock_range: ClockRange,
@@ -141,12 +142,8 @@ impl Oracle {
             versions: Vec::new(),
             index_by_dot: BTreeMap::new(),
             required: VersionVector::new(),
-            reaped: VersionVector::new(),
-            graves: BTreeMap::new(),
-            pruned: VersionVector::new(),
-            shortened: false,
-            spared: BTreeSet::new(),
-            rounds: BTreeMap::new(),
+            acked: VersionVector::new(),
+            oldest_stamp: Hlc::MAX,
             rmw_sessions: None,
             indeterminate: 0,
         });
@@ -166,7 +163,7 @@ impl Oracle {
     /// A node committed a record: every state that any replica ever holds passes here.
     pub(crate) fn check_commit(
         &mut self,
-        (node_idx, copy_kind, stale_disk): (u16, CopyKind, bool),
+        (node_idx, copy_kind): (u16, CopyKind),
         partition: PartitionId,
         key: &Bytes,
         record: &Bytes,
@@ -181,7 +178,7 @@ impl Oracle {
         let owns = item.owners.contains(&node_idx);
         let is_elsewhere = match copy_kind {
             CopyKind::Owner => !owns,
-            CopyKind::Hint { knows_config } => owns && knows_config && !stale_disk,
+            CopyKind::Hint { knows_config } => owns && knows_config,
         };
         if item.partition != partition || !self.rebalancing && is_elsewhere {
             let message = format!(
@@ -210,16 +207,8 @@ impl Oracle {
             return Err(Violation::new(Checker::Siblings, message));
         }
         let stored_dots: Vec<Dot> = state.versions().iter().map(|version| version.dot).collect();
-        // An old disk has what was replaced since, and where the entries that say so were stripped, it learns of that
-        // only when the other owners tell. Until then nobody is shown it.
-        if !(stale_disk && item.shortened) {
-            // A frame for a hint may come after its item was stripped. The home node's clock covers what it brings.
-            let late = |dot: &Dot| copy_kind != CopyKind::Owner && item.pruned.covers(*dot);
-            let counted: Vec<Dot> = stored_dots.iter().copied().filter(|dot| !late(dot)).collect();
-            item.check_concurrency(&counted)
-                .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
-        }
-        item.check_dominance(&state.context(), &stored_dots)
+        item.check_concurrency(&stored_dots)
+            .and_then(|()| item.check_dominance(&state.context(), &stored_dots))
             .map_err(|message| siblings_violation(&format!("{node} stored {message}")))
     }
 
@@ -254,21 +243,20 @@ impl Oracle {
         Ok(())
     }
 
-    /// A client was told what a strict read saw. `required` is what it had to know when it began, `reaped` what was
-    /// reaped by then.
+    /// Checks the reply to a read. It must know the writes in `required`, and show nothing that was extinct at `started_at`.
     pub(crate) fn check_read(
         &mut self,
         at: usize,
         versions: &[Version],
         context: &CausalContext,
-        (required, reaped): (&VersionVector, &VersionVector),
+        (required, started_at): (&VersionVector, u64),
         clock_range: ClockRange,
         reader: &str,
     ) -> Result<(), Violation> {
         let item = &self.items[at];
-        if let Some(resurrected) = versions.iter().find(|version| reaped.covers(version.dot)) {
+        if let Some(resurrected) = versions.iter().find(|version| item.was_extinct_at(version.dot, started_at)) {
             let message = format!(
-                "{reader} was shown {} (write {}) of {:?}, which was deleted and reaped before the read began",
+                "{reader} was shown {} (write {}) of {:?}, which was replaced and purged before the read began",
                 resurrected.dot, resurrected.write_id, item.address
             );
             return Err(Violation::new(Checker::Deletes, message));
@@ -326,15 +314,6 @@ impl Oracle {
                 item.address, context.vector
             );
             return Err(Violation::new(checker, message));
-        }
-        // The delete that it had to know is excused above once it is reaped. What that deleted is not.
-        let deleted = |version: &Version| Some((version.dot, item.reaped_delete_of(version.dot, required)?));
-        if let Some((dot, delete)) = versions.iter().filter(|_| quorums_intersect).find_map(deleted) {
-            let message = format!(
-                "{reader} was shown {dot} of {:?}, which {delete} had deleted before the read began",
-                item.address
-            );
-            return Err(Violation::new(Checker::Deletes, message));
         }
         if let Some(rmw_sessions) = item.rmw_sessions
             && quorums_intersect
@@ -472,11 +451,15 @@ impl Oracle {
     ) -> Result<(), Violation> {
         let node = format_args!("n{}", node_idx + 1);
         let item = &mut self.items[at];
+        if version.tombstone && !is_delete(version) && !version.expires_at.is_expired(self.clock_range.known_earliest) {
+            let message = format!("{node} dropped the value {} of {:?} before its expiry", version.dot, item.address);
+            return Err(Violation::new(Checker::AckedWrites, message));
+        }
         if let Some(observed) = item.index_by_dot.get(&version.dot).and_then(|index| item.versions.get(*index)) {
             let same = observed.write_id == version.write_id
                 && observed.checksum == version.checksum
                 && observed.hlc == version.hlc
-                && observed.tombstone == version.tombstone
+                && observed.tombstone == is_delete(version)
                 && observed.expires_at == version.expires_at;
             if same && version.has_valid_checksum(&item.address) {
                 return Ok(());
@@ -492,14 +475,6 @@ impl Oracle {
                 observed.hlc.to_bits()
             );
             return Err(siblings_violation(&message));
-        }
-        if let Some(of) = version.ends() {
-            let context = CausalContext { vector: VersionVector::new(), own: Some(of), hlc: Hlc::ZERO };
-            item.check_expiry(version, of, self.clock_range)
-                .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
-            item.record(version, WriteContext { context, concurrent: Vec::new() });
-            self.newest.push(version.dot);
-            return Ok(());
         }
         let write = self.writes.get(&version.write_id).filter(|write| write.item == at);
         let genuine = write.and_then(|write| Some((write, write.find_sent(version)?)));
@@ -559,7 +534,7 @@ impl WriteHistory {
         let of = |sent: &&SentWrite| {
             let (of, is) = (
                 (sent.tombstone, sent.checksum, sent.context_fingerprint),
-                (version.tombstone, version.checksum, version.context_hash),
+                (is_delete(version), version.checksum, version.context_hash),
             );
             of == is && sent.expires_at == version.expires_at
         };

@@ -88,7 +88,8 @@ impl fmt::Display for SwarmSummary {
         writeln!(
             f,
             "{} reads and {} writes answered ({} with a stand-in's copy), {} scans, {} ranges, {} refused, {} timed \
-             out; {} items, at most {} versions in one, {} reaped, {} stripped; {} frames, {} datagrams of gossip, {} \
+             out; {} items, at most {} versions in one, {} purged ({} under load), {} pruned; {} disks fenced, {} \
+             nodes repaired; {} frames, {} datagrams of gossip, {} \
              times a member was given up",
             stats.gets,
             stats.puts,
@@ -99,8 +100,11 @@ impl fmt::Display for SwarmSummary {
             stats.timeouts,
             stats.items,
             stats.versions_max,
-            stats.reaped,
+            stats.purged,
+            stats.purged_under_load,
             stats.pruned,
+            stats.fenced_disks,
+            stats.repaired_nodes,
             stats.frames,
             stats.datagrams,
             stats.unreachable_verdicts

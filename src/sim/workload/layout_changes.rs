@@ -24,7 +24,7 @@ use crate::network::LinkId;
 use crate::node::{SimShard, node_id, owners_of};
 use crate::options::SimOptions;
 use crate::rng::SimRng;
-use crate::{gossip, links, process};
+use crate::{damage, gossip, links, process};
 
 /// A member hears of a change within so long.
 pub(crate) const PROPAGATION_MS_MAX: u64 = 3_000;
@@ -111,10 +111,9 @@ impl AdminWorkload {
         if !removes || sim.cloned_node == Some(node_idx) {
             return None;
         }
-        let is_dead = dies && sim.declared_dead.is_none() && sim.may_lose_data(node_idx);
+        let is_dead = dies && sim.declared_dead.is_none() && damage::try_damage(sim, node_idx);
         self.removed.insert(node_idx);
         if is_dead {
-            sim.nodes[usize::from(node_idx)].lost_data = true;
             sim.declared_dead = Some(node_idx);
             // Or it lives, and cannot be reached by whoever gives it up.
             if self.removal_rng.as_mut().is_some_and(|rng| rng.chance(500_000)) {
@@ -145,6 +144,66 @@ impl AdminWorkload {
         self.previous_layout = Some(sim.nodes[usize::from(node_idx)].metadata.layout().clone());
         sim.stats.layouts += 1;
         sim.log(|| format!("an administrator at n{} wants layout {}", node_idx + 1, metadata.layout().id()));
+        self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
+    }
+
+    /// Commits a layout with fewer than N nodes. The next `Fault::Change` raises the replication factor again.
+    pub(crate) fn shrink_layout(&mut self, sim: &mut SimCluster, node_idx: u16) {
+        let metadata = sim.nodes[usize::from(node_idx)].metadata.clone();
+        let mut remaining = self.remaining_nodes(sim);
+        let count = 1 + self.layout_rng.index(usize::from(sim.options.n.max(2)) - 1);
+        while remaining.len() > count {
+            remaining.remove(self.layout_rng.index(remaining.len()));
+        }
+        sim.replicas_min = sim.replicas_min.min(count);
+        self.commit_layout(sim, node_idx, &metadata, MemberRegistry::default(), remaining);
+    }
+
+    /// Destroys up to N nodes at once, and removes them with `--dead --accept-loss`.
+    ///
+    /// Earlier writes may be lost. The cluster must still converge, keep causality and not undo a purged delete.
+    pub(crate) fn accept_loss(&mut self, sim: &mut SimCluster, node_idx: u16) {
+        let (n, remaining) = (usize::from(sim.options.n), self.remaining_nodes(sim));
+        let others = remaining.iter().map(|it| sim.index_of(it.node)).filter(|other| *other != node_idx);
+        let victims: Vec<u16> = others.take(remaining.len().saturating_sub(n).min(n)).collect();
+        if victims.is_empty() || sim.cloned_node.is_some() || self.removed.contains(&node_idx) {
+            return;
+        }
+        let metadata = sim.nodes[usize::from(node_idx)].metadata.clone();
+        let mut registry = MemberRegistry::default();
+        for victim in victims {
+            remove_node(sim, victim, "it is destroyed, and its loss is accepted");
+            sim.nodes[usize::from(victim)].damaged_at = Some(sim.now);
+            self.removed.insert(victim);
+            let removal = Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true };
+            registry = registry.with_removal(node_id(victim), removal);
+        }
+        sim.stats.accepted_losses += 1;
+        sim.oracle.unsafe_partitions.extend(metadata.layout().partitions());
+        sim.oracle.writes.values_mut().for_each(|write| write.acked.clear());
+        self.commit_layout(sim, node_idx, &metadata, registry, self.remaining_nodes(sim));
+    }
+
+    /// Returns the nodes that no administrator has removed or told to leave.
+    fn remaining_nodes(&self, sim: &SimCluster) -> Vec<LayoutNode> {
+        let remaining = (0..sim.options.nodes).filter(|node_idx| !self.removed.contains(node_idx));
+        remaining.map(|node_idx| LayoutNode { node: node_id(node_idx), zone: String::new(), weight: 1 }).collect()
+    }
+
+    fn commit_layout(
+        &mut self,
+        sim: &mut SimCluster,
+        node_idx: u16,
+        metadata: &ClusterMetadata,
+        removals: MemberRegistry,
+        nodes: Vec<LayoutNode>,
+    ) {
+        let leaving =
+            metadata.layout().leaving().iter().copied().filter(|it| metadata.registry().removal(*it).is_none());
+        let layout = metadata.layout().next(nodes, leaving.collect(), "ann").expect("a layout of at least one node");
+        sim.stats.layouts += 1;
+        sim.log(|| format!("an administrator at n{} wants layout {}", node_idx + 1, layout.id()));
+        let metadata = metadata.next(removals, layout).expect("the layout names members only");
         self.broadcast_metadata(sim, node_idx, &Arc::new(metadata));
     }
 

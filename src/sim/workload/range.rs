@@ -36,9 +36,9 @@ pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectW
         let context = requests::decode_token(sim, item, &item_reply.token);
         let expected_item = expected.iter().find(|expected_item| expected_item.item == item);
         let empty = VersionVector::new();
-        let (required, reaped) =
-            expected_item.map_or((&empty, &empty), |expected_item| (&expected_item.required, &expected_item.reaped));
-        let bounds = (required, if cloned_node::may_read_reaped(sim, operation.node) { &empty } else { reaped });
+        let required = expected_item.map_or(&empty, |expected_item| &expected_item.required);
+        let bounds =
+            (required, if cloned_node::may_read_purged(sim, operation.node) { 0 } else { operation.started_at });
         if let Err(violation) =
             sim.oracle.check_read(item, &item_reply.versions, &context, bounds, clock_range, &reader)
         {

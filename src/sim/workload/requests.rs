@@ -121,7 +121,7 @@ fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
     let item = sim.oracle.get_or_insert_item(&address, layout, policy);
     // A stale read makes a sibling of a later write: no bound without R + W > N.
     let bounded = sim.options.reads_see_writes() && sim.options.load.sloppy == 0;
-    if table == RMW_TABLE && bounded && !sim.has_cloned_owner(item) {
+    if table == RMW_TABLE && bounded && sim.stats.clones == 0 {
         sim.oracle.items[item].rmw_sessions = Some(sim.workload.rmw_sessions());
     }
     if sim.oracle.items[item].write_count() > WRITES_PER_KEY_MAX {
@@ -210,23 +210,12 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
         OperationKind::Get { item, .. } => sim.oracle.items[*item].required.clone(),
         OperationKind::Put { .. } | OperationKind::Scan { .. } | OperationKind::Range { .. } => VersionVector::new(),
     };
-    let reaped = match &op_kind {
-        OperationKind::Get { item, .. } => sim.oracle.items[*item].reaped.clone(),
-        OperationKind::Put { .. } | OperationKind::Scan { .. } | OperationKind::Range { .. } => VersionVector::new(),
-    };
     let budget_ms = u32::try_from(budget).expect("a few seconds");
     let id = sim.workload.started;
     let sloppy =
         sim.phase == RunPhase::Load && !session_kind.uses_objects() && sim.workload.rng.chance(sim.options.load.sloppy);
     let strictness = if sloppy { Strictness::Sloppy } else { Strictness::Strict };
     let required = if sloppy { VersionVector::new() } else { required };
-    // A sloppy read may miss a delete as it may miss any write: while the owners that have all of it are away, it
-    // is shown what a newcomer had copied before. No strict read counts that copy until it was compared.
-    let owners_may_be_down = || {
-        !sim.options.has_only_rebalancing() || sim.declared_dead.is_some() || sim.nodes.iter().any(|node| node.removed)
-    };
-    let reaped =
-        if sloppy && sim.options.has_rebalancing() && owners_may_be_down() { VersionVector::new() } else { reaped };
     if let OperationKind::Put { item, want, write_id, .. } = &op_kind
         && (want.reads_first() || sim.oracle.items[*item].is_always_lww())
         && !sloppy
@@ -241,7 +230,7 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
         budget_ms,
         strictness,
         required,
-        reaped,
+        started_at: sim.now,
         clock_range: sim.clock_range(),
     };
     sim.workload.operations.insert(id, operation);
@@ -297,6 +286,7 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
                 checksum: sum,
                 value,
                 expires_at: *expires_at,
+                preserved_time: None,
             }
             .encode(&mut body);
             Kind::Put
@@ -428,13 +418,7 @@ pub(crate) fn new_scan(sim: &SimCluster, partition: PartitionId, after: Bytes) -
 /// What is known now of the items that a page is about.
 fn expected_items(sim: &SimCluster, in_page: impl Fn(&ItemHistory) -> bool) -> Vec<ExpectedItem> {
     let items = sim.oracle.items.iter().enumerate().filter(|(_, history)| in_page(history));
-    items
-        .map(|(item, history)| ExpectedItem {
-            item,
-            required: history.required.clone(),
-            reaped: history.reaped.clone(),
-        })
-        .collect()
+    items.map(|(item, history)| ExpectedItem { item, required: history.required.clone() }).collect()
 }
 
 /// Where a client's request for a node arrives: at either process, when there are two.

@@ -1,8 +1,8 @@
 //! What clients hear, or wait for in vain: the oracle judges each answer, and a write that failed is sent again.
 
 use bytes::Bytes;
-use quorate_protocol::types::Strictness;
-use quorate_protocol::version::{Siblings, VersionVector};
+use quorate_protocol::types::{Hlc, Strictness};
+use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, GetReply, Kind, PutReply, RangeReply, ScanReply, decode_control};
 
@@ -68,10 +68,9 @@ fn handle_get_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     let address = sim.oracle.items[item].address.clone();
     sim.log(|| format!("{reader} read {address:?}: {} versions, past {:?}", reply.versions.len(), context.vector));
     let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
-    let reaped =
-        if cloned_node::may_read_reaped(sim, operation.node) { VersionVector::new() } else { operation.reaped };
+    let started_at = if cloned_node::may_read_purged(sim, operation.node) { 0 } else { operation.started_at };
     if let Err(violation) =
-        sim.oracle.check_read(item, &reply.versions, &context, (&operation.required, &reaped), clock_range, &reader)
+        sim.oracle.check_read(item, &reply.versions, &context, (&operation.required, started_at), clock_range, &reader)
     {
         sim.violation.get_or_insert(violation);
     }
@@ -96,7 +95,7 @@ fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     if usize::try_from(operation.attempt).is_ok_and(|attempt| attempt > 1) {
         sim.oracle.items[item].indeterminate += operation.attempt as usize - 1;
     }
-    if operation.strictness == Strictness::Strict && reply.stored.primaries() < usize::from(sim.options.w) {
+    if operation.strictness == Strictness::Strict && reply.stored.primaries() < sim.write_quorum() {
         let message = format!(
             "operation {id} asked for a strict quorum and was confirmed with {} owners and {} stand-ins of {}",
             reply.stored.primaries(),
@@ -105,7 +104,7 @@ fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
         );
         sim.report_violation(Checker::Durability, message);
     }
-    sim.stats.hinted_writes += u64::from(reply.stored.primaries() < usize::from(sim.options.w));
+    sim.stats.hinted_writes += u64::from(reply.stored.primaries() < sim.write_quorum());
     check_acked_copies(sim, id, item, &reply);
     let index_of = |id: quorate_protocol::types::NodeId| sim.nodes[0].view.peer_of(id).map(PeerIndex::as_u16);
     let copies = reply.stored.copies.iter().filter_map(|copy| Some((index_of(copy.node)?, copy.fsynced))).collect();
@@ -117,10 +116,11 @@ fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     let primaries = reply.stored.copies.iter().filter(|copy| copy.primary && is_uncloned(copy.node)).count();
     // While a partition moves there are more owners than one crew has: W of them are no quorum of each.
     let is_quorum =
-        primaries >= usize::from(sim.options.w) && (reply.stored.fallbacks() == 0 || !sim.options.has_rebalancing());
+        primaries >= sim.write_quorum() && (reply.stored.fallbacks() == 0 || !sim.options.has_rebalancing());
     if sim.options.reads_see_writes() && is_quorum {
-        sim.oracle.items[item].required.add(reply.dot);
+        sim.oracle.items[item].required.add(reply.dot, Hlc::ZERO);
     }
+    sim.oracle.items[item].acked.add(reply.dot, Hlc::ZERO);
     sim.stats.puts += 1;
     sim.workload.sessions[operation.session].tokens.insert(item, reply.token.clone());
     object_workload.deliver_response(operation.session, || ItemResponse::Put(reply));
@@ -130,7 +130,7 @@ fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
 /// W is honest: whoever is named has it, and on its platter if that is said (I7).
 fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutReply) {
     let history = &sim.oracle.items[item];
-    let write_quorum = usize::from(sim.options.w);
+    let write_quorum = sim.write_quorum();
     if reply.stored.copies.len() < write_quorum {
         let message =
             format!("operation {id} was confirmed with {} of {write_quorum} copies", reply.stored.copies.len());
@@ -141,21 +141,13 @@ fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutRep
         let Some(node) = peer.and_then(|peer| sim.nodes.get(peer.as_index())) else { continue };
         // An owner of before has given away what it had.
         let has_left = sim.options.has_rebalancing() && copy.primary && !node.is_current_owner(history.partition);
-        if node.lost_data || history.is_forgotten(reply.dot) || has_left {
+        if node.is_damaged() || history.is_forgotten(reply.dot) || has_left {
             continue;
         }
         let has_dot = |node: &crate::node::SimNode, key: &Bytes| {
             let read_durable = || node.disk.stored_durably(history.partition, key);
             let stored = if copy.fsynced { read_durable() } else { node.disk.stored(history.partition, key) };
-            // Of an entry that was stripped since, a newer version of its actor may be all that is left.
-            let covers = |item: &Siblings| history.shortened && item.context().covers(reply.dot);
-            let item = stored.and_then(|record| Siblings::decode(record).ok());
-            item.is_some_and(|item| item.knows(reply.dot) || covers(&item))
-        };
-        // For any home: one that is passed on to another (H10) lies on the platter under its old key until the batch
-        // that does both is fsynced (seed 9410011765).
-        let has_hint = |target: &crate::node::SimNode| {
-            has_dot(node, history.key.hint_key(target.view.me, history.partition).as_bytes())
+            stored.and_then(|record| Siblings::decode(record).ok()).is_some_and(|item| item.knows(reply.dot))
         };
         let owners = sim.owners_known_to(PeerIndex::as_u16(peer.unwrap_or(PeerIndex::new(0))), history);
         let mut owners = owners.into_iter().map(|owner| &sim.nodes[usize::from(owner)]);
@@ -168,8 +160,8 @@ fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutRep
             // A hint, or what became of it; or the copy of an owner that stood in for one of another crew.
             false => {
                 has_dot(node, history.key.as_bytes())
-                    || sim.nodes.iter().any(has_hint)
-                    || owners.any(|owner| has_dot(owner, history.key.as_bytes()) || owner.lost_data)
+                    || node.disk.hint_keys(history.partition, &history.key).any(|key| has_dot(node, key))
+                    || owners.any(|owner| has_dot(owner, history.key.as_bytes()) || owner.is_damaged())
                     || has_moved && sim.nodes.iter().any(|new_owner| has_dot(new_owner, history.key.as_bytes()))
             }
         };

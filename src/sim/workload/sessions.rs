@@ -74,7 +74,6 @@ impl WorkloadSession {
 pub(crate) struct ExpectedItem {
     pub(crate) item: usize,
     pub(crate) required: VersionVector,
-    pub(crate) reaped: VersionVector,
 }
 
 /// What is asked.
@@ -119,8 +118,8 @@ pub(crate) struct Operation {
     pub(crate) strictness: Strictness,
     /// What a read that begins when this began must know.
     pub(crate) required: VersionVector,
-    /// What was deleted and reaped by then.
-    pub(crate) reaped: VersionVector,
+    /// The time of the first attempt.
+    pub(crate) started_at: u64,
     /// What the nodes' clocks said by then.
     pub(crate) clock_range: ClockRange,
 }

@@ -191,14 +191,22 @@ fn records_of_the_node_survive() {
 fn unknown_format_is_refused_with_both_formats() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
-    rewrite_format(&store, Some(&2_u16.to_be_bytes()));
+    rewrite_format(&store, Some(&3_u16.to_be_bytes()));
     drop(store);
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
-    assert!(matches!(error, OpenError::FormatUnknown { found: 2, .. }), "{error}");
+    assert!(matches!(error, OpenError::FormatUnknown { found: 3, .. }), "{error}");
     let text = error.to_string();
-    for word in ["p0002", "format 2", "format 1", "newer quorate"] {
+    for word in ["p0002", "format 3", "format 2", "newer quorate"] {
         assert!(text.contains(word), "{word} in {text}");
     }
+}
+
+#[test]
+fn older_format_is_refused_with_advice_to_export() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    rewrite_format(&open(temp_dir.path(), Durability::Os), Some(&1_u16.to_be_bytes()));
+    let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err().to_string();
+    assert!(error.contains("storage format 1") && error.contains("export"), "{error}");
 }
 
 #[test]
@@ -299,7 +307,7 @@ fn a_partition_that_comes_back_has_no_memory_of_before() {
     for round in 0..3 {
         create_partition_7(&mut storage, &events);
         assert_eq!(storage.read(ReadId::new(round), seven, &key), Lookup::Ready(Ok(None)), "round {round}");
-        assert!(storage.load(seven).unwrap().clock.is_none());
+        assert!(storage.load(seven).unwrap().log.is_empty());
         storage.commit(&batch(vec![put(7, &key, b"v")])).unwrap();
         storage.drop_partition(seven);
         assert!(!storage.has_partition(seven), "its old place may still be there, and is not to be used");

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use quorate_protocol::replica::{Lookup, PartitionImage, ReadId, Storage};
+use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::replica::{DueIndex, HintId, ItemRange, Lookup, PartitionImage, ReadId, Storage};
 use rocksdb::properties::BACKGROUND_ERRORS;
 use rocksdb::{DB, FlushOptions, Options};
 
@@ -72,7 +73,7 @@ fn corrupt_file(file: &Path, at: usize) {
 }
 
 /// A closed directory: generation 1 of all items at the bottom, generation 2 of the even ones in one file above, whose
-/// name it is; a clock, a log entry and the end of older ones; and other partitions.
+/// name it is; a log entry and the end of older ones; and other partitions.
 fn two_generations(temp_dir: &Path) -> PathBuf {
     let store = open(temp_dir, Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
@@ -80,10 +81,9 @@ fn two_generations(temp_dir: &Path) -> PathBuf {
     let handle = store.database.cf_handle(CfName::Partition(ZERO)).unwrap();
     store.database.db().compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
     drop(handle);
-    let record = |key: Vec<u8>| Mutation { partition: ZERO, key: key.into(), value: Some(Bytes::from_static(b"r")) };
     let shard_handle = store.shard_handle(callbacks().0);
     let log = [log_mutation(TRIMMED + 1, Some(b"r".to_vec())), log_mutation(TRIMMED, None)];
-    shard_handle.storage().commit(&batch([record(vec![2])].into_iter().chain(log).collect())).unwrap();
+    shard_handle.storage().commit(&batch(log.into())).unwrap();
     drop(shard_handle);
     write(&store, 0, (0..ITEMS).step_by(2), 2);
     let file = newest_table(&store, "p0000");
@@ -187,7 +187,7 @@ fn damaged_data_block_is_rebuilt_around_and_no_older_version_surfaces() {
     // The damaged block hides its own items, and those of lower levels that lie between them.
     assert!(lost >= unreadable && lost <= 4 * unreadable + 4, "{lost} gone for {unreadable}");
     assert!(*gaps >= 1);
-    // The clock knows dots whose items are gone: with it, exchanges would refuse to bring them back.
+    // The change log lists writes whose items are gone.
     let shard_handle = store.shard_handle(callbacks().0);
     assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default());
     drop(shard_handle);
@@ -210,6 +210,31 @@ fn damaged_data_block_is_rebuilt_around_and_no_older_version_surfaces() {
     store.close().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     assert!(read_all(&store).values().all(|found| *found == Ok(Some(3))));
+}
+
+#[test]
+fn rebuild_with_gaps_restores_the_expiry_and_purge_indexes() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = two_generations(temp_dir.path());
+    let key = item_key("t", 0, b"");
+    let version = |write| Siblings::decode(&record_of(&key, write, 0)).unwrap().versions()[0].clone();
+    let expiring = Version { expires_at: Expiry::from_millis(7).unwrap(), ..version(1) };
+    let tombstone = Version { tombstone: true, hlc: Hlc::from_bits(7), ..version(2) };
+    let record = Siblings::from_parts(VersionVector::new(), vec![expiring, tombstone]).unwrap().to_record();
+    let store = open(temp_dir.path(), Durability::Os);
+    store.shard_handle(callbacks().0).storage().commit(&batch(vec![put(0, &key, &record)])).unwrap();
+    store.close().unwrap();
+    corrupt_file(&file, 300_000);
+    detect_corruption(temp_dir.path());
+
+    let store = open(temp_dir.path(), Durability::Os);
+    for index in DueIndex::ALL {
+        let (from, until) = (index.row_key(0, &[]), Some(index.row_key(u64::MAX, &[])));
+        let range = ItemRange { partition: ZERO, from, after: Bytes::new(), until, limit: 10, record_bytes: 0 };
+        let page = crate::scan::read_item_page(&store.database, &range).unwrap();
+        let rows: Vec<_> = page.items.iter().map(|row| DueIndex::parse_row(&row.key)).collect();
+        assert_eq!(rows, [Some((7, key.clone()))], "{index:?}");
+    }
 }
 
 /// A shard reads its change logs before it serves. One that met the damage there could only end the node; the next
@@ -237,11 +262,7 @@ fn damaged_change_log_is_rebuilt_around_by_the_first_open() {
     );
     assert!(read_all(&store).values().all(|found| *found == Ok(Some(1))), "the items were elsewhere");
     let shard_handle = store.shard_handle(callbacks().0);
-    assert_eq!(
-        shard_handle.storage().load(ZERO).unwrap(),
-        PartitionImage::default(),
-        "no clock that would hide what is gone"
-    );
+    assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default(), "only items are kept");
 }
 
 /// The same of hints, which a shard counts before it serves: no start healed that.
@@ -250,7 +271,8 @@ fn damaged_hints_are_rebuilt_around_by_the_first_open() {
     const HINTS: u64 = 500;
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
-    let hint = |n: u64| put(0, &key(n).hint_key(NodeId::new(7), ZERO), &value(n, 1));
+    let id = HintId { target: NodeId::new(7), partition: ZERO, epoch: PurgeEpoch::FIRST };
+    let hint = |n: u64| put(0, &key(n).hint_key(id), &value(n, 1));
     store.shard_handle(callbacks().0).storage().commit(&batch((0..HINTS).map(hint).collect())).unwrap();
     flush_family(&store, CfName::Hints);
     let file = newest_table(&store, "hints");
@@ -355,7 +377,7 @@ fn block_that_rots_while_the_family_is_copied_takes_no_other_with_it() {
     // One block, and what lies between its items in the level below: not the half of the partition after it.
     assert!(lost > 0 && lost < 200, "{lost} gone");
     let shard_handle = store.shard_handle(callbacks().0);
-    assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default(), "no clock over a gap");
+    assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default(), "only items are kept");
 }
 
 #[test]
@@ -533,5 +555,5 @@ fn family_that_was_noted_and_is_whole_keeps_everything() {
     assert_eq!(count_lost_items(&store), 0);
     let shard_handle = store.shard_handle(callbacks().0);
     let image = shard_handle.storage().load(ZERO).unwrap();
-    assert!(image.clock.is_some() && image.log.len() == 1, "nothing is missing, so the clock is true: {image:?}");
+    assert_eq!(image.log.len(), 1, "nothing is missing, so the log is kept: {image:?}");
 }

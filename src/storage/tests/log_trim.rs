@@ -1,8 +1,8 @@
-//! Change logs that are trimmed a stretch at a time, by a real [`Partition`]: what a start finds of them.
+//! Change logs that are trimmed a stretch at a time, by a real [`ChangeLog`]: what a start finds of them.
 
 use std::ops::RangeInclusive;
 
-use quorate_protocol::replica::{Partition, Storage, change_sequence};
+use quorate_protocol::replica::{ChangeLog, Storage, change_sequence};
 use quorate_protocol::types::WallTime;
 
 use super::*;
@@ -14,9 +14,11 @@ const ZERO: PartitionId = PartitionId::new(0);
 /// What a log keeps here.
 const LOG_BYTES: usize = 20_000;
 
-/// Its entry in the log has a little more than a thousand bytes.
+/// Writes per turn, so that a log entry has a little more than a thousand bytes.
+const TURN_WRITES: u64 = 22;
+
 fn key(write: u64) -> ItemKey {
-    item_key("t", write, &[b's'; 1_000])
+    item_key("t", write, b"")
 }
 
 /// One process, with a turn for each write. Returns the most bytes of trimmed entries that a start would have found.
@@ -24,14 +26,14 @@ fn run_process(temp_dir: &Path, writes: RangeInclusive<u64>) -> usize {
     let store = open(temp_dir, Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
-    let mut partition = Partition::load(ZERO, &storage.load(ZERO).unwrap()).unwrap();
-    partition.set_log_bytes_max(LOG_BYTES);
+    let mut log = ChangeLog::load(&storage.load(ZERO).unwrap().log, LOG_BYTES).unwrap();
     let mut max_bytes = 0;
     for write in writes {
         let record = record_of(&key(write), write, 10);
-        partition.record(&key(write), &Siblings::decode(&record).unwrap());
+        let item = Siblings::decode(&record).unwrap();
+        (0..TURN_WRITES).for_each(|n| log.record(&key(write + (n << 32)), &item.versions()[0]));
         let mut turn = batch(vec![put(0, &key(write), &record)]);
-        partition.flush_into(WallTime::default(), &mut turn);
+        log.flush_into(ZERO, WallTime::default(), &mut turn);
         storage.commit(&turn).unwrap();
         // Tombstones meet their rows in the memtable, and in the files below it.
         if write % 70 == 0 {
@@ -41,8 +43,9 @@ fn run_process(temp_dir: &Path, writes: RangeInclusive<u64>) -> usize {
         let image = storage.load(ZERO).unwrap();
         let found: Vec<u64> = image.log.iter().map(|(sequence, _)| *sequence).collect();
         assert_eq!(found, (found[0]..=write).collect::<Vec<_>>());
-        assert!(found.len() >= partition.uses().count(), "an entry that was not trimmed is gone");
-        assert_eq!(Partition::load(ZERO, &image).unwrap().clock(), partition.clock());
+        let is_logged = |write: u64| log.uses_of(WriteId::new(write.into()), &key(write)).next().is_some();
+        assert!(is_logged(write) && !is_logged(found[0] - 1), "an entry that was not trimmed is gone");
+        assert_eq!(ChangeLog::load(&image.log, LOG_BYTES).unwrap().last(), log.last());
         max_bytes =
             max_bytes.max(image.log.iter().map(|(_, entry)| entry.len()).sum::<usize>().saturating_sub(LOG_BYTES));
     }

@@ -179,8 +179,8 @@ fn scan_of_a_rare_table_finds_all_of_it_and_always_advances() {
     storage.commit(&batch(common)).unwrap();
     storage.commit(&batch(rare.iter().map(|key| put(0, key, b"")).collect())).unwrap();
     // Other kinds are not items.
-    let clock = Mutation { partition: ZERO, key: Bytes::from_static(&[2]), value: Some(Bytes::new()) };
-    storage.commit(&batch(vec![clock])).unwrap();
+    let other = Mutation { partition: ZERO, key: Bytes::from_static(&[2]), value: Some(Bytes::new()) };
+    storage.commit(&batch(vec![other])).unwrap();
 
     for limit in [0, 1, 2, 3, 100] {
         let (mut found, mut after) = (Vec::new(), None);
@@ -316,7 +316,7 @@ fn oversized_memtable_batch(from: u64) -> Batch {
 }
 
 #[test]
-fn load_gives_clock_and_log_by_rising_sequence() {
+fn load_gives_log_by_rising_sequence() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
@@ -328,11 +328,10 @@ fn load_gives_clock_and_log_by_rising_sequence() {
         value: Some(Bytes::from_static(value)),
     };
     let entry = |sequence: u64, value| record([&[3][..], &sequence.to_be_bytes()].concat(), value);
-    let mutations = vec![entry(256, b"c"), entry(1, b"a"), entry(255, b"b"), record(vec![2], b"clock")];
+    let mutations = vec![entry(256, b"c"), entry(1, b"a"), entry(255, b"b")];
     storage.commit(&batch(mutations)).unwrap();
     storage.commit(&batch(vec![put(0, &item_key("t", 1, b""), b"v"), record(vec![4, 0], b"tree")])).unwrap();
     let image = storage.load(ZERO).unwrap();
-    assert_eq!(image.clock, Some(Bytes::from_static(b"clock")));
     let log = [(1, &b"a"[..]), (255, b"b"), (256, b"c")].map(|(n, entry)| (n, Bytes::from_static(entry)));
     assert_eq!(image.log, log);
     storage.commit(&batch(vec![record(vec![3, 1], b"short")])).unwrap();

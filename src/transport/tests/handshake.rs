@@ -84,9 +84,9 @@ async fn hello_that_its_certificate_does_not_bear_out_is_refused() {
 async fn versions_without_overlap_are_refused() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
-    let newer = Hello { version_min: 2, version_max: 3, ..hello(Some(PEER)) };
+    let newer = Hello { version_min: 3, version_max: 4, ..hello(Some(PEER)) };
     let result = fixture.connect_with_hello(Role::Node(PEER), &server, &newer).await;
-    assert_both_report(&server, result, "no common protocol version: the peer speaks 2 to 3, this end 1 to 1").await;
+    assert_both_report(&server, result, "no common protocol version: the peer speaks 3 to 4, this end 2 to 2").await;
 }
 
 #[tokio::test]

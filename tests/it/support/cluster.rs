@@ -144,6 +144,11 @@ impl TestCluster {
         fs::write(self.path(file), text).expect("a profile in our own directory");
     }
 
+    /// Sets `purge_after` for all nodes, from their next start on.
+    pub(crate) fn set_purge_after(&mut self, time: &str) {
+        self.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_PURGE_AFTER", time));
+    }
+
     /// Starts a node and waits until it listens.
     pub(crate) fn start_node(&mut self, node: usize) {
         self.nodes[node].start();
@@ -207,7 +212,7 @@ impl TestCluster {
         }
     }
 
-    /// Waits until these nodes are connected with each other.
+    /// Waits until these nodes are connected with each other and have learned the purge epoch.
     pub(crate) fn wait_connected(&self, nodes: &[usize]) {
         for node in nodes {
             let http = self.http(*node);
@@ -217,7 +222,8 @@ impl TestCluster {
                 let is_reached = |other: &usize| {
                     members.iter().any(|member| member["name"] == ALL_NAMES[*other] && member["connected"] == true)
                 };
-                if nodes.iter().all(is_reached) { Ok(()) } else { Err(status.to_string()) }
+                let is_waiting = status.json()["node"]["purge"]["admitted"] == false;
+                if nodes.iter().all(is_reached) && !is_waiting { Ok(()) } else { Err(status.to_string()) }
             });
         }
     }

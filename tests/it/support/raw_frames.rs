@@ -8,6 +8,7 @@ use bytes::Bytes;
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TransportConfig};
 use quorate_pki::tls::{SERVER_NAME, quic_client_config};
 use quorate_pki::{Credentials, ExpectedNode, Role};
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::FRAME_BYTES_MAX;
 use quorate_protocol::types::{BootGeneration, DiskId, NodeId};
@@ -50,7 +51,7 @@ pub(crate) fn hello_for(credentials: &Credentials) -> Hello {
 }
 
 pub(crate) fn frame(kind: Kind, correlation: u64, body: impl Into<Bytes>) -> Frame {
-    Frame::new(Header::new(kind, correlation, 1000, LayoutId::default()), body.into())
+    Frame::new(Header::new(kind, correlation, 1000, LayoutId::default()).with_purge_epoch(UNFENCED), body.into())
 }
 
 /// A free UDP port to connect from.
@@ -211,3 +212,6 @@ async fn with_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
     let output = tokio::time::timeout(DEADLINE, future).await;
     output.unwrap_or_else(|_| panic!("not within {DEADLINE:?}: {what}"))
 }
+
+/// A purge epoch that passes the frame fence of every node.
+const UNFENCED: PurgeEpoch = PurgeEpoch::new(u32::MAX);

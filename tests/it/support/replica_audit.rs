@@ -216,7 +216,7 @@ impl ReplicaCopy {
         Ok(match &reply.result {
             ReadResult::Found(record) => Self::Found(Siblings::decode(record).map_err(|error| error.to_string())?),
             ReadResult::Absent => Self::Absent,
-            ReadResult::Unreadable => Self::Unreadable,
+            ReadResult::Unreadable | ReadResult::Corrupt => Self::Unreadable,
             ReadResult::Header(_) | ReadResult::Partial(_) => return Err("the whole item was asked for".to_owned()),
         })
     }

@@ -173,6 +173,7 @@ fn status(node: NodeId, hints: u64) -> NodeStatus {
         never_in_sync: 0,
         clock_error_ms: 0,
         uptime_s: 0,
+        purge: None,
         generation: BootGeneration::new(1),
         peers: Vec::new(),
     }

@@ -43,6 +43,8 @@ struct MemoryState {
     rng: u32,
     now: u64,
     next_id: u64,
+    /// The number of tombstones that range reads have passed over.
+    tombstones_scanned: usize,
 }
 
 impl MemoryStore {
@@ -83,11 +85,15 @@ impl MemoryStore {
     }
 
     /// Tombstones go, unless somebody keeps a hint (I8).
-    pub(super) fn reap(&self) {
+    pub(super) fn purge(&self) {
         let mut state = self.state();
         if state.hints.is_empty() {
             state.items.retain(|_, item| !item.is_deleted());
         }
+    }
+
+    pub(super) fn tombstones_scanned(&self) -> usize {
+        self.state().tombstones_scanned
     }
 
     /// Live items of a table.
@@ -136,6 +142,7 @@ impl ItemStore for MemoryStore {
             expires_at: quorate_protocol::types::Expiry::NEVER,
             context_hash: context.fingerprint(),
             policy_flipped: false,
+            preserved_time: None,
             checksum: request.checksum,
             value: request.value,
         };
@@ -154,7 +161,7 @@ impl ItemStore for MemoryStore {
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, MemoryError> {
         self.wait().await;
-        let state = self.state();
+        let state = &mut *self.state();
         let (first, mut items, mut last_key) = (&request.first, Vec::new(), Bytes::new());
         let all = state.items.range((Bound::Included(first.clone()), Bound::Unbounded));
         let within = |address: &Address| {
@@ -166,6 +173,7 @@ impl ItemStore for MemoryStore {
                 return Ok(RangeReply { end: false, last_sort_key: last_key, items });
             }
             last_key = address.sort().clone();
+            state.tombstones_scanned += usize::from(item.is_deleted());
             let reply = get_reply(address, item);
             // Every third is one in which replicas differ.
             let replicas_agree = !state.next_id.is_multiple_of(3);

@@ -114,6 +114,25 @@ fn whoever_reads_an_object_that_is_replaced_reads_it_to_the_end() {
     assert!(fixture.get("a").unwrap() == new);
 }
 
+#[test]
+fn collector_with_a_cursor_skips_tombstones_until_its_next_full_pass() {
+    let (fixture, mut cursor) = (Fixture::new(), GcCursor::default());
+    let mut collect_after = |millis| {
+        fixture.memory.advance(millis);
+        let before = fixture.memory.tombstones_scanned();
+        let stats = poll_once(fixture.objects.collect_garbage_from(&fixture.bucket, &mut cursor)).unwrap();
+        (stats.chunks, fixture.memory.tombstones_scanned() - before)
+    };
+    for seed in 0..3 {
+        fixture.memory.advance(1_000);
+        fixture.put("a", &bytes(CHUNK_BYTES, seed)).unwrap();
+    }
+    assert_eq!(collect_after(READERS_MS - 500).0, 1);
+    assert_eq!(collect_after(1_000), (1, 0));
+    assert_eq!(collect_after(1_000), (0, 0));
+    assert!(collect_after(GcGracePeriods::DEFAULT.recheck_ms_min).1 >= 2);
+}
+
 /// A user would have lost the object: a manifest that a stand-in kept comes home when its chunks are gone, and takes
 /// the place of a good one.
 #[test]
@@ -125,7 +144,7 @@ fn chunks_stay_as_long_as_a_late_hint_may_bring_their_manifest() {
     assert!(matches!(fixture.put("a", &new), Err(ObjectError::Store(_))));
     for _ in 0..20 {
         fixture.memory.advance(IDLE_WRITER_MS);
-        fixture.memory.reap();
+        fixture.memory.purge();
         assert_eq!(fixture.collect_garbage().chunks, 0, "a hint is on its way");
         assert!(fixture.get("a").unwrap() == old);
     }
@@ -133,7 +152,7 @@ fn chunks_stay_as_long_as_a_late_hint_may_bring_their_manifest() {
     assert!(fixture.get("a").unwrap() == new);
     for _ in 0..3 {
         fixture.memory.advance(IDLE_WRITER_MS);
-        fixture.memory.reap();
+        fixture.memory.purge();
         fixture.collect_garbage();
     }
     assert!(fixture.get("a").unwrap() == new);
@@ -157,7 +176,7 @@ fn what_a_writer_leaves_that_is_gone_is_cleaned_up() {
         GcStats { deferred: 1, ..GcStats::default() },
         "somebody remembers its record"
     );
-    fixture.memory.reap();
+    fixture.memory.purge();
     fixture.memory.advance(DAY);
     fixture.collect_garbage();
     assert_eq!((fixture.memory.count(CHUNKS), fixture.memory.count("quorate.object-garbage")), (0, 0));
@@ -324,7 +343,7 @@ fn upload_that_can_still_be_finished_is_ended_before_it_is_collected() {
         (fixture.collect_garbage().chunks, poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap().len()),
         (0, 0)
     );
-    fixture.memory.reap();
+    fixture.memory.purge();
     fixture.memory.advance(DAY);
     assert_eq!(fixture.collect_garbage().chunks, 1);
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::ring::LayoutId;
+use crate::ring::{LayoutId, Removal};
 
 fn node(number: u128) -> NodeId {
     NodeId::new(number)

@@ -71,7 +71,6 @@ fn report(shard: u16, shards: u16) -> ShardReport {
         in_flight: 1,
         background_share: 1.0,
         hints: (1, 100),
-        expiring: 2,
         oldest_hint: Duration::from_secs(9),
         moves: Vec::new(),
         has_left: false,

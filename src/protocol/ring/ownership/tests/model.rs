@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::set_of;
 use crate::ring::ownership::{Action, CatchUpStatus, Ownership, PeerView};
-use crate::ring::{LayoutId, MemberRegistry, ReplicaConfig, ReplicaSet};
+use crate::ring::{LayoutId, MemberRegistry, Removal, RemovedBy, ReplicaConfig, ReplicaSet};
 use crate::types::NodeId;
 
 /// What is changed about the rules, to see that the search finds it.
@@ -35,6 +35,8 @@ enum ModelBug {
     StoreMergeOnOldSetOnly,
     /// Newcomers are compared with the settled crew only.
     CompareCurrentSetOnly,
+    /// An unverified owner stops waiting for a dead one, although the loss was not accepted.
+    VerifyWithoutDeadOwner,
 }
 
 struct Case {
@@ -44,6 +46,8 @@ struct Case {
     quorum: u8,
     /// Disks that may be lost.
     losses: u8,
+    /// A node that may be declared dead at any time. Its loss is never accepted.
+    may_die: Option<NodeId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -56,6 +60,14 @@ struct ModelState {
     write: WriteState,
     read: Option<ReadState>,
     losses: u8,
+    dead: Option<NodeId>,
+}
+
+impl ModelState {
+    fn registry(&self) -> MemberRegistry {
+        let removal = || Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: false };
+        self.dead.map(|node| MemberRegistry::default().with_removal(node, removal())).unwrap_or_default()
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -112,6 +124,7 @@ impl Case {
             write: WriteState::NotStarted,
             read: None,
             losses: self.losses,
+            dead: None,
         }
     }
 
@@ -132,7 +145,13 @@ impl Case {
     /// All that may happen next. An error is a read that misses what was confirmed.
     fn next(&self, state: &ModelState) -> Result<Vec<(Event, ModelState)>, Event> {
         let mut next = Vec::new();
-        for at in 0..state.nodes.len() {
+        if let (Some(node), None) = (self.may_die, state.dead) {
+            next.push((
+                ("is declared dead", node, LayoutId::default()),
+                ModelState { dead: Some(node), ..state.clone() },
+            ));
+        }
+        for at in (0..state.nodes.len()).filter(|at| Some(state.nodes[*at].ownership.me) != state.dead) {
             self.change(state, at, &mut next);
             self.compare(state, at, &mut next);
             lose_disk(state, at, &mut next);
@@ -167,7 +186,7 @@ impl Case {
             if self.bug == ModelBug::ReadyUncompared {
                 name.owners().iter().for_each(|owner| ownership.handle_catch_up(*owner, CatchUpStatus::Ready));
             }
-            let actions = actions_of(ownership);
+            let actions = actions_of(ownership, state);
             if let Some(Action::Adopt(config)) = actions.first() {
                 ownership.adopt(config.clone());
                 Rc::make_mut(&mut then.reached).insert(config.clone());
@@ -179,14 +198,14 @@ impl Case {
     fn compare(&self, state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>) {
         let model_node = &state.nodes[at];
         let (me, config) = (model_node.ownership.me, model_node.ownership.config());
-        let desired = actions_of(&mut model_node.ownership.clone());
+        let desired = actions_of(&mut model_node.ownership.clone(), state);
         let is_skipped =
             |owner: &NodeId| self.bug == ModelBug::CompareCurrentSetOnly && !config.current().owners().contains(owner);
         for other in 0..state.nodes.len() {
             let with = state.nodes[other].ownership.me;
             let is_wanted =
                 desired.contains(&Action::Compare(with)) || model_node.unverified && config.owners().contains(&with);
-            if with == me || !is_wanted || state.nodes[other].ownership.config() != config {
+            if with == me || Some(with) == state.dead || !is_wanted || state.nodes[other].ownership.config() != config {
                 continue;
             }
             let mut then = state.clone();
@@ -198,11 +217,11 @@ impl Case {
                 let ModelNode { ownership, unverified, has_write } = Rc::make_mut(&mut then.nodes[at]);
                 ownership.handle_compared(with);
                 config.owners().into_iter().filter(is_skipped).for_each(|owner| ownership.handle_compared(owner));
-                if config.owners().iter().all(|owner| *owner == me || ownership.compared.contains(owner)) {
+                if self.can_verify(ownership, state) {
                     ownership.set_unverified(false);
                     *unverified = false;
                 }
-                for step in actions_of(ownership) {
+                for step in actions_of(ownership, state) {
                     match step {
                         Action::Announce(CatchUpStatus::Ready, _) => {
                             Rc::make_mut(&mut then.ready).insert((config.clone(), me));
@@ -220,6 +239,15 @@ impl Case {
                 next.push((("is compared with", with, config.id()), then));
             }
         }
+    }
+
+    /// Returns whether an unverified node may count again.
+    fn can_verify(&self, ownership: &Ownership, state: &ModelState) -> bool {
+        let (me, config) = (ownership.me, ownership.config());
+        let is_done = |owner: &NodeId| *owner == me || Some(*owner) == state.dead || ownership.compared.contains(owner);
+        let has_loss = |set: &ReplicaSet| set.has_unaccepted_loss(self.quorum, &state.registry(), |node| node == me);
+        config.owners().iter().all(is_done)
+            && (self.bug == ModelBug::VerifyWithoutDeadOwner || !config.replica_sets().any(has_loss))
     }
 
     fn write(&self, state: &ModelState, next: &mut Vec<(Event, ModelState)>) {
@@ -353,9 +381,9 @@ fn with_write_acked(state: &ModelState) -> ModelState {
 }
 
 /// Nobody is waited for that need not be: whatever is safe then is safe when more take part.
-fn actions_of(ownership: &mut Ownership) -> Vec<Action> {
+fn actions_of(ownership: &mut Ownership, state: &ModelState) -> Vec<Action> {
     let absent = ownership.config().owners().into_iter().collect();
-    ownership.actions(PeerView { registry: &MemberRegistry::default(), absent: &absent, all_reported: false })
+    ownership.actions(PeerView { registry: &state.registry(), absent: &absent, all_reported: false })
 }
 
 /// A node loses its disk. The holding is kept elsewhere than the data; nobody loses a disk and is believed again within
@@ -385,7 +413,7 @@ fn lose_disk(state: &ModelState, at: usize, next: &mut Vec<(Event, ModelState)>)
 
 fn case(quorum: u8, replica_sets: &[&[u128]]) -> Case {
     let replica_sets = (1..).zip(replica_sets).map(|(layout, owners)| set_of(layout, owners)).collect();
-    Case { bug: ModelBug::NoBug, replica_sets, quorum, losses: 0 }
+    Case { bug: ModelBug::NoBug, replica_sets, quorum, losses: 0, may_die: None }
 }
 
 /// Cases, and so many states of each: 0 for all that there are.
@@ -439,4 +467,15 @@ fn each_broken_rule_of_a_move_loses_something() {
         let lost = result.lost.unwrap_or_else(|| panic!("{bug:?} was not found in {} states", result.states));
         println!("{bug:?}: {} states, {} steps", result.states, lost.len());
     }
+}
+
+#[test]
+fn lost_disk_and_dead_owner_never_hide_an_acknowledged_write() {
+    let with_faults = |sets: &[&[u128]]| Case { losses: 1, may_die: Some(NodeId::new(1)), ..case(2, sets) };
+    search_all(&[
+        ("no move", with_faults(&[&[1, 2, 3]]), 0),
+        ("the dead owner is replaced", with_faults(&[&[1, 2, 3], &[2, 3, 4]]), 30_000),
+    ]);
+    let broken = Case { bug: ModelBug::VerifyWithoutDeadOwner, ..with_faults(&[&[1, 2, 3]]) };
+    assert!(broken.search(400_000).lost.is_some());
 }

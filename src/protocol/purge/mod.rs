@@ -1,0 +1,107 @@
+//! The purge horizon: the timestamp below which tombstones can be removed. `src/docs/deletes.md` has the guarantee.
+//!
+//! A tombstone may go once everything that it replaces is extinct, on every disk, in every hint and in every message
+//! that could still be accepted. The cluster establishes that for all items at once, in numbered *purge epochs*. A
+//! member that has the [`PurgeReport`]s of all members for its epoch enters the next one, and the others follow it.
+//! There is no leader and no message per item.
+//!
+//! The shards enforce the first five of these rules, and [`PurgeTracker`] the rest:
+//!
+//! 1. **Floor.** A coordinator stamps every write at or above the *cut* of its epoch, and the cut rises with every
+//!    epoch. A timestamp below the cut is therefore from an earlier epoch, whatever the clocks do.
+//! 2. **Repair.** A member reports an epoch only after it has completed an exchange, within that epoch, with every
+//!    other owner of each of its partitions, and has fsynced the result.
+//! 3. **Drain.** It must also have no hint and no request from an earlier epoch.
+//! 4. **Hint age.** A hint that is made from older data keeps the epoch of that data.
+//! 5. **Frame fence.** A frame from before the receiver's previous epoch is rejected.
+//! 6. **Disk fence.** So is a data directory, and its node stops.
+//! 7. **Admission.** An empty or restored directory takes no part until it has learned the epoch.
+//! 8. **Quiet period.** The horizon becomes the cut of the first of [`QUIET_EPOCHS`] consecutive epochs in which no
+//!    member lost data, moved a partition or restarted.
+//!
+//! Safety depends on the number of epochs and not on their duration, so a wrong clock can delay a purge but cannot
+//! cause one. The design combines ScyllaDB's `tombstone_gc = repair` with Cassandra's `check_data_resurrection`.
+
+mod gossip;
+mod tracker;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::gossip::{PurgeBlocker, PurgeGossip, PurgeReport};
+#[cfg(feature = "fault-injection")]
+pub use self::tracker::PurgeBug;
+pub use self::tracker::{DiskOrigin, PurgeConfig, PurgeOutput, PurgeStatus, PurgeTracker, StaleDisk};
+use crate::types::Hlc;
+
+/// The number of consecutive undisturbed epochs after which the horizon passes a timestamp.
+///
+/// An exhaustive model of the rules needs 6 without disk faults, 8 with detected losses, 10 with one undetected loss
+/// and 12 with both. With one less, it finds a deleted value that returns. To purge sooner, shorten the epochs.
+pub const QUIET_EPOCHS: u32 = 12;
+
+/// The number of a purge epoch. A new cluster starts in epoch 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+pub struct PurgeEpoch(u32);
+
+impl PurgeEpoch {
+    /// The epoch of an empty data directory and of a client's frames.
+    pub const NONE: Self = Self(0);
+    /// The epoch of a new cluster.
+    pub const FIRST: Self = Self(1);
+
+    /// Returns the epoch with this number.
+    #[must_use]
+    pub const fn new(number: u32) -> Self {
+        Self(number)
+    }
+
+    /// Returns the epoch's number.
+    #[must_use]
+    pub const fn as_u32(self) -> u32 {
+        self.0
+    }
+
+    /// Returns whether a member in this epoch accepts data that is labeled with `label`.
+    #[must_use]
+    pub fn accepts(self, label: Self) -> bool {
+        label.plus(1) >= self
+    }
+
+    const fn plus(self, epochs: u32) -> Self {
+        Self(self.0.saturating_add(epochs))
+    }
+}
+
+impl fmt::Display for PurgeEpoch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The part of a node's purge state that its shards work with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct PurgeState {
+    /// The node's epoch.
+    pub epoch: PurgeEpoch,
+    /// The lowest timestamp that the node may give a write in this epoch.
+    pub cut: Hlc,
+    /// Tombstones, receipts and vector entries with a lower timestamp can be purged. Zero until the first
+    /// [`QUIET_EPOCHS`] have passed.
+    pub horizon: Hlc,
+}
+
+/// A shard's progress toward its node's next report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShardProgress {
+    /// The epoch that the shard is in.
+    pub epoch: PurgeEpoch,
+    /// The reason why the shard cannot confirm that epoch yet, or `None` once it has.
+    pub blocker: Option<PurgeBlocker>,
+    /// The number of times that the shard has lost data or moved a partition since the process started.
+    pub disturbances: u64,
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,42 @@
+//! The issuing of dots: I1 (dots are unique).
+//!
+//! A vector entry `(a, n)` covers every dot up to `n` that actor `a` issued for the item. An actor may therefore extend
+//! only a record that contains all of its earlier writes. Otherwise a client that reads the new version would replace
+//! the missing ones without having seen them.
+//!
+//! A missing record cannot be told from one that never existed, so every record that does not yet contain one of this
+//! node's actors gets a new one, as with Riak's per-key actor epochs. A node that has silently lost a record thus
+//! starts a new history for it, which is concurrent with the copies on the other replicas.
+
+use crate::types::ActorId;
+use crate::version::{Dot, Siblings};
+
+/// A source of dots for the records of one partition. It lives in memory only, so neither a crash nor a copied or
+/// restored disk can repeat a dot.
+///
+/// All actors share one counter. An actor's ID is `base` plus the counter of its first dot, which lets the issuer
+/// recognize its actors in a record without remembering them.
+#[derive(Debug, Clone, Copy)]
+pub struct DotIssuer {
+    base: u64,
+    issued: u64,
+}
+
+impl DotIssuer {
+    /// Creates an issuer from a random `base`.
+    #[must_use]
+    pub const fn new(base: u64) -> Self {
+        Self { base, issued: 0 }
+    }
+
+    /// Returns the dot for a new version of the record `stored`, which must be this node's own copy.
+    pub fn next_dot(&mut self, stored: Option<&Siblings>) -> Dot {
+        let first_counter = |dot: Dot| {
+            let first = dot.actor().as_u64().wrapping_sub(self.base);
+            (1 <= first && first <= dot.counter() && dot.counter() <= self.issued).then_some(first)
+        };
+        let newest = stored.into_iter().flat_map(Siblings::dots).filter_map(first_counter).max();
+        self.issued += 1;
+        Dot::new(ActorId::new(self.base.wrapping_add(newest.unwrap_or(self.issued))), self.issued)
+    }
+}

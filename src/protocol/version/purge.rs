@@ -1,0 +1,70 @@
+//! The removal of expired values, tombstones and causal history from a record.
+//!
+//! Both operations are pure functions of a record and a time. Each owner applies them to every record before it stores
+//! it, so owners need no messages to agree on the result, and a purged tombstone does not come back from a slower one.
+
+use bytes::Bytes;
+
+use super::{Receipt, Siblings, Version};
+use crate::types::limits::VECTOR_ENTRIES_KEPT;
+use crate::types::{Hlc, WallTime};
+
+/// The next times at which a record shrinks without being written to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct DueTimes {
+    /// The earliest expiry time of a value.
+    pub expiry: Option<WallTime>,
+    /// The lowest timestamp that [`Siblings::purge`] removes once the horizon is above it.
+    pub purge: Option<Hlc>,
+}
+
+impl Siblings {
+    /// Turns the values that expired at or before `cutoff` into tombstones with the same dot and timestamp. Returns
+    /// their number.
+    pub fn expire(&mut self, cutoff: WallTime) -> usize {
+        let expired = self.versions.iter_mut().filter(|it| !it.tombstone && it.expires_at.is_expired(cutoff));
+        expired.map(|version| (version.tombstone, version.value) = (true, Bytes::new())).count()
+    }
+
+    /// Removes the tombstones, receipts and vector entries that are stamped below `horizon`. Never removes a value.
+    ///
+    /// Everything that these replace must be extinct, which the purge horizon guarantees (see [`crate::purge`]). A
+    /// vector of up to [`VECTOR_ENTRIES_KEPT`] entries stays as long as the item has a version.
+    pub fn purge(&mut self, horizon: Hlc) {
+        self.versions.retain(|version| purge_stamp(version).is_none_or(|stamp| stamp >= horizon));
+        self.receipts.purge(horizon, |receipt| has_other_attempt(&self.versions, receipt));
+        if self.has_prunable_vector() {
+            self.vector.prune(horizon);
+        }
+    }
+
+    /// Returns the times from which [`Self::expire`] and [`Self::purge`] change the item.
+    #[must_use]
+    pub fn due_times(&self) -> DueTimes {
+        let values = self.versions.iter().filter(|version| !version.tombstone);
+        let tombstones = self.versions.iter().filter_map(purge_stamp);
+        let receipts = self.receipts.entries().iter().filter(|receipt| !has_other_attempt(&self.versions, receipt));
+        let receipts = receipts.map(|receipt| receipt.stamp).chain(self.receipts.evicted().map(|it| it.stamp));
+        let entries = if self.has_prunable_vector() { self.vector.entries() } else { &[] };
+        DueTimes {
+            expiry: values.filter_map(|version| version.expires_at.time()).min(),
+            purge: tombstones.chain(receipts).chain(entries.iter().map(|entry| entry.stamp)).min(),
+        }
+    }
+
+    fn has_prunable_vector(&self) -> bool {
+        self.versions.is_empty() || self.vector.len() > VECTOR_ENTRIES_KEPT
+    }
+}
+
+/// Returns the timestamp that the horizon has to pass before a tombstone is purged, or `None` for a value.
+fn purge_stamp(version: &Version) -> Option<Hlc> {
+    let expired_at = version.expires_at.time().map_or(Hlc::ZERO, Hlc::at);
+    version.tombstone.then(|| version.hlc.max(expired_at))
+}
+
+/// Returns whether the write of `receipt` is present under another dot. The receipt must then stay, because a client
+/// that has seen only the receipt's dot may still replace the write.
+fn has_other_attempt(versions: &[Version], receipt: &Receipt) -> bool {
+    versions.iter().any(|version| version.write_id == receipt.write_id && version.dot != receipt.dot)
+}

@@ -1,0 +1,139 @@
+//! Receipts: the write IDs that a record remembers, for I3 (retries are idempotent).
+//!
+//! A write that was sent only once needs no receipt. Every later attempt is marked as a *repeat* and leaves one in the
+//! record, and once a repeat has been sent, only a reply to a repeat is accepted. So if a write was acknowledged while
+//! another of its attempts may still be under way, W replicas hold its receipt. The receipt travels with the record,
+//! and has two effects wherever the other attempt turns up:
+//!
+//! - A coordinator that reads the receipt does not execute the write again.
+//! - If the other attempt already has a dot of its own, the join drops that version once the receipt's dot has been
+//!   replaced (see [`Siblings::join`](super::Siblings::join)).
+//!
+//! # Limitations
+//!
+//! A receipt is purged with the tombstones of its age, and a record keeps only the newest [`RECEIPTS_MAX`]. An evicted
+//! ID that Quorate generated is time-ordered, so the record can still reject its attempts instead of executing them
+//! again ([`Receipts::may_have_evicted`]). An evicted ID that a caller supplied is forgotten.
+
+use super::{Dot, RequestFingerprint};
+use crate::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
+use crate::types::{Hlc, WriteId};
+
+/// The fact that a write which was attempted more than once took effect under a certain dot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Receipt {
+    /// The ID that all attempts of the write share.
+    pub write_id: WriteId,
+    /// Distinguishes a retry from another request that reuses the ID.
+    pub fingerprint: RequestFingerprint,
+    /// The dot that the write was given.
+    pub dot: Dot,
+    /// The timestamp of the latest repeat, which decides when the receipt is evicted or purged.
+    pub stamp: Hlc,
+}
+
+impl Receipt {
+    const fn identity(&self) -> (WriteId, Dot, u64) {
+        (self.write_id, self.dot, self.fingerprint.to_bits())
+    }
+}
+
+/// A summary of the receipts with time-ordered IDs that a record has evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Evicted {
+    /// The highest of their IDs.
+    pub write_id: WriteId,
+    /// The highest of their timestamps.
+    pub stamp: Hlc,
+}
+
+/// The receipts of one item, sorted by write ID, dot and fingerprint.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Receipts {
+    entries: Vec<Receipt>,
+    /// Boxed because it is almost always absent, and items are moved often.
+    evicted: Option<Box<Evicted>>,
+}
+
+impl Receipts {
+    /// Creates the set from decoded parts. Returns `None` unless the entries are strictly ascending.
+    pub(super) fn from_sorted(entries: Vec<Receipt>, evicted: Option<Evicted>) -> Option<Self> {
+        entries
+            .is_sorted_by(|a, b| a.identity() < b.identity())
+            .then(|| Self { entries, evicted: evicted.map(Box::new) })
+    }
+
+    /// Returns all receipts.
+    #[must_use]
+    pub fn entries(&self) -> &[Receipt] {
+        &self.entries
+    }
+
+    /// Returns the summary of the evicted receipts.
+    #[must_use]
+    pub fn evicted(&self) -> Option<Evicted> {
+        self.evicted.as_deref().copied()
+    }
+
+    /// Returns whether there are neither receipts nor a summary of evicted ones.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty() && self.evicted.is_none()
+    }
+
+    /// Returns the receipts with this write ID.
+    pub fn of(&self, write_id: WriteId) -> impl Iterator<Item = &Receipt> {
+        let start = self.entries.partition_point(|receipt| receipt.write_id < write_id);
+        self.entries[start..].iter().take_while(move |receipt| receipt.write_id == write_id)
+    }
+
+    /// Returns whether `write_id` is time-ordered and no newer than an evicted ID. If it has no receipt, it is then
+    /// unknown whether the write has already been executed.
+    #[must_use]
+    pub fn may_have_evicted(&self, write_id: WriteId) -> bool {
+        self.evicted().is_some_and(|evicted| write_id <= evicted.write_id) && write_id.created_at().is_some()
+    }
+
+    pub(super) fn add(&mut self, receipt: Receipt) {
+        self.insert(receipt);
+        self.evict_oldest();
+    }
+
+    pub(super) fn join(&mut self, other: &Self) {
+        other.entries.iter().for_each(|receipt| self.insert(*receipt));
+        other.evicted().into_iter().for_each(|evicted| self.add_evicted(evicted));
+        self.evict_oldest();
+    }
+
+    /// Removes what is stamped below `horizon`, except for the receipts that `is_needed` selects.
+    pub(super) fn purge(&mut self, horizon: Hlc, is_needed: impl Fn(&Receipt) -> bool) {
+        self.entries.retain(|receipt| receipt.stamp >= horizon || is_needed(receipt));
+        self.evicted.take_if(|evicted| evicted.stamp < horizon);
+    }
+
+    fn insert(&mut self, receipt: Receipt) {
+        match self.entries.binary_search_by_key(&receipt.identity(), Receipt::identity) {
+            Ok(at) => self.entries[at].stamp = self.entries[at].stamp.max(receipt.stamp),
+            Err(at) => self.entries.insert(at, receipt),
+        }
+    }
+
+    fn evict_oldest(&mut self) {
+        if self.entries.len() <= RECEIPTS_MAX {
+            return;
+        }
+        self.entries.sort_unstable_by_key(|receipt| std::cmp::Reverse((receipt.stamp, receipt.identity())));
+        for Receipt { write_id, stamp, .. } in self.entries.split_off(RECEIPTS_MAX) {
+            // An ID from a clock that is far ahead would make the item reject the writes of all other clients.
+            if write_id.created_at().is_some_and(|time| Hlc::at(time).ahead_of(stamp.wall_time()) <= HLC_AHEAD_MAX) {
+                self.add_evicted(Evicted { write_id, stamp });
+            }
+        }
+        self.entries.sort_unstable_by_key(Receipt::identity);
+    }
+
+    fn add_evicted(&mut self, other: Evicted) {
+        let evicted = self.evicted.get_or_insert_with(|| Box::new(other));
+        **evicted = Evicted { write_id: evicted.write_id.max(other.write_id), stamp: evicted.stamp.max(other.stamp) };
+    }
+}

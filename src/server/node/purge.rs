@@ -1,0 +1,126 @@
+//! The driver of [`PurgeTracker`]: stores its record, sends its gossip and passes its state to the shards.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_protocol::epoch::Verification;
+use quorate_protocol::purge::{DiskOrigin, PurgeConfig, PurgeOutput, PurgeTracker, StaleDisk};
+use quorate_protocol::ring::Roster;
+use quorate_protocol::types::{Hlc, Instant, NodeId};
+use quorate_protocol::wire::{Kind, PurgeSummary, encode_control};
+
+use super::control_thread::ControlPlane;
+use crate::cluster::epoch::persist_records;
+use crate::cluster::gossip::send_request;
+use crate::error::{NodeError, StaleRemedy};
+use crate::shard::inbox::ShardInput;
+use crate::state::NodeShared;
+
+/// The name of the tracker's record in the `meta` column family.
+const PURGE_RECORD: &str = "purge-epoch";
+
+impl ControlPlane {
+    /// Creates the tracker. Must precede the start of the shards, so that they have its state before their first request.
+    pub(super) async fn start_purge(&mut self, origin: DiskOrigin, roster: &Roster) -> Result<(), NodeError> {
+        let store = self.store.as_ref().expect("the store is open before the shards start");
+        let stored = store.meta().record(PURGE_RECORD)?;
+        let me = self.shared.node;
+        let config = PurgeConfig { me, purge_after: self.shared.config.purge_after, accept_loss: self.accept_loss };
+        if self.accept_loss {
+            tracing::warn!(
+                "--accept-loss: this data directory is admitted however old it is, which can undo deletes; remove the \
+                 flag before the next start"
+            );
+        }
+        let peers = roster.members().iter().map(|member| member.id).filter(|id| *id != me);
+        let tracker = PurgeTracker::new(self.shared.clock.instant(), config, (origin, stored.as_deref()), peers);
+        self.purge = Some(tracker.map_err(|error| NodeError::InvalidMetadata(error.to_string()))?);
+        self.update_purge(|_, _| {}).await
+    }
+
+    /// Passes the time and the shards' progress to the tracker.
+    pub(super) async fn tick_purge(&mut self) -> Result<(), NodeError> {
+        let shards = self.shared.inboxes.iter().map(|inbox| inbox.status_cache().purge_progress());
+        let Some(shards) = shards.collect::<Option<Vec<_>>>() else { return Ok(()) };
+        let wall_time = self.shared.clock.now().wall_time;
+        let verified = self.shared.verification() == Verification::Verified;
+        self.update_purge(|tracker, now| tracker.handle_tick(now, wall_time, &shards, verified)).await
+    }
+
+    /// Applies `input` to the tracker and executes its outputs in order. Does nothing before the node is a member.
+    pub(super) async fn update_purge(
+        &mut self,
+        input: impl FnOnce(&mut PurgeTracker, Instant),
+    ) -> Result<(), NodeError> {
+        let (Some(tracker), Some(store)) = (&mut self.purge, &self.store) else { return Ok(()) };
+        let shared = &*self.shared;
+        input(tracker, shared.clock.instant());
+        for output in tracker.drain() {
+            match output {
+                PurgeOutput::Persist(record) => persist_records(store, vec![(PURGE_RECORD, record)]).await?,
+                PurgeOutput::Apply(state) => {
+                    tracing::debug!(?state, "purge state changed");
+                    shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::PurgeState(state)));
+                }
+                PurgeOutput::Send(member, gossip) => {
+                    send_request(shared, member, (Kind::PurgeGossip, 0), encode_control(&gossip));
+                }
+                PurgeOutput::Stop(stale) => return Err(stale_directory_error(shared, &stale)),
+            }
+        }
+        shared.set_purge_summary(summarize(tracker, shared));
+        Ok(())
+    }
+}
+
+fn summarize(tracker: &PurgeTracker, shared: &NodeShared) -> PurgeSummary {
+    let now = shared.clock.now();
+    let status = tracker.status(now.instant);
+    let age_ms = |horizon: Hlc| now.wall_time.as_millis().saturating_sub(horizon.wall_time().as_millis());
+    let horizon_age = Some(status.state.horizon).filter(|horizon| *horizon != Hlc::ZERO).map(age_ms);
+    PurgeSummary {
+        admitted: tracker.is_admitted(),
+        purge_after: shared.config.purge_after,
+        horizon_age: horizon_age.map(Duration::from_millis),
+        status,
+    }
+}
+
+fn stale_directory_error(shared: &NodeShared, stale: &StaleDisk) -> NodeError {
+    let view = shared.view().expect("only a member learns that its directory is stale");
+    // The directory's layout is as old as its data, so any member may own one of its partitions by now.
+    let others = view.roster.members().iter().filter(|member| member.id != view.me);
+    let others: Vec<_> = others.map(|member| (member.id, member.name.as_str())).collect();
+    NodeError::StaleDirectory {
+        path: shared.config.data_dir.clone(),
+        epoch: stale.epoch,
+        cluster_epoch: stale.cluster_epoch,
+        remedy: choose_remedy(view.layout.replica_set_size(), &others, &stale.verified),
+    }
+}
+
+/// Advises emptying a stale directory only if it cannot hold the last copy of an item.
+fn choose_remedy(copies: usize, others: &[(NodeId, &str)], verified: &BTreeSet<NodeId>) -> StaleRemedy {
+    let unverified: Vec<_> = others.iter().filter(|(id, _)| !verified.contains(id)).map(|(_, name)| *name).collect();
+    if copies < 2 {
+        StaleRemedy::OnlyCopy
+    } else if unverified.is_empty() {
+        StaleRemedy::Refill
+    } else {
+        StaleRemedy::UnverifiedMembers(unverified.join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refill_is_advised_only_if_other_copies_are_verified() {
+        let (n2, n3) = (NodeId::new(2), NodeId::new(3));
+        let others = [(n2, "n2"), (n3, "n3")];
+        assert_eq!(choose_remedy(3, &others, &[n2, n3].into()), StaleRemedy::Refill);
+        assert_eq!(choose_remedy(3, &others, &[n2].into()), StaleRemedy::UnverifiedMembers("n3".to_owned()));
+        assert_eq!(choose_remedy(1, &others, &[n2, n3].into()), StaleRemedy::OnlyCopy);
+    }
+}

@@ -1,0 +1,142 @@
+//! The expiry and purge indexes: their maintenance, and the in-memory summary that says when to read them.
+
+use core::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::replica::{DueIndex, ItemKey, Mutation};
+use quorate_protocol::types::{Hlc, Instant, PartitionId, WallTime};
+use quorate_protocol::version::{DueTimes, Siblings};
+
+use super::{ShardContext, ShardEvent, StoredItem};
+
+/// Time for which exchanges wait for a partition to be purged to a new horizon. Without the wait, they would compare
+/// every tombstone that only one side has purged so far. Without the limit, a backlog could hold up repair.
+const PURGE_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// A summary of the indexes of a shard's partitions.
+#[derive(Debug, Default)]
+pub(crate) struct DueRows {
+    /// A lower bound on the positions of each index's rows. An index without a bound has no row that is still to list.
+    bounds: BTreeMap<(DueIndex, PartitionId), u64>,
+    /// The rows of the current turn. A listing cannot see them before they are committed.
+    uncommitted: Vec<(PartitionId, DueIndex, u64)>,
+    /// The partitions that have yet to be purged to the current horizon, and the end of the wait for them.
+    purging: BTreeSet<PartitionId>,
+    purge_deadline: Instant,
+}
+
+impl DueRows {
+    /// Adds a partition whose rows are unknown.
+    pub(super) fn add_partition(&mut self, partition: PartitionId) {
+        self.bounds.extend(DueIndex::ALL.map(|index| ((index, partition), 0)));
+    }
+
+    pub(super) fn remove_partition(&mut self, partition: PartitionId) {
+        self.bounds.retain(|(_, bounded), _| *bounded != partition);
+        self.uncommitted.retain(|(written, ..)| *written != partition);
+    }
+
+    /// Records that an index has a row at `position`.
+    pub(crate) fn lower_bound(&mut self, partition: PartitionId, index: DueIndex, position: u64) {
+        let bound = self.bounds.entry((index, partition)).or_insert(position);
+        *bound = position.min(*bound);
+    }
+
+    /// Removes and returns the bound of an index that is about to be scanned.
+    pub(crate) fn take_bound(&mut self, partition: PartitionId, index: DueIndex) -> Option<u64> {
+        self.bounds.remove(&(index, partition))
+    }
+
+    /// Returns the partitions that may have a row below `limit` in `index`.
+    pub(crate) fn partitions_below(&self, index: DueIndex, limit: u64) -> impl Iterator<Item = PartitionId> {
+        let is_due = move |(key, bound): &(&(DueIndex, PartitionId), &u64)| key.0 == index && **bound < limit;
+        self.bounds.iter().filter(is_due).map(|((_, partition), _)| *partition)
+    }
+
+    pub(crate) fn finish_commit(&mut self) {
+        while let Some((partition, index, position)) = self.uncommitted.pop() {
+            self.lower_bound(partition, index, position);
+        }
+    }
+
+    pub(crate) fn handle_new_horizon(&mut self, now: Instant, horizon: Hlc) {
+        self.purging = self.partitions_below(DueIndex::Purge, horizon.to_bits()).collect();
+        self.purge_deadline = now.after(PURGE_WAIT_MAX);
+    }
+
+    /// Returns whether exchanges of `partition` should wait for its purge.
+    pub(crate) fn is_purging(&self, now: Instant, partition: PartitionId) -> bool {
+        now < self.purge_deadline && self.purging.contains(&partition)
+    }
+}
+
+impl ShardContext<'_> {
+    /// Returns the position in `index` below which rows are due.
+    pub(crate) fn due_limit(&self, index: DueIndex) -> u64 {
+        match index {
+            DueIndex::Expiry => self.expiry_cutoff().map_or(0, |cutoff| cutoff.as_millis() + 1),
+            DueIndex::Purge => self.env.purge.horizon.to_bits(),
+        }
+    }
+
+    /// Returns the latest expiry time that has passed on every correct clock, or `None` if this node's clock is not
+    /// known to be correct. Hiding a value can be undone by correcting a clock, but dropping its bytes cannot.
+    fn expiry_cutoff(&self) -> Option<WallTime> {
+        let skew = u64::try_from(self.env.config.skew_max.as_millis()).unwrap_or(u64::MAX);
+        let cutoff = WallTime::from_millis(self.now.wall_time.as_millis().saturating_sub(skew));
+        self.env.is_clock_trusted(self.now).then_some(cutoff)
+    }
+
+    /// Returns whether this node can tell which values of `item` have expired. It cannot if its clock is known to be wrong.
+    pub(crate) fn can_judge_expiry(&self, item: &Siblings) -> bool {
+        self.env.clock_error_ms(self.now).is_none() || item.due_times().expiry.is_none()
+    }
+
+    fn is_due(&self, due: DueTimes) -> bool {
+        DueIndex::ALL.into_iter().any(|index| index.position(due).is_some_and(|at| at < self.due_limit(index)))
+    }
+
+    /// Stores this node's copy of an item again if part of it has expired or is below the horizon.
+    pub(crate) fn store_if_due(&mut self, partition: PartitionId, key: &ItemKey, stored: &StoredItem) {
+        if self.is_due(stored.item.due_times()) {
+            self.store(partition, key, Some(stored), stored.clone());
+        }
+    }
+
+    /// Removes what has expired or is below the horizon from an item that is about to be stored. Returns whether
+    /// anything was due.
+    pub(super) fn shrink(&mut self, stored: &mut StoredItem) -> bool {
+        if !self.is_due(stored.item.due_times()) {
+            return false;
+        }
+        let (item, cutoff) = (&mut stored.item, self.expiry_cutoff());
+        let (versions, entries) = (item.versions().len(), item.vector().len());
+        self.env.counters.values_expired += cutoff.map_or(0, |cutoff| item.expire(cutoff)) as u64;
+        item.purge(self.env.purge.horizon);
+        self.env.counters.tombstones_purged += (versions - item.versions().len()) as u64;
+        self.env.counters.vector_entries_pruned += (entries - item.vector().len()) as u64;
+        stored.record = item.to_record();
+        true
+    }
+
+    /// Moves an item's index rows, in the same batch as the item.
+    pub(super) fn update_indexes(&mut self, partition: PartitionId, key: &ItemKey, before: DueTimes, after: DueTimes) {
+        for index in DueIndex::ALL {
+            let (before, after) = (index.position(before), index.position(after));
+            if before == after {
+                continue;
+            }
+            let row = |position, value| Mutation { partition, key: index.row_key(position, key.as_bytes()), value };
+            self.local.batch.mutations.extend(before.map(|position| row(position, None)));
+            self.local.batch.mutations.extend(after.map(|position| row(position, Some(bytes::Bytes::new()))));
+            self.local.due_rows.uncommitted.extend(after.map(|position| (partition, index, position)));
+        }
+    }
+
+    /// Lets the exchanges of a partition go ahead once its purge index has been scanned.
+    pub(crate) fn finish_purge_scan(&mut self, partition: PartitionId, index: DueIndex) {
+        if index == DueIndex::Purge && self.local.due_rows.purging.remove(&partition) {
+            self.local.events.push(ShardEvent::Purged);
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The confirmation of a purge epoch by one shard, which implements the repair and drain rules.
+
+use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::purge::{PurgeBlocker, PurgeEpoch};
+use quorate_protocol::types::Instant;
+use quorate_protocol::view::PeerIndex;
+
+use crate::env::{InjectedBug, Ticket};
+use crate::local::ShardContext;
+use crate::rebalance::Rebalancer;
+use crate::requests::RequestCoordinator;
+
+/// Polls the conditions of a report until they all hold, and then waits for an fsync.
+#[derive(Debug)]
+pub(crate) struct EpochConfirmation {
+    /// `None` once the shard's epoch is confirmed.
+    pub(crate) blocker: Option<PurgeBlocker>,
+    check_at: Option<Instant>,
+}
+
+impl EpochConfirmation {
+    pub(crate) const fn new() -> Self {
+        Self { blocker: Some(PurgeBlocker::NotAdmitted), check_at: None }
+    }
+
+    /// Starts over for the epoch that the shard has just entered.
+    pub(crate) fn handle_new_epoch(&mut self, now: Instant) {
+        *self = Self { blocker: Some(PurgeBlocker::Pending), check_at: Some(now) };
+    }
+
+    pub(crate) const fn next_wake(&self) -> Option<Instant> {
+        self.check_at
+    }
+
+    pub(crate) fn handle_tick(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        requests: &RequestCoordinator,
+        rebalancer: &Rebalancer,
+    ) {
+        if self.check_at.take_if(|at| *at <= cx.now.instant).is_none() {
+            return;
+        }
+        let blocker = find_blocker(cx, requests, rebalancer);
+        self.blocker = blocker.or(Some(PurgeBlocker::Pending));
+        match blocker {
+            Some(_) => self.check_at = Some(cx.env.purge_retry_at(cx.now.instant)),
+            None => cx.notify_when_fsynced(Ticket::PurgeEpoch(cx.env.purge.epoch)),
+        }
+    }
+
+    /// Confirms `epoch`, now that the results of its exchanges and the removal of its hints are fsynced.
+    pub(crate) fn handle_durable(&mut self, cx: &ShardContext<'_>, epoch: PurgeEpoch) {
+        if epoch == cx.env.purge.epoch {
+            self.blocker = None;
+        }
+    }
+}
+
+fn find_blocker(cx: &ShardContext<'_>, requests: &RequestCoordinator, rebalancer: &Rebalancer) -> Option<PurgeBlocker> {
+    let (env, local) = (&*cx.env, &*cx.local);
+    if let Some(partition) = rebalancer.first_move() {
+        return Some(PurgeBlocker::Rebalancing(partition));
+    }
+    if local.has_unverified(env) {
+        return Some(PurgeBlocker::Unverified);
+    }
+    let pairs_of = |&partition| env.remaining_owners(partition).map(move |peer| ExchangePair { partition, peer });
+    let unrepaired = local.partitions.keys().flat_map(pairs_of).find(|pair| !local.repaired_in_epoch.contains(pair));
+    if let Some(ExchangePair { partition, peer }) = unrepaired.filter(|_| !env.has_bug(InjectedBug::ReportUnrepaired)) {
+        let node = env.view.node_of(PeerIndex::new(peer)).expect("an owner has a peer index");
+        return Some(PurgeBlocker::Exchange(partition, node));
+    }
+    let is_old = |epoch: PurgeEpoch| epoch < env.purge.epoch && !env.has_bug(InjectedBug::ReportUndrained);
+    if local.hints.epochs().any(is_old) {
+        return Some(PurgeBlocker::Hints);
+    }
+    requests.replicator.in_flight.purge_epochs().any(is_old).then_some(PurgeBlocker::Requests)
+}

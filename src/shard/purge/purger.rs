@@ -1,0 +1,173 @@
+//! The background removal of expired values and of everything that is below the purge horizon.
+//!
+//! Each partition has two on-disk indexes ([`DueIndex`]) that list its records by the time at which they can shrink.
+//! The purger reads the rows that are due, one partition at a time, and stores each of their records again, which
+//! applies `Siblings::expire` and `Siblings::purge`. It sends no messages: every owner does the same on its own.
+//!
+//! The purger is not throttled. Its work is proportional to earlier client writes, and the disk would fill up if it
+//! could fall behind them.
+
+use core::time::Duration;
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use quorate_protocol::replica::{DueIndex, ItemKey, ItemPage, ItemRange, Mutation, ReadError, ReadId};
+use quorate_protocol::types::{Instant, PartitionId};
+
+use crate::env::{Ticket, TicketTable};
+use crate::local::{LocalCopy, LocalRead, PAGE_ITEMS, ShardContext, latch_full_error};
+
+/// Rows per tick. A turn has at most as many inputs, so the purger keeps up with a saturated shard.
+const ROWS_PER_TICK: usize = 512;
+/// Disk reads in progress at once. The storage's read queue is shared with client requests.
+const READS_MAX: usize = 64;
+/// The number of passes per `ShardConfig::skew_max`, the time for which an expired value is kept anyway. Listing an
+/// index sorts the partition's memtable, so it should not happen often.
+const PASSES_PER_SKEW: u32 = 10;
+const PASS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// An index row.
+#[derive(Debug)]
+struct Row {
+    index: DueIndex,
+    position: u64,
+    key: ItemKey,
+}
+
+/// The progress in one index of one partition.
+#[derive(Debug)]
+struct IndexScan {
+    partition: PartitionId,
+    index: DueIndex,
+    /// The position from which the index is being read.
+    from: u64,
+    /// The key of the last row that was listed, or `None` if no further row is due.
+    after: Option<Bytes>,
+    page: Option<ReadId>,
+    rows: VecDeque<Row>,
+}
+
+/// Processes the due rows of a shard's indexes.
+#[derive(Debug, Default)]
+pub(crate) struct Purger {
+    /// The indexes that the current pass has yet to scan.
+    queue: VecDeque<(PartitionId, DueIndex)>,
+    scan: Option<IndexScan>,
+    reads: TicketTable<Row>,
+    next_pass_at: Instant,
+}
+
+impl Purger {
+    /// Starts a pass as soon as the current one has ended.
+    pub(crate) fn handle_new_horizon(&mut self) {
+        self.next_pass_at = Instant::default();
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        match &self.scan {
+            None if self.queue.is_empty() => Some(self.next_pass_at),
+            Some(scan) if scan.page.is_some() || self.reads.len() >= READS_MAX => None,
+            _ => Some(Instant::default()),
+        }
+    }
+
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        if self.next_wake().is_none_or(|at| at > cx.now.instant) {
+            return;
+        }
+        if self.scan.is_none() && self.queue.is_empty() {
+            let interval = (cx.env.config.skew_max / PASSES_PER_SKEW).max(PASS_INTERVAL_MIN);
+            self.next_pass_at = cx.now.instant.after(interval);
+            for index in [DueIndex::Purge, DueIndex::Expiry] {
+                let due = cx.local.due_rows.partitions_below(index, cx.due_limit(index));
+                self.queue.extend(due.map(|partition| (partition, index)));
+            }
+        }
+        if self.scan.is_none()
+            && let Some((partition, index)) = self.queue.pop_front()
+            && let Some(from) = cx.local.due_rows.take_bound(partition, index)
+        {
+            let (after, rows) = (Some(Bytes::new()), VecDeque::new());
+            self.scan = Some(IndexScan { partition, index, from, after, page: None, rows });
+        }
+        self.continue_scan(cx);
+    }
+
+    /// Processes some listed rows. When none is left, lists the next page or ends the scan.
+    fn continue_scan(&mut self, cx: &mut ShardContext<'_>) {
+        let Some(scan) = &mut self.scan else { return };
+        let (partition, index) = (scan.partition, scan.index);
+        if !cx.local.partitions.contains_key(&partition) {
+            self.scan = None;
+            return;
+        }
+        for _ in 0..ROWS_PER_TICK {
+            let Some(row) = scan.rows.pop_front_if(|_| self.reads.len() < READS_MAX) else { break };
+            let Some((_, address)) = row.key.parts() else { continue };
+            match cx.read_local((partition, &row.key, &address), Ticket::Purge(self.reads.next_id())) {
+                LocalRead::Ready(copy) => process_row(cx, partition, &row, copy),
+                LocalRead::Pending => self.reads.insert(row),
+                LocalRead::QueueFull => process_row(cx, partition, &row, Err(latch_full_error())),
+            }
+        }
+        if !scan.rows.is_empty() {
+            return;
+        }
+        let Some(after) = scan.after.take() else {
+            self.scan = None;
+            return cx.finish_purge_scan(partition, index);
+        };
+        let (from, until) = (index.row_key(scan.from, &[]), Some(index.row_key(u64::MAX, &[u8::MAX])));
+        let id = *scan.page.insert(cx.local.items.next_read_id());
+        cx.storage.list_items(id, ItemRange { partition, from, after, until, limit: PAGE_ITEMS, record_bytes: 0 });
+    }
+
+    pub(crate) fn awaits_page(&self, id: ReadId) -> bool {
+        self.scan.as_ref().is_some_and(|scan| scan.page == Some(id))
+    }
+
+    /// Takes the due rows from a page of the index.
+    pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, page: Result<ItemPage, ReadError>) {
+        let Some(scan) = &mut self.scan else { return };
+        scan.page = None;
+        let Ok(page) = page else {
+            cx.env.counters.unreadable += 1;
+            return cx.local.due_rows.lower_bound(scan.partition, scan.index, scan.from);
+        };
+        scan.after = page.items.last().filter(|_| page.more).map(|listed| listed.key.clone());
+        let limit = cx.due_limit(scan.index);
+        for (position, key) in page.items.iter().filter_map(|listed| DueIndex::parse_row(&listed.key)) {
+            if position >= limit {
+                scan.after = None;
+                return cx.local.due_rows.lower_bound(scan.partition, scan.index, position);
+            }
+            scan.rows.push_back(Row { index: scan.index, position, key });
+        }
+    }
+
+    pub(crate) fn handle_local_read(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        partition: PartitionId,
+        id: u64,
+        copy: LocalCopy,
+    ) {
+        if let Some(row) = self.reads.remove(id).filter(|_| cx.local.partitions.contains_key(&partition)) {
+            process_row(cx, partition, &row, copy);
+        }
+    }
+}
+
+/// Shrinks the record that `row` refers to. A row that cannot be processed now is left for the next pass.
+fn process_row(cx: &mut ShardContext<'_>, partition: PartitionId, row: &Row, copy: LocalCopy) {
+    let Ok(stored) = copy else { return cx.local.due_rows.lower_bound(partition, row.index, row.position) };
+    match stored.filter(|stored| row.index.position(stored.item.due_times()) == Some(row.position)) {
+        Some(stored) if row.position < cx.due_limit(row.index) => cx.store_if_due(partition, &row.key, &stored),
+        Some(_) => cx.local.due_rows.lower_bound(partition, row.index, row.position),
+        // The record has been rewritten since the row was listed, or it was lost.
+        None => {
+            let key = row.index.row_key(row.position, row.key.as_bytes());
+            cx.local.batch.mutations.push(Mutation { partition, key, value: None });
+        }
+    }
+}

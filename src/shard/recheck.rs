@@ -1,0 +1,126 @@
+//! The recheck of earlier exchange partners, before a replica relies on a series of exchanges: H8 (partners are
+//! rechecked).
+//!
+//! A new owner exchanges with enough owners that the remaining ones cannot form a quorum under the old replica
+//! configuration. That argument fails if a partner loses its disk in between, and recovers from owners that still have
+//! the old configuration:
+//!
+//! ```text
+//!   m exchanges with a    a loses its disk, and recovers from b and c    m exchanges with b, and takes over
+//!                                                                        a and c still acknowledge writes
+//! ```
+//!
+//! An exchange therefore counts only after every earlier partner has confirmed that its incarnation is unchanged. If a
+//! loses its disk after that, its recovery includes b, which has the new configuration by then.
+
+use core::time::Duration;
+use std::collections::BTreeMap;
+
+use quorate_protocol::anti_entropy::ExchangePair;
+use quorate_protocol::merkle::MerkleTree;
+use quorate_protocol::ring::LayoutId;
+use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::view::PeerIndex;
+use quorate_protocol::wire::{CompareReply, CompareRequest, Frame, Kind};
+
+use crate::env::InjectedBug;
+use crate::local::{CompletedExchange, ShardContext, ShardEvent};
+
+/// Time after which a partner that has not replied counts as unreachable.
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The exchanges that one partition has completed for a move or a verification.
+#[derive(Debug, Default)]
+struct Partners {
+    /// Each partner's incarnation during its latest exchange.
+    incarnations: BTreeMap<u16, u64>,
+    /// The exchanges that do not count yet, with the replica configuration under which they will.
+    pending: BTreeMap<u16, LayoutId>,
+}
+
+/// Holds back completed exchanges until the earlier partners of their partition have been rechecked.
+#[derive(Debug, Default)]
+pub(crate) struct Recheck {
+    partitions: BTreeMap<PartitionId, Partners>,
+    /// The outstanding requests, with their deadlines.
+    rpcs: BTreeMap<u64, (ExchangePair, Instant)>,
+}
+
+impl Recheck {
+    /// Handles an exchange whose results are fsynced, by rechecking all partners.
+    ///
+    /// That includes the partner of this exchange, whose last reply may be older than the other exchanges.
+    pub(crate) fn handle_exchange(&mut self, cx: &mut ShardContext<'_>, exchange: CompletedExchange) {
+        let CompletedExchange { pair, config_id, incarnation } = exchange;
+        let partition = pair.partition;
+        // A reply that is already under way may predate this exchange.
+        self.rpcs.retain(|_, (asked, _)| asked.partition != partition);
+        let partners = self.partitions.entry(partition).or_default();
+        if partners.incarnations.insert(pair.peer, incarnation).is_some_and(|earlier| earlier != incarnation) {
+            cx.local.events.push(ShardEvent::ExchangeVoided(pair));
+        }
+        partners.pending.insert(pair.peer, config_id);
+        let skips = partners.incarnations.len() == 1 || cx.env.has_bug(InjectedBug::SkipRecheck);
+        for &peer in partners.incarnations.keys().filter(|_| !skips) {
+            let (pair, root) =
+                (ExchangePair { partition, peer }, cx.local.trees.get(partition).map_or(0, MerkleTree::root));
+            let rpc_id =
+                cx.env.send_rpc(cx.now, pair, Kind::Compare, &CompareRequest { partition, root, inner: Vec::new() });
+            let timeout = if cx.env.peers.is_up(PeerIndex::new(peer)) { RECHECK_TIMEOUT } else { Duration::ZERO };
+            self.rpcs.insert(rpc_id, (pair, cx.now.instant.after(timeout)));
+        }
+        self.release_if_rechecked(cx, partition);
+    }
+
+    pub(crate) fn has_rpc(&self, rpc_id: u64) -> bool {
+        self.rpcs.contains_key(&rpc_id)
+    }
+
+    /// Handles a partner's reply. `frame` is `None` if there will be none.
+    pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, rpc_id: u64, frame: Option<&Frame>) {
+        let Some((pair, _)) = self.rpcs.remove(&rpc_id) else { return };
+        let Some(partners) = self.partitions.get_mut(&pair.partition) else { return };
+        let reply = frame.filter(|frame| frame.kind() == Some(Kind::CompareReply));
+        let incarnation =
+            reply.and_then(|frame| CompareReply::decode(frame.body.clone()).ok()).map(|it| it.incarnation);
+        if incarnation.as_ref() != partners.incarnations.get(&pair.peer) {
+            partners.incarnations.remove(&pair.peer);
+            partners.pending.remove(&pair.peer);
+            // An unverified replica keeps what it got from a partner that is now unreachable. Otherwise its owners would
+            // all have to be up at once.
+            if incarnation.is_some()
+                && let Some(waiting) = cx.local.unverified.get_mut(&pair.partition)
+            {
+                waiting.insert(pair.peer);
+            }
+            cx.local.events.extend([ShardEvent::ExchangeVoided(pair), ShardEvent::ExchangeNeeded(pair)]);
+        }
+        self.release_if_rechecked(cx, pair.partition);
+    }
+
+    /// Forgets the exchanges of a partition whose owners have changed.
+    pub(crate) fn handle_ownership_change(&mut self, partition: PartitionId) {
+        self.partitions.remove(&partition);
+        self.rpcs.retain(|_, (asked, _)| asked.partition != partition);
+    }
+
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.rpcs.values().map(|(_, deadline)| *deadline).min()
+    }
+
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        while let Some((&rpc_id, _)) = self.rpcs.iter().find(|(_, (_, deadline))| *deadline <= cx.now.instant) {
+            self.handle_response(cx, rpc_id, None);
+        }
+    }
+
+    fn release_if_rechecked(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
+        if let Some(partners) = self.partitions.get_mut(&partition)
+            && self.rpcs.values().all(|(asked, _)| asked.partition != partition)
+        {
+            let confirmed =
+                |(peer, config_id)| ShardEvent::ExchangeConfirmed(ExchangePair { partition, peer }, config_id);
+            cx.local.events.extend(std::mem::take(&mut partners.pending).into_iter().map(confirmed));
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Keeps the faults that destroy data within the documented tolerance.
+//!
+//! A node is *damaged* from the moment that it may have lost data until the loss has been repaired. Fewer than W owners
+//! of a partition are damaged at a time, but any number may be damaged in turn.
+
+use quorate_protocol::replica::decode_verified;
+use quorate_protocol::version::{Dot, Siblings};
+
+use crate::checkers::convergence::{pending_rebalance, rescan};
+use crate::checkers::history::ItemHistory;
+use crate::cluster::SimCluster;
+use crate::node::{SimNode, owners_of, shard_of};
+
+/// Returns whether a node can lose its data without exceeding the tolerance of any partition.
+pub(crate) fn is_tolerable(sim: &SimCluster, node_idx: u16) -> bool {
+    let node = &sim.nodes[usize::from(node_idx)];
+    let limit = usize::from(sim.options.data_loss_owners_max());
+    if node.is_damaged() {
+        return true;
+    }
+    // Any nodes may come to own a partition together.
+    if sim.options.has_rebalancing() {
+        return sim.nodes.iter().filter(|node| node.is_damaged()).count() < limit;
+    }
+    let layout = &node.view.layout;
+    layout.owned_by(node.view.me).all(|partition| {
+        let owners = layout.owner_indices(partition).iter();
+        owners.filter(|owner| sim.nodes[usize::from(**owner)].is_damaged()).count() < limit
+    })
+}
+
+/// Marks a node as damaged if that is tolerable, and returns whether it is.
+pub(crate) fn try_damage(sim: &mut SimCluster, node_idx: u16) -> bool {
+    let is_tolerable = is_tolerable(sim, node_idx);
+    if is_tolerable {
+        sim.nodes[usize::from(node_idx)].damaged_at = Some(sim.now);
+    }
+    is_tolerable
+}
+
+/// Removes one record from a disk without any error, as a bug in the storage engine would.
+///
+/// A replica that does not know of its loss still counts toward R, so a quorum is only guaranteed to see the item if W
+/// other owners have it. Only such a record is removed.
+pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
+    let at = usize::from(node_idx);
+    let Some((partition, key)) = sim.nodes[at].disk.random_item(&mut sim.disk_rng) else { return };
+    let (Some(item), record) = (sim.oracle.item_by_key(&key), sim.nodes[at].disk.stored(partition, &key)) else {
+        return;
+    };
+    let has_same = |node: &&SimNode| !node.is_damaged() && node.disk.stored_durably(partition, &key) == record;
+    let others = owners(sim, item).filter(|node| node.view.me != sim.nodes[at].view.me).filter(has_same).count();
+    if others >= usize::from(sim.options.w) && pending_rebalance(sim).is_none() && try_damage(sim, node_idx) {
+        sim.trace(|| Some(format!("n{} loses {}", node_idx + 1, key.escape_ascii())));
+        sim.nodes[at].disk.lose_record(partition, &key);
+        sim.nodes[at].corrupt = true;
+    }
+}
+
+/// Clears the mark of the nodes whose losses have been repaired, so that others can fail next.
+pub(crate) fn clear_repaired(sim: &mut SimCluster) {
+    let oldest_request = sim.workload.operations.values().map(|it| it.started_at).min().unwrap_or(sim.now);
+    for at in 0..sim.nodes.len() {
+        let node = &sim.nodes[at];
+        // A request from before the loss may still count the lost copy.
+        if node.damaged_at.is_some_and(|damaged_at| damaged_at < oldest_request)
+            && sim.cloned_node.is_none()
+            && (node.removed || has_recovered(sim, at))
+            && pending_rebalance(sim).is_none()
+            && sim.oracle.items.iter().all(|item| is_replicated(sim, item))
+        {
+            sim.log(|| format!("the losses of n{} are repaired", at + 1));
+            (sim.nodes[at].damaged_at, sim.nodes[at].cloned) = (None, false);
+            sim.stats.repaired_nodes += 1;
+        }
+    }
+}
+
+/// Returns whether a node counts toward R again and has no damage that it has yet to discover.
+fn has_recovered(sim: &SimCluster, at: usize) -> bool {
+    let node = &sim.nodes[at];
+    let is_readable =
+        |item: &ItemHistory| item.vector_of(node.disk.stored(item.partition, item.key.as_bytes())).is_some();
+    let has_true_tree = |partition| {
+        shard_of(node, partition).and_then(|shard| shard.tree(partition)) == Some(&rescan(sim, at, partition))
+    };
+    let is_intact = || {
+        node.disk.stored_hints().next().is_none()
+            && sim.oracle.items.iter().all(is_readable)
+            && node.view.layout.owned_by(node.view.me).all(has_true_tree)
+    };
+    let will_lose_more = node.disk.fail_sync || node.disk.boot_record.lacks_state;
+    !node.is_unverified() && node.purge_epoch == sim.purge.epoch && !will_lose_more && (!node.corrupt || is_intact())
+}
+
+/// Returns whether W owners have each write of an item that was acknowledged or read.
+fn is_replicated(sim: &SimCluster, item: &ItemHistory) -> bool {
+    let records = owners(sim, item).filter_map(|node| node.disk.stored(item.partition, item.key.as_bytes()));
+    let copies: Vec<Siblings> = records.filter_map(|record| decode_verified(&item.address, record).ok()).collect();
+    let has_quorum = |dot: Dot| copies.iter().filter(|copy| copy.knows(dot)).count() >= usize::from(sim.options.w);
+    item.acked.iter().chain(item.required.iter()).all(|dot| has_quorum(dot) || item.is_forgotten(dot))
+}
+
+/// Returns the owners of an item in the layout of the first remaining member.
+fn owners<'a>(sim: &'a SimCluster, item: &ItemHistory) -> impl Iterator<Item = &'a SimNode> {
+    owners_of(sim.layout(), item.partition).into_iter().map(|owner| &sim.nodes[usize::from(owner)])
+}

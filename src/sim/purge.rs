@@ -1,0 +1,100 @@
+//! Runs each node's `PurgeTracker`. The counterpart of `server::cluster::purge`.
+//!
+//! Every epoch costs an exchange per pair of replicas. After the load, nodes therefore report only for as long as
+//! something is left to purge, which also lets the final check see an idle cluster.
+
+use std::time::Duration;
+
+use quorate_protocol::purge::{DiskOrigin, PurgeConfig, PurgeOutput, PurgeTracker, QUIET_EPOCHS, StaleDisk};
+use quorate_protocol::types::{Instant, NodeId};
+use quorate_protocol::wire::{Kind, encode_control};
+
+use crate::checkers::deletes;
+use crate::checkers::violation::Checker;
+use crate::cluster::{RunPhase, SimCluster};
+use crate::disk::DiskImage;
+use crate::event::{MS, SimEvent};
+use crate::input::ShardInput;
+use crate::mutation::SimBug;
+use crate::node::SimNode;
+use crate::process;
+
+/// The interval between ticks after the load.
+const HEAL_TICK_NS: u64 = 100 * MS;
+
+/// Creates the tracker of a process that is starting.
+pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, origin: DiskOrigin) {
+    let (now, node) = (Instant::from_nanos(sim.now), &mut sim.nodes[usize::from(node_idx)]);
+    // The ticks set the pace, so the tracker's own minimum only has to be shorter than a tick.
+    let purge_after = Duration::from_millis(1) * QUIET_EPOCHS;
+    let config = PurgeConfig { me: node.view.me, purge_after, accept_loss: false };
+    let stored = node.disk.boot_record.purge_record.as_deref();
+    let mut tracker = PurgeTracker::new(now, config, (origin, stored), peers_of(node)).expect("a valid purge record");
+    if let Some(SimBug::Purge(bug)) = sim.options.bug {
+        tracker.inject_bug(bug);
+    }
+    node.purge_tracker = Some(tracker);
+    drain_outputs(sim, node_idx);
+}
+
+/// Returns the other members that a node knows and has not seen removed.
+pub(crate) fn peers_of(node: &SimNode) -> Vec<NodeId> {
+    node.metadata.registry().members().map(|member| member.id).filter(|id| *id != node.view.me).collect()
+}
+
+/// Lets every node that is not paused report its epoch, and schedules the next tick.
+pub(crate) fn tick(sim: &mut SimCluster) {
+    let has_work =
+        |node: &SimNode| !node.removed && (!node.is_admitted() || node.disk.has_purge_rows_below(sim.required_horizon));
+    let (is_active, interval) = match sim.phase {
+        RunPhase::Load => (true, sim.options.purge_tick_ms * MS),
+        RunPhase::Heal => (sim.nodes.iter().any(has_work), HEAL_TICK_NS),
+        _ => return,
+    };
+    sim.events.push(sim.now + interval, SimEvent::PurgeTick);
+    for node_idx in (0_u16..).take(if is_active { sim.nodes.len() } else { 0 }) {
+        let node = &mut sim.nodes[usize::from(node_idx)];
+        let progress: Vec<_> = node.shards.iter().filter_map(|it| Some(it.shard.as_ref()?.purge_progress())).collect();
+        let (now, verified) = (node.clocks(sim.now), !node.is_unverified());
+        if let Some(tracker) = node.purge_tracker.as_mut().filter(|_| node.paused_until <= sim.now) {
+            tracker.handle_tick(now.instant, now.wall_time, &progress, verified);
+            drain_outputs(sim, node_idx);
+        }
+    }
+}
+
+/// Executes the effects of a node's tracker.
+pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
+    let at = usize::from(node_idx);
+    let Some(tracker) = &mut sim.nodes[at].purge_tracker else { return };
+    for output in tracker.drain().collect::<Vec<_>>() {
+        match output {
+            PurgeOutput::Persist(record) => sim.nodes[at].disk.boot_record.purge_record = Some(record),
+            PurgeOutput::Apply(state) => {
+                sim.trace(|| Some(format!("n{} applies {state:?}", node_idx + 1)));
+                sim.push_input_all(node_idx, || ShardInput::Purge(state));
+                deletes::handle_purge_state(sim, node_idx, state.unwrap_or_default());
+            }
+            PurgeOutput::Send(to, gossip) => {
+                sim.send_control_request(node_idx, to, Kind::PurgeGossip, encode_control(&gossip));
+            }
+            PurgeOutput::Stop(stale) => return empty_stale_disk(sim, node_idx, &stale),
+        }
+    }
+}
+
+/// Does what the operator of a fenced node is told to do: empties the data directory and starts the node again.
+fn empty_stale_disk(sim: &mut SimCluster, node_idx: u16, stale: &StaleDisk) {
+    if !sim.nodes[usize::from(node_idx)].is_damaged() {
+        sim.report_violation(
+            Checker::Durability,
+            format!("n{} is fenced with an intact disk: {stale:?}", node_idx + 1),
+        );
+    }
+    sim.stats.fenced_disks += 1;
+    process::stop(sim, node_idx, "its data directory is too old, and is emptied");
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    node.damaged_at = Some(sim.now);
+    drop(node.disk.replace(DiskImage::default()));
+    sim.events.push(sim.now + MS, SimEvent::Start { node: node_idx });
+}

@@ -1,0 +1,229 @@
+//! Deletes and retries: late attempts, lost records, the purge horizon and stale data directories.
+
+use std::fs;
+
+use quorate_protocol::replica::KeyKind;
+use serde_json::{Value as Json, json};
+
+use crate::clock_skew::set_clock;
+use crate::corruption::{open_database, stop};
+use crate::disk_restore::copy;
+use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::http::HttpResponse;
+use crate::support::process::Signal;
+use crate::wait_for;
+
+const ITEM: &str = "/v1/kv/default/k";
+const STRICT_ITEM: &str = "/v1/kv/default/k?quorum=strict";
+/// Another item of the same key, and therefore of the same partition.
+const NEIGHBOR: &str = "/v1/kv/default/k/neighbor";
+
+/// Starts a cluster with few partitions, so that starts and purge epochs are cheap.
+fn start(nodes: usize, purge_after: &str) -> TestCluster {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes, ..ClusterOptions::SMALL });
+    cluster.set_purge_after(purge_after);
+    (0..nodes).for_each(|node| cluster.start_node(node));
+    cluster.create_with(&["--partitions", "4"]).expect_code(0);
+    cluster.wait_all_ready();
+    cluster
+}
+
+/// Returns each owner's copy of [`ITEM`], in preference order.
+fn copies(cluster: &TestCluster) -> Vec<Json> {
+    let report = cluster.quorate().args(["key", "inspect", "k", "--json"]).run().json();
+    let replicas = report["replicas"].as_array().expect("a list of replicas");
+    replicas.iter().filter(|replica| replica["role"] == "primary").cloned().collect()
+}
+
+/// Returns the indexes of the three owners of [`ITEM`] in a cluster of four, and that of the other node.
+fn owners_and_fallback(cluster: &TestCluster) -> ([usize; 3], usize) {
+    let index = |copy: &Json| (0..4).find(|node| copy["name"] == format!("n{}", node + 1)).expect("a member");
+    let owners: Vec<usize> = copies(cluster).iter().map(index).collect();
+    let fallback = (0..4).find(|node| !owners.contains(node)).expect("a fourth node");
+    (owners.try_into().expect("three owners"), fallback)
+}
+
+fn wait_for_copies(cluster: &TestCluster, what: &str, condition: impl Fn(&Json) -> bool) {
+    wait_for(what, || {
+        let copies = copies(cluster);
+        let holds = copies.iter().all(|copy| copy["error"].is_null() && condition(copy));
+        if holds { Ok(()) } else { Err(json!(copies).to_string()) }
+    });
+}
+
+fn wait_until_purged(cluster: &TestCluster) {
+    wait_for_copies(cluster, "no owner has a record", |copy| copy["versions"].is_null());
+}
+
+fn wait_until_zero(cluster: &TestCluster, node: usize, metric: &str) {
+    wait_for(&format!("{metric} is zero"), || {
+        let value = cluster.http(node).metric(metric);
+        if value == 0.0 { Ok(()) } else { Err(value.to_string()) }
+    });
+}
+
+/// Returns the first conclusive answer to a strict read of [`ITEM`] from `r` owners.
+fn read(cluster: &TestCluster, node: usize, r: usize) -> HttpResponse {
+    wait_for("the owners answer", || {
+        let response = cluster.http(node).get(&format!("{STRICT_ITEM}&r={r}"));
+        if response.status < 500 { Ok(response) } else { Err(response.to_string()) }
+    })
+}
+
+/// The first put is forwarded to a paused owner and then to another one. The paused owner executes its copy of the
+/// request after the second put and many unrelated writes.
+#[test]
+fn forwarded_put_that_resumes_late_does_not_undo_a_newer_put() {
+    let mut cluster = start(4, "1h");
+    let ([first, second, _], forwarder) = owners_and_fallback(&cluster);
+    cluster.http(forwarder).put(&format!("{STRICT_ITEM}&w=3"), None, b"v0").expect(200);
+
+    cluster.nodes[first].signal(Signal::STOP);
+    cluster.http(forwarder).put(&format!("{STRICT_ITEM}&timeout_ms=10000"), None, b"v1").expect(200);
+    let http = cluster.http(second);
+    http.put(STRICT_ITEM, None, b"v2").expect(200);
+    for batch in 0..12 {
+        let put = |n| {
+            let sort = format!("{:01000}", batch * 100 + n);
+            json!({"put": {"table": "default", "key": "k", "sort": sort, "value": "", "beside": true, "quorum": "strict"}})
+        };
+        http.request("POST", "/v1/batch", &[], (0..100).map(put).collect::<Json>().to_string().as_bytes()).expect(200);
+    }
+    cluster.nodes[first].signal(Signal::CONT);
+
+    cluster.wait_all_writable();
+    wait_until_zero(&cluster, first, "quorate_in_flight");
+    assert_eq!(read(&cluster, first, 3).expect(200).body, b"v2");
+}
+
+#[test]
+fn attempts_that_the_change_log_forgot_undo_no_delete_and_no_put() {
+    let mut cluster = start(3, "1h");
+    let write_id = [("quorate-write-id", "000000000000000000000000000000a1")];
+    // The first attempt is stranded on n1.
+    stop(&mut cluster, 1);
+    stop(&mut cluster, 2);
+    cluster.http(0).request("PUT", &format!("{ITEM}?w=1"), &write_id, b"old").expect(200);
+    stop(&mut cluster, 0);
+    cluster.start_node(1);
+    cluster.start_node(2);
+    cluster.wait_ready(&[1, 2]);
+    cluster.http(1).request("PUT", STRICT_ITEM, &write_id, b"old").expect(200);
+    cluster.http(1).request("DELETE", STRICT_ITEM, &[], &[]).expect(200);
+
+    // The change log forgets a write at the first write that is more than 15 minutes younger.
+    (0..3).for_each(|node| set_clock(&mut cluster, node, 20 * 60));
+    for node in [1, 2] {
+        stop(&mut cluster, node);
+        cluster.start_node(node);
+    }
+    cluster.wait_ready(&[1, 2]);
+    for _ in 0..4 {
+        cluster.http(1).put(NEIGHBOR, None, b"").expect(200);
+    }
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+    read(&cluster, 0, 3).expect(404);
+
+    cluster.http(1).put(&format!("{STRICT_ITEM}&w=3"), None, b"new").expect(200);
+    cluster.http(1).request("PUT", STRICT_ITEM, &write_id, b"old").expect(200);
+    assert_eq!(read(&cluster, 0, 3).expect(200).body, b"new");
+}
+
+#[test]
+fn record_that_one_of_two_replicas_loses_is_restored() {
+    let mut cluster = start(2, "1h");
+    cluster.http(0).put(STRICT_ITEM, None, b"value").expect(200);
+    cluster.nodes[0].kill();
+    let (db, families) = open_database(&cluster.path("n1/rocksdb"));
+    for name in families.iter().filter(|name| name.starts_with('p')) {
+        let family = db.cf_handle(name).unwrap();
+        db.delete_range_cf(&family, [KeyKind::Item as u8], [KeyKind::Item as u8 + 1]).unwrap();
+    }
+    drop(db);
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+
+    for node in 0..2 {
+        assert_eq!(read(&cluster, node, 2).expect(200).body, b"value");
+    }
+    wait_for_copies(&cluster, "both owners have the value", |copy| copy["versions"][0]["tombstone"] == false);
+}
+
+/// A fallback node overwrites its own writes, so the owners never see some of its dots.
+#[test]
+fn purging_resumes_after_an_outage_of_all_owners() {
+    let mut cluster = start(4, "1s");
+    let (owners, fallback) = owners_and_fallback(&cluster);
+    for node in owners {
+        stop(&mut cluster, node);
+    }
+    for item in [NEIGHBOR, NEIGHBOR, NEIGHBOR, ITEM] {
+        cluster.http(fallback).put(&format!("{item}?w=1"), None, b"value").expect(200);
+    }
+    for node in owners {
+        cluster.start_node(node);
+    }
+    cluster.wait_all_ready();
+    wait_until_zero(&cluster, fallback, "quorate_hints_pending");
+    read(&cluster, owners[0], 3).expect(200);
+    cluster.http(owners[0]).request("DELETE", STRICT_ITEM, &[], &[]).expect(200);
+    wait_until_purged(&cluster);
+}
+
+#[test]
+fn context_of_a_busy_key_shrinks_after_restarts() {
+    let mut cluster = start(2, "1s");
+    let write = |cluster: &TestCluster| {
+        cluster.http(0).put(ITEM, None, b"value").expect(200);
+        read(cluster, 0, 1).expect(200).context().len()
+    };
+    // Each process adds an entry. Up to six are kept without pruning, and the newest version may add a seventh.
+    let mut lengths = vec![write(&cluster)];
+    for _ in 0..8 {
+        stop(&mut cluster, 0);
+        cluster.start_node(0);
+        cluster.wait_all_ready();
+        lengths.push(write(&cluster));
+    }
+    wait_for("the context shrinks while the key is written", || {
+        let length = write(&cluster);
+        if length <= lengths[6] { Ok(()) } else { Err(format!("{length} characters after {lengths:?}")) }
+    });
+}
+
+#[test]
+fn stale_directory_stops_its_node_until_the_loss_is_accepted() {
+    let mut cluster = start(3, "1s");
+    cluster.http(0).put(&format!("{STRICT_ITEM}&w=3"), None, b"deleted").expect(200);
+    stop(&mut cluster, 2);
+    copy(&cluster.path("n3"), &cluster.path("backup"));
+    cluster.http(0).request("DELETE", STRICT_ITEM, &[], &[]).expect(200);
+    cluster.start_node(2);
+    wait_until_purged(&cluster);
+    let status = cluster.quorate().arg("status").run().expect_code(0).text();
+    assert!(status.contains("s old (purge_after 1s)"), "{status}");
+
+    stop(&mut cluster, 2);
+    fs::remove_dir_all(cluster.path("n3")).unwrap();
+    copy(&cluster.path("backup"), &cluster.path("n3"));
+    let assert_refused = |cluster: &mut TestCluster, advice: &str| {
+        cluster.nodes[2].start();
+        assert_eq!(cluster.nodes[2].wait().code(), Some(6));
+        assert!(cluster.nodes[2].log().contains(advice), "no {advice:?} in the log of n3");
+    };
+    assert_refused(&mut cluster, "empty the directory");
+    read(&cluster, 0, 2).expect(404);
+    wait_for("n3 holds the horizon back", || {
+        let blockers = cluster.status(0)["node"]["purge"]["blocked_by"].to_string();
+        if blockers.contains("n3") { Ok(()) } else { Err(blockers) }
+    });
+    stop(&mut cluster, 1);
+    assert_refused(&mut cluster, "last copy of some items (unreachable or unverified: n2)");
+
+    cluster.start_node(1);
+    cluster.nodes[2].add_argument("--accept-loss");
+    cluster.start_node(2);
+    cluster.wait_all_ready();
+    assert_eq!(read(&cluster, 2, 3).expect(200).body, b"deleted");
+}
