@@ -14,6 +14,7 @@ use quorate_protocol::version::{ConflictPolicy, TokenKey, TokenKeys};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{ClusterSpec, Frame, Header, Kind, PutRequest, TableRecord};
 
+use crate::checkers::black_box::ClientHistory;
 use crate::checkers::history::{ClockRange, ItemHistory};
 use crate::checkers::oracle::Oracle;
 use crate::checkers::violation::{Checker, Violation};
@@ -60,6 +61,7 @@ pub(crate) struct SimCluster {
     pub(crate) workload: Workload,
     pub(crate) oracle: Oracle,
     pub(crate) violation: Option<Violation>,
+    pub(crate) client_history: ClientHistory,
     pub(crate) stats: SimStats,
     pub(crate) phase: RunPhase,
     pub(crate) recent_events: VecDeque<(u64, String)>,
@@ -122,6 +124,7 @@ impl SimCluster {
             workload: Workload::new(&options.load, options.nodes, seed),
             oracle: Oracle::new(remembered_quorum, rebalancing, options.has_table_changes()),
             violation: None,
+            client_history: ClientHistory::default(),
             stats: SimStats::default(),
             phase: RunPhase::Load,
             recent_events: VecDeque::new(),

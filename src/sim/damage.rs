@@ -6,13 +6,13 @@
 use quorate_protocol::replica::decode_verified;
 use quorate_protocol::version::{Dot, Siblings};
 
-use crate::checkers::convergence::{pending_rebalance, rescan};
+use crate::checkers::convergence::{has_true_tree, pending_rebalance};
 use crate::checkers::history::ItemHistory;
 use crate::cluster::SimCluster;
-use crate::node::{SimNode, owners_of, shard_of};
+use crate::node::{SimNode, owners_of};
 
 /// Returns whether a node can lose its data without exceeding the tolerance of any partition.
-pub(crate) fn is_tolerable(sim: &SimCluster, node_idx: u16) -> bool {
+fn is_tolerable(sim: &SimCluster, node_idx: u16) -> bool {
     let node = &sim.nodes[usize::from(node_idx)];
     let limit = usize::from(sim.options.data_loss_owners_max());
     if node.is_damaged() {
@@ -81,15 +81,12 @@ fn has_recovered(sim: &SimCluster, at: usize) -> bool {
     let node = &sim.nodes[at];
     let is_readable =
         |item: &ItemHistory| item.vector_of(node.disk.stored(item.partition, item.key.as_bytes())).is_some();
-    let has_true_tree = |partition| {
-        shard_of(node, partition).and_then(|shard| shard.tree(partition)) == Some(&rescan(sim, at, partition))
-    };
     let is_intact = || {
         node.disk.stored_hints().next().is_none()
             && sim.oracle.items.iter().all(is_readable)
-            && node.view.layout.owned_by(node.view.me).all(has_true_tree)
+            && node.view.layout.owned_by(node.view.me).all(|partition| has_true_tree(sim, at, partition))
     };
-    let will_lose_more = node.disk.fail_sync || node.disk.boot_record.lacks_state;
+    let will_lose_more = node.disk.fail_sync || node.disk.boot_record.lacks_state || node.restore_loop.is_some();
     !node.is_unverified() && node.purge_epoch == sim.purge.epoch && !will_lose_more && (!node.corrupt || is_intact())
 }
 

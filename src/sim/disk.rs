@@ -48,7 +48,7 @@ pub(crate) struct DiskImage {
     partitions: PartitionData,
     created_partitions: BTreeSet<PartitionId>,
     boot_generation: u64,
-    boot_record: BootRecord,
+    pub(crate) boot_record: BootRecord,
 }
 
 /// The disk of one node, shared by its shards.

@@ -145,7 +145,7 @@ pub(crate) fn take_turn(sim: &mut SimCluster, node_idx: u16) {
                         let from = NodeId::new(u128::from(control_msg.from) + 1);
                         gossip.membership.handle_table(now, from, &frame.body);
                     }
-                    Some(Kind::PurgeGossip) => {
+                    Some(Kind::PurgeGossip) if node.purge_gossip_lost_until <= sim.now => {
                         let from = cloned_node.filter(|_| control_msg.from == clone_idx).unwrap_or(control_msg.from);
                         let message = decode_control(&frame.body, "purge gossip").expect("a node's gossip decodes");
                         purge_tracker.handle_gossip(now, node_id(from), message);

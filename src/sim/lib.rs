@@ -43,7 +43,7 @@
 //! | `node`, `network` | Models of a node and of the network |
 //! | `disk`, `boot_record` | The disk model, and the record from which a restarted process detects data loss |
 //! | `event`, `event_queue`, `input` | Events, their queue, and the inputs of a shard |
-//! | `options`, `rng` | Options derived from the seed, and independent random streams |
+//! | `options`, `delayed_attempts`, `rng` | Options derived from the seed, and independent random streams |
 //! | `mutation`, `scenarios` | Injected bugs, and the settings that expose each of them |
 //! | `report`, `trace` | The result of a run, and its event trace |
 //! | [`detector`] | A separate simulation of failure detectors only, with thousands of nodes |
@@ -54,6 +54,7 @@ pub mod checkers;
 mod cloned_node;
 mod cluster;
 mod damage;
+mod delayed_attempts;
 pub mod detector;
 mod disk;
 mod epoch;

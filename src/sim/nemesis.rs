@@ -16,7 +16,7 @@ use crate::options::Fault;
 use crate::rng::SimRng;
 use crate::workload::layout_changes;
 use crate::workload::layout_changes::AdminWorkload;
-use crate::{cloned_node, damage, links, process};
+use crate::{cloned_node, damage, links, process, purge};
 
 /// Breaks one thing, and comes again.
 pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
@@ -102,6 +102,8 @@ fn inject_fault(sim: &mut SimCluster, admins: &mut AdminWorkload, kind: Fault, n
             let mut rng = SimRng::new(sim.disk_rng.next_u64(), "log damage");
             swap_disk(sim, node_idx, duration_ns, |disk| disk.damage_log(&mut rng));
         }
+        Fault::LosePurgeGossip => sim.nodes[at].purge_gossip_lost_until = sim.now + duration_ns,
+        Fault::RestoreLoop => purge::start_restore_loop(sim, node_idx),
         Fault::LoseRecord => damage::lose_record(sim, node_idx),
         Fault::Replay => links::replay(sim, node_idx),
         Fault::Shrink => admins.shrink_layout(sim, node_idx),

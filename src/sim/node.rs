@@ -16,6 +16,7 @@ use crate::disk::SimDisk;
 use crate::event_queue::TurnTimer;
 use crate::input::{Requester, ShardInput};
 use crate::network::ControlMessage;
+use crate::purge::RestoreLoop;
 use crate::rng::SimRng;
 
 /// A shard, its inbox, and who waits for it.
@@ -75,6 +76,9 @@ pub(crate) struct SimNode {
     pub(crate) purge_tracker: Option<PurgeTracker>,
     /// The epoch that the running process has been admitted in, or `PurgeEpoch::NONE`.
     pub(crate) purge_epoch: PurgeEpoch,
+    /// The time until which purge gossip to this node is lost.
+    pub(crate) purge_gossip_lost_until: u64,
+    pub(crate) restore_loop: Option<RestoreLoop>,
     /// Bytes of its disk changed without a write, on this disk or on the one that it was copied from.
     pub(crate) corrupt: bool,
     /// Two processes ran under its name: a copy that it confirmed is on one of two disks.
@@ -122,6 +126,8 @@ impl SimNode {
             kernel_boot: 0,
             damaged_at: None,
             purge_tracker: None,
+            purge_gossip_lost_until: 0,
+            restore_loop: None,
             purge_epoch: PurgeEpoch::NONE,
             corrupt: false,
             cloned: false,

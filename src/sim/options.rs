@@ -10,6 +10,7 @@ use quorate_protocol::membership::MembershipConfig;
 use quorate_protocol::replica::{LOG_BYTES_MAX, RETRY_WINDOW_MS};
 use quorate_protocol::types::Durability;
 
+use crate::delayed_attempts;
 use crate::mutation::SimBug;
 use crate::rng::{MILLION, SimRng};
 
@@ -120,7 +121,7 @@ pub struct LoadOptions {
     pub large: u32,
     /// Chance that a request allows a sloppy quorum, in a million.
     pub sloppy: u32,
-    /// Chance that a write is sent once more when its client has long been answered, in a million.
+    /// Chance that a write has a caller's ID and is sent once more long after its reply, in a million.
     pub late_retries: u32,
     /// Chance that a session uses a write id again for another value, in a million. No client should.
     pub reused_ids: u32,
@@ -224,6 +225,9 @@ pub struct NemesisOptions {
     pub lull_ms: u64,
     /// Which kinds are on.
     pub kinds: Vec<Fault>,
+    /// Whether requests wait in the socket buffers of a paused process, so that their time budget starts only when it
+    /// resumes. Otherwise a pause stalls only the shards.
+    pub pause_delays_arrival: bool,
     /// All nodes lose their power at once when the load ends.
     pub power_loss_at_end: bool,
     /// Farthest that a wall clock is off, milliseconds.
@@ -289,11 +293,15 @@ pub enum Fault {
     Shrink,
     /// N nodes are destroyed at once, or as many as leave N, and an administrator accepts the loss.
     AcceptLoss,
+    /// Purge gossip to a node is lost, so it falls behind or waits to be admitted.
+    LosePurgeGossip,
+    /// A node is restored from a backup in every purge epoch, each time with the same old data.
+    RestoreLoop,
 }
 
 impl Fault {
     /// Every kind there is.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 30] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Clog,
@@ -322,6 +330,8 @@ impl Fault {
         Self::Replay,
         Self::Shrink,
         Self::AcceptLoss,
+        Self::LosePurgeGossip,
+        Self::RestoreLoop,
     ];
 }
 
@@ -425,6 +435,7 @@ impl SimOptions {
             nemesis: random_nemesis(&mut rng, seed, durability),
             bug: overrides.bug,
         };
+        delayed_attempts::adjust_options(&mut options);
         if nodes <= OBJECT_NODES_MAX && options.bug.is_none() && SimRng::new(seed, "purging").chance(300_000) {
             options.purge_under_load();
         }
@@ -640,10 +651,15 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
     let changes = SimRng::new(seed, "changes").chance(250_000);
     let tables = SimRng::new(seed, "changes of tables").chance(200_000);
     let is_enabled = |kind: &Fault| match kind {
-        Fault::Twin | Fault::HeaderRot | Fault::StateRot | Fault::LoseRecord | Fault::DamageLog | Fault::Replay => {
-            later_rng.chance(chance)
-        }
+        Fault::Twin
+        | Fault::HeaderRot
+        | Fault::StateRot
+        | Fault::LoseRecord
+        | Fault::DamageLog
+        | Fault::Replay
+        | Fault::LosePurgeGossip => later_rng.chance(chance),
         Fault::Shrink | Fault::AcceptLoss => changes && later_rng.chance(150_000),
+        Fault::RestoreLoop => later_rng.chance(30_000),
         Fault::Change => changes,
         Fault::Table => tables,
         _ => rng.chance(chance),
@@ -656,6 +672,7 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         duration_ms_max: rng.pick(&[50, 500, 3_000]),
         lull_ms: 0,
         kinds: kinds.collect(),
+        pause_delays_arrival: SimRng::new(seed, "pauses").chance(500_000),
         power_loss_at_end: durability == Durability::Sync && rng.chance(MILLION / 2),
         clock_skew_ms_max: rng.pick(&[0, 50, 5_000, CLOCK_SKEW_MS_MAX]),
     };

@@ -227,7 +227,9 @@ pub(crate) fn take_turn(sim: &mut SimCluster, shard_id: SimShardId) -> bool {
 
 fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &mut Vec<PendingRead>) {
     let (bug, async_read_chance) = (sim.options.bug, sim.options.disk.async_read);
-    let SimNode { shards: sim_shards, disk, .. } = &mut sim.nodes[usize::from(shard_id.node)];
+    let SimNode { shards: sim_shards, disk, paused_until, .. } = &mut sim.nodes[usize::from(shard_id.node)];
+    let earliest_arrival =
+        Instant::from_nanos(if sim.options.nemesis.pause_delays_arrival { *paused_until } else { 0 });
     let SimShard { shard, inbox, waiting, deadlines, last_source_id, .. } =
         &mut sim_shards[usize::from(shard_id.shard)];
     let Some(shard) = shard else { return };
@@ -236,6 +238,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
     for input in inbox.drain(..count) {
         match input {
             ShardInput::Request { requester, frame, arrived } => {
+                let arrived = arrived.max(earliest_arrival);
                 *last_source_id += 1;
                 let id = *last_source_id;
                 let at = request_deadline(arrived, &frame);

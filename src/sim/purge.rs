@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use quorate_protocol::purge::{DiskOrigin, PurgeConfig, PurgeOutput, PurgeTracker, QUIET_EPOCHS, StaleDisk};
+use quorate_protocol::purge::{
+    DiskOrigin, PurgeConfig, PurgeEpoch, PurgeOutput, PurgeTracker, QUIET_EPOCHS, StaleDisk,
+};
 use quorate_protocol::types::{Instant, NodeId};
 use quorate_protocol::wire::{Kind, encode_control};
 
@@ -17,10 +19,45 @@ use crate::event::{MS, SimEvent};
 use crate::input::ShardInput;
 use crate::mutation::SimBug;
 use crate::node::SimNode;
-use crate::process;
+use crate::{damage, process};
 
 /// The interval between ticks after the load.
 const HEAL_TICK_NS: u64 = 100 * MS;
+
+/// The state of `Fault::RestoreLoop`, the schedule that the quiet period exists for.
+///
+/// In every epoch, the node is restored from a backup, and the next backup is taken as soon as it has been admitted and
+/// before it is repaired. Old data thus stays within the disk fence for any number of epochs.
+#[derive(Debug)]
+pub(crate) struct RestoreLoop {
+    backup: DiskImage,
+    /// The cluster's epoch at the latest restore.
+    restored_in: PurgeEpoch,
+    restores_left: u32,
+}
+
+/// Starts a [`RestoreLoop`] on a node, unless it is in one or cannot afford to lose data.
+pub(crate) fn start_restore_loop(sim: &mut SimCluster, node_idx: u16) {
+    if sim.nodes[usize::from(node_idx)].restore_loop.is_none() && damage::try_damage(sim, node_idx) {
+        let node = &mut sim.nodes[usize::from(node_idx)];
+        let (backup, restores_left) = (node.disk.image(), 2 * QUIET_EPOCHS);
+        node.restore_loop = Some(RestoreLoop { backup, restored_in: sim.purge.epoch, restores_left });
+    }
+}
+
+fn continue_restore_loop(sim: &mut SimCluster, node_idx: u16) {
+    let at = usize::from(node_idx);
+    let Some(mut state) = sim.nodes[at].restore_loop.take_if(|it| it.restored_in < sim.purge.epoch) else { return };
+    if state.restores_left == 0 || sim.phase != RunPhase::Load {
+        return;
+    }
+    let purge_record = sim.nodes[at].disk.boot_record.purge_record.clone();
+    replace_disk(sim, node_idx, state.backup.clone(), "it is restored from the previous epoch's backup");
+    // A node is in the current epoch by now, and is admitted in the same one.
+    state.backup.boot_record.purge_record = purge_record;
+    (state.restored_in, state.restores_left) = (sim.purge.epoch, state.restores_left - 1);
+    sim.nodes[at].restore_loop = Some(state);
+}
 
 /// Creates the tracker of a process that is starting.
 pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, origin: DiskOrigin) {
@@ -53,6 +90,7 @@ pub(crate) fn tick(sim: &mut SimCluster) {
     };
     sim.events.push(sim.now + interval, SimEvent::PurgeTick);
     for node_idx in (0_u16..).take(if is_active { sim.nodes.len() } else { 0 }) {
+        continue_restore_loop(sim, node_idx);
         let node = &mut sim.nodes[usize::from(node_idx)];
         let progress: Vec<_> = node.shards.iter().filter_map(|it| Some(it.shard.as_ref()?.purge_progress())).collect();
         let (now, verified) = (node.clocks(sim.now), !node.is_unverified());
@@ -92,9 +130,14 @@ fn empty_stale_disk(sim: &mut SimCluster, node_idx: u16, stale: &StaleDisk) {
         );
     }
     sim.stats.fenced_disks += 1;
-    process::stop(sim, node_idx, "its data directory is too old, and is emptied");
+    sim.nodes[usize::from(node_idx)].restore_loop = None;
+    replace_disk(sim, node_idx, DiskImage::default(), "its data directory is too old, and is emptied");
+}
+
+fn replace_disk(sim: &mut SimCluster, node_idx: u16, image: DiskImage, reason: &str) {
+    process::stop(sim, node_idx, reason);
     let node = &mut sim.nodes[usize::from(node_idx)];
     node.damaged_at = Some(sim.now);
-    drop(node.disk.replace(DiskImage::default()));
+    drop(node.disk.replace(image));
     sim.events.push(sim.now + MS, SimEvent::Start { node: node_idx });
 }

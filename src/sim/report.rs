@@ -30,6 +30,10 @@ pub struct SimStats {
     pub gets: u64,
     /// Writes acknowledged.
     pub puts: u64,
+    /// Runs that stayed within the fault tolerance, so that the black-box checker ran to their end.
+    pub black_box_runs: u64,
+    /// Strict reads of an item that the black-box checker checked.
+    pub black_box_reads: u64,
     /// Scans answered.
     pub scans: u64,
     /// Ranges answered.
@@ -86,6 +90,8 @@ impl SimStats {
         self.unreachable_verdicts += run.unreachable_verdicts;
         self.gets += run.gets;
         self.puts += run.puts;
+        self.black_box_runs += run.black_box_runs;
+        self.black_box_reads += run.black_box_reads;
         self.scans += run.scans;
         self.ranges += run.ranges;
         self.failures += run.failures;

@@ -8,7 +8,7 @@
 //! ```
 
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
-use crate::checkers::{convergence, disk_state};
+use crate::checkers::{black_box, convergence, disk_state};
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::options::SimOptions;
@@ -65,6 +65,7 @@ impl Simulation {
         self.sim.events.push(100 * MS, SimEvent::NextPhase);
         self.sim.events.push(100 * MS, SimEvent::PurgeTick);
         while self.sim.violation.is_none() && self.sim.phase != RunPhase::Done && self.step() {}
+        self.sim.stats.black_box_runs = u64::from(black_box::is_within_tolerance(&self.sim));
         self.sim.stats.virtual_ms = self.sim.now / MS;
         self.sim.stats.items = self.sim.oracle.items.len() as u64;
         self.sim.stats.versions_max = self.sim.oracle.versions_max as u64;

@@ -3,6 +3,7 @@
 //! A seed draws most of its world whatever is broken. What is fixed here is the little without which the rule may be
 //! broken for a thousand seeds and hurt nobody: it makes the net no finer, only the fish more frequent.
 
+use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::types::Durability;
 use quorate_shard::InjectedBug;
@@ -38,6 +39,13 @@ pub(crate) fn apply_scenario(options: &mut SimOptions) {
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (4_000, 45_000);
             (options.load.object_clients, options.load.attempts_max, options.nemesis.clock_skew_ms_max) = (6, 1, 50);
             (options.load.operations, options.load.answer_loss, options.load.sloppy) = (100, 0, 0);
+        }
+        SimBug::OverlookLogDamage => with_faults(options, &[Fault::DamageLog, Fault::Partition], Durability::Sync),
+        SimBug::Purge(PurgeBug::AdmitStaleDisk) => with_purging(options, &[Fault::RestoreBackup]),
+        SimBug::Purge(PurgeBug::IgnoreDisturbances) => with_purging(options, &[Fault::RestoreLoop]),
+        SimBug::Purge(PurgeBug::SkipAdmission) => {
+            with_purging(options, &[Fault::LoseDisk, Fault::LosePurgeGossip, Fault::Replay, Fault::Replay]);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 500);
         }
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}
@@ -93,15 +101,14 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.load.keys, options.load.blind_writers, options.load.think_us_max) = (3, 20, 500_000);
             options.load.batch_max = 1;
         }
-        // First attempts that reach no other owner, and are replaced before their retries come.
+        // Forwarded attempts that arrive after a later attempt has been acknowledged and has left the change logs.
         InjectedBug::OmitReceipts | InjectedBug::AcceptFirstAttemptReply => {
-            options.disable_faults();
-            with_faults(options, &[], options.durability);
-            (options.log_bytes_max, options.nemesis.clock_skew_ms_max, options.network.loss) =
-                (LOG_BYTES_MAX, 50, 250_000);
+            with_stragglers(options, &[], 200_000);
+            (options.nodes, options.initial_nodes, options.shards) = (6, 6, vec![1; 6]);
+            (options.log_bytes_max, options.partitions, options.nemesis.clock_skew_ms_max) = (200, 8, 0);
             let load = &mut options.load;
-            (load.keys, load.blind_writers, load.overwrite, load.sloppy) = (1, 10, 1_000_000, 0);
-            (load.attempts_max, load.late_retries, load.batch_max) = (4, 1_000_000, 1);
+            (load.keys, load.blind_writers, load.overwrite, load.think_us_max) = (3, 20, 1_000_000, 100_000);
+            (load.attempts_max, load.late_retries, load.batch_max) = (1, 0, 1);
         }
         // Writes that wait for their last copy for longer than it takes to notice that the holder of another is gone.
         InjectedBug::CountGoneCopies => {
@@ -113,6 +120,25 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         InjectedBug::KeepStandInActor => {
             with_faults(options, &[Fault::Partition, Fault::OneWayCut, Fault::Crash], options.durability);
             (options.load.keys, options.load.sloppy) = (3, 1_000_000);
+        }
+        _ => purge_scenario(options, shard_bug),
+    }
+}
+
+/// Adjusts the options for a bug in the rules of the purge horizon.
+fn purge_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
+    match shard_bug {
+        InjectedBug::StampBelowCut => {
+            with_purging(options, &[Fault::WallJump]);
+            options.nemesis.clock_skew_ms_max = 20_000;
+        }
+        InjectedBug::ReportUnrepaired => with_purging(options, &[Fault::ReadErrors]),
+        InjectedBug::AcceptOldFrames => with_purging(options, &[Fault::Replay]),
+        // With one owner per partition, epochs advance although a fallback cannot reach that owner.
+        InjectedBug::ReportUndrained | InjectedBug::RejuvenateHints | InjectedBug::KeepContextStamps => {
+            with_purging(options, &[Fault::OneWayCut]);
+            (options.n, options.r, options.w, options.load.sloppy, options.load.rmw_writers) = (1, 1, 1, 1_000_000, 4);
+            options.nemesis.duration_ms_max = 6_000;
         }
         _ => rebalance_scenario(options, shard_bug),
     }
@@ -168,6 +194,10 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (2_000, 10_000);
             (options.load.keys, options.load.sloppy, options.load.think_us_max) = (200, 0, 300_000);
         }
+        InjectedBug::JoinerJudges | InjectedBug::SkipRecheck => {
+            with_rebalancing(options, &[Fault::Change, Fault::LoseDisk, Fault::Partition]);
+            (options.nemesis.interval_ms, options.load.keys, options.absent_ms) = (500, 10, 0);
+        }
         InjectedBug::ForgetHolding => {
             with_rebalancing(options, &[Fault::Change, Fault::Crash, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys) = (500, 10);
@@ -189,11 +219,14 @@ fn with_single_replica_rebalancing(options: &mut SimOptions, kinds: &[Fault]) {
     (options.load.sloppy, options.load.think_us_max, options.load.batch_max) = (0, 100_000, 1);
 }
 
-/// So many readers, deleters and blind writers, and nobody else who writes.
-fn with_sessions(options: &mut SimOptions, counts: (u16, u16, u16)) {
-    let load = &mut options.load;
-    (load.readers, load.deleters, load.blind_writers) = counts;
-    (load.rmw_writers, load.chain_writers) = (0, 0);
+/// Three nodes whose horizon advances under a light load of writes and deletes, with these faults only.
+fn with_purging(options: &mut SimOptions, kinds: &[Fault]) {
+    options.disable_faults();
+    (options.nodes, options.initial_nodes, options.shards) = (3, 3, vec![1; 3]);
+    with_faults(options, kinds, Durability::Sync);
+    options.purge_under_load();
+    (options.nemesis.interval_ms, options.nemesis.duration_ms_max, options.nemesis.clock_skew_ms_max) = (500, 3_000, 0);
+    (options.load.keys, options.load.expiring) = (3, 0);
 }
 
 /// A fast network on which some frames straggle, and clients that wait for those.

@@ -388,7 +388,8 @@ impl Siblings {
         VisibleItem { live: self.versions, context }
     }
 
-    /// Removes the siblings whose write has been replaced under the dot of one of its receipts.
+    /// Removes the siblings whose write has been replaced under the dot of one of its receipts. The last version
+    /// always stays, because nothing is left that could have replaced it.
     ///
     /// The new vector entry also covers the earlier dots of the same actor. That is safe, because records are always
     /// replicated whole: each of those dots is a version here, which stays, or was replaced.
@@ -396,20 +397,27 @@ impl Siblings {
     /// Last-writer-wins versions are exempt. There, the receipt's dot may have lost to another attempt of the same
     /// write, and the write would erase itself.
     fn drop_replaced_attempts(&mut self, initial_policy: ConflictPolicy) {
-        if self.receipts.is_empty() {
-            return;
-        }
-        let replaced_at = |version: &Version| {
-            let receipts = self.receipts.of(version.write_id);
-            let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));
-            let stamp = replaced.filter_map(|it| self.vector.entry(it.dot.actor())).map(|entry| entry.stamp).max()?;
-            Some((version.dot, stamp.max(version.hlc)))
-        };
-        let siblings = self.versions.iter().filter(|it| it.policy(initial_policy) == ConflictPolicy::Siblings);
-        for (dot, stamp) in siblings.filter_map(replaced_at).collect::<Vec<_>>() {
+        while !self.receipts.is_empty() && self.versions.len() > 1 {
+            let siblings = self.versions.iter().filter(|it| it.policy(initial_policy) == ConflictPolicy::Siblings);
+            let replaced: Vec<_> = siblings.filter_map(|it| Some((it, self.replacement_stamp(it)?))).collect();
+            // Attempts of two overwrites can replace each other on different coordinators. Both writes then stay.
+            let is_final = |(version, stamp): &&(&Version, Hlc)| {
+                !replaced.iter().any(|(other, _)| other.dot != version.dot && other.hlc == *stamp)
+            };
+            let Some((dot, stamp)) = replaced.iter().find(is_final).map(|(it, stamp)| (it.dot, it.hlc.max(*stamp)))
+            else {
+                return;
+            };
             self.versions.retain(|version| version.dot != dot);
             self.vector.add(dot, stamp);
         }
+    }
+
+    /// Returns the timestamp at which the write of `version` was replaced under the dot of a receipt, if it was.
+    fn replacement_stamp(&self, version: &Version) -> Option<Hlc> {
+        let receipts = self.receipts.of(version.write_id);
+        let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));
+        replaced.filter_map(|it| self.vector.entry(it.dot.actor())).map(|entry| entry.stamp).max()
     }
 
     /// Adds a version. If its dot is present already, the expired form takes precedence over the value.

@@ -146,10 +146,7 @@ fn unverified_node(sim: &SimCluster) -> Option<String> {
 fn differing_tree(sim: &SimCluster) -> Option<String> {
     for (node, node_idx) in sim.nodes.iter().zip(1..).filter(|(node, _)| !node.removed) {
         for partition in node.view.layout.owned_by(node.view.me) {
-            let Some(tree) = shard_of(node, partition).and_then(|shard| shard.tree(partition)) else {
-                return Some(format!("n{node_idx} has no hash tree of {partition}"));
-            };
-            if *tree != rescan(sim, node_idx - 1, partition) {
+            if !has_true_tree(sim, node_idx - 1, partition) {
                 return Some(format!("the hash tree of {partition} on n{node_idx} is not that of what is stored"));
             }
         }
@@ -157,8 +154,8 @@ fn differing_tree(sim: &SimCluster) -> Option<String> {
     None
 }
 
-/// The tree of what is on a disk.
-pub(crate) fn rescan(sim: &SimCluster, node_idx: usize, partition: PartitionId) -> MerkleTree {
+/// Returns whether a node has a Merkle tree of a partition, and it matches the disk.
+pub(crate) fn has_true_tree(sim: &SimCluster, node_idx: usize, partition: PartitionId) -> bool {
     let node = &sim.nodes[node_idx];
     let mut tree = MerkleTree::new();
     let first = bytes::Bytes::from_static(&[KeyKind::Item as u8]);
@@ -167,7 +164,7 @@ pub(crate) fn rescan(sim: &SimCluster, node_idx: usize, partition: PartitionId) 
     let page = node.disk.items(None, &range);
     tree.start_page([]);
     tree.finish_page(page.items, false, node.view.layout.partition_bits());
-    tree
+    shard_of(node, partition).and_then(|shard| shard.tree(partition)) == Some(&tree)
 }
 
 /// Checker 8: when nobody asks and all are equal, nothing is under way, and owners say little more than that.

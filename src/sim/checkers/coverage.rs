@@ -23,7 +23,7 @@ const fn enabled(checker: Checker, scope: &'static str) -> CheckerCoverage {
 }
 
 /// Every promise, in order.
-pub const CHECKER_COVERAGE: [CheckerCoverage; 11] = [
+pub const CHECKER_COVERAGE: [CheckerCoverage; 12] = [
     enabled(Checker::AckedWrites, "by strict reads during the load and after it, and by looking into the stores"),
     enabled(Checker::Siblings, "of every committed state and every answer"),
     enabled(Checker::Convergence, "of records, Merkle trees, hints, verification, expiry and purging"),
@@ -41,6 +41,7 @@ pub const CHECKER_COVERAGE: [CheckerCoverage; 11] = [
     enabled(Checker::Bounds, "panics, frames, records"),
     enabled(Checker::Durability, "of each copy that an answer names, when it names it and in the end"),
     enabled(Checker::Detector, "once everything is mended; how soon a death is known is measured by `sim::detector`"),
+    enabled(Checker::BlackBox, "of every get and range, while the run is within the documented fault tolerance"),
 ];
 
 /// Whether a source file holds code: anything but comments and blank lines.

@@ -8,7 +8,7 @@
 //! Damaged nodes are checked like all others. Only a process that the frame fence shuts out is not.
 
 use bytes::Bytes;
-use quorate_protocol::purge::PurgeState;
+use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::replica::{ItemKey, Mutation, decode_verified};
 use quorate_protocol::types::Hlc;
 use quorate_protocol::version::Siblings;
@@ -26,8 +26,8 @@ pub(crate) fn check_commit(
     mutation: &Mutation,
     before: Option<Bytes>,
 ) -> Result<(), Violation> {
-    let hinted_key = hinted_key(&mutation.key);
-    let key = hinted_key.as_ref().unwrap_or(&mutation.key);
+    let hint = ItemKey::from_hint_bytes(mutation.key.clone()).and_then(|key| key.hint_parts());
+    let key = hint.as_ref().map_or(&mutation.key, |(_, key)| key.as_bytes());
     let (identity, node) = (sim.identity(node_idx), &sim.nodes[usize::from(node_idx)]);
     let is_fenced = is_fenced(sim, node);
     sim.oracle.clock_range = sim.clock_range();
@@ -36,7 +36,7 @@ pub(crate) fn check_commit(
         let shard = shard_of(node, mutation.partition);
         let knows_config =
             !node.is_damaged() && shard.is_none_or(|it| it.replica_config(mutation.partition).is_known());
-        let copy_kind = if hinted_key.is_some() { CopyKind::Hint { knows_config } } else { CopyKind::Owner };
+        let copy_kind = if hint.is_some() { CopyKind::Hint { knows_config } } else { CopyKind::Owner };
         sim.oracle.check_commit((identity, copy_kind), mutation.partition, key, record)?;
     }
     let Some(at) = sim.oracle.index_of(key) else { return Ok(()) };
@@ -45,9 +45,14 @@ pub(crate) fn check_commit(
     item.oldest_stamp = item.oldest_stamp.min(oldest_stamp(&after, sim.purge.horizon));
     if !is_fenced {
         check_extinct(item, node_idx, &after)?;
+        if sim.purge.horizon > Hlc::ZERO && item.apply_horizon(&after, sim.purge.horizon, sim.now) {
+            check_all_copies(sim, at)?;
+        }
     }
+    check_hint_age(sim, at, hint.as_ref().map(|(hint, _)| hint.epoch), &after)?;
+    let item = &mut sim.oracle.items[at];
     // A hint is removed when it has been delivered, and a corrupt record when it is repaired.
-    let before = before.filter(|_| hinted_key.is_none());
+    let before = before.filter(|_| hint.is_none());
     let Some(before) = before.and_then(|record| decode_verified(&item.address, &record).ok()) else { return Ok(()) };
     if before.dots().any(|dot| !after.knows(dot)) {
         item.apply_horizon(&before, sim.purge.horizon, sim.now);
@@ -79,11 +84,7 @@ pub(crate) fn handle_purge_state(sim: &mut SimCluster, node_idx: u16, state: Pur
     if !state.epoch.accepts(previous) && sim.purge.horizon > Hlc::ZERO {
         due = (0..sim.oracle.items.len()).collect();
     }
-    let check_item = |at: &usize| {
-        let item = &sim.oracle.items[*at];
-        copies_of(sim, item).iter().try_for_each(|(holder, copy)| check_extinct(item, *holder, copy))
-    };
-    if let Err(violation) = due.iter().try_for_each(check_item) {
+    if let Err(violation) = due.iter().try_for_each(|at| check_all_copies(sim, *at)) {
         sim.violation.get_or_insert(violation);
     }
 }
@@ -93,7 +94,9 @@ fn apply_horizon(sim: &mut SimCluster, at: usize) {
     let (copies, horizon) = (copies_of(sim, &sim.oracle.items[at]), sim.purge.horizon);
     let item = &mut sim.oracle.items[at];
     item.oldest_stamp = copies.iter().map(|(_, copy)| oldest_stamp(copy, horizon)).min().unwrap_or(Hlc::MAX);
-    copies.iter().for_each(|(_, copy)| item.apply_horizon(copy, horizon, sim.now));
+    for (_, copy) in &copies {
+        item.apply_horizon(copy, horizon, sim.now);
+    }
 }
 
 /// Returns the readable records and hints of an item on the nodes that are not fenced, each with its node.
@@ -112,6 +115,36 @@ fn is_fenced(sim: &SimCluster, node: &SimNode) -> bool {
     !sim.purge.epoch.accepts(node.purge_epoch)
 }
 
+fn check_all_copies(sim: &SimCluster, at: usize) -> Result<(), Violation> {
+    let item = &sim.oracle.items[at];
+    copies_of(sim, item).iter().try_for_each(|(holder, copy)| check_extinct(item, *holder, copy))
+}
+
+/// Checks that a version cannot enter a later epoch by moving from hint to hint. `hint_epoch` is `None` for an owner's copy.
+fn check_hint_age(
+    sim: &mut SimCluster,
+    at: usize,
+    hint_epoch: Option<PurgeEpoch>,
+    copy: &Siblings,
+) -> Result<(), Violation> {
+    let item = &mut sim.oracle.items[at];
+    for dot in copy.versions().iter().map(|version| version.dot) {
+        let Some(epoch) = hint_epoch else {
+            item.hinted_only.remove(&dot);
+            continue;
+        };
+        if sim.oracle.newest.contains(&dot) {
+            item.hinted_only.insert(dot, sim.purge.epoch);
+        }
+        if let Some(written_in) = item.hinted_only.get(&dot).filter(|written_in| **written_in < epoch) {
+            let message =
+                format!("{dot} of {:?} has moved from a hint of epoch {written_in} to one of {epoch}", item.address);
+            return Err(Violation::new(Checker::Deletes, message));
+        }
+    }
+    Ok(())
+}
+
 fn check_extinct(item: &ItemHistory, node_idx: u16, copy: &Siblings) -> Result<(), Violation> {
     let Some(version) = copy.versions().iter().find(|version| item.was_extinct_at(version.dot, u64::MAX)) else {
         return Ok(());
@@ -124,9 +157,4 @@ fn check_extinct(item: &ItemHistory, node_idx: u16, copy: &Siblings) -> Result<(
         item.address
     );
     Err(Violation::new(Checker::Deletes, message))
-}
-
-/// Returns the item key within the key of a hint.
-fn hinted_key(key: &Bytes) -> Option<Bytes> {
-    Some(ItemKey::from_hint_bytes(key.clone())?.hint_parts()?.1.as_bytes().clone())
 }

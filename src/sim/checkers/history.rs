@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::types::{Address, Expiry, Hlc, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::{
@@ -79,6 +80,8 @@ pub(crate) struct ItemHistory {
     pub(crate) acked: VersionVector,
     /// The lowest timestamp in any copy that the purge horizon has yet to pass.
     pub(crate) oldest_stamp: Hlc,
+    /// For each version that has so far been stored only in hints, the purge epoch in which it was written.
+    pub(crate) hinted_only: BTreeMap<Dot, PurgeEpoch>,
     /// Sessions that write it, when all of them read first.
     pub(crate) rmw_sessions: Option<usize>,
     /// Attempts of writes whose outcome no client knows.
@@ -154,7 +157,9 @@ impl ItemHistory {
     }
 
     /// Marks the versions that a replica with this `copy` may forget under `horizon`, and those that must be extinct.
-    pub(crate) fn apply_horizon(&mut self, copy: &Siblings, horizon: Hlc, now: u64) {
+    /// Returns whether any has become extinct.
+    pub(crate) fn apply_horizon(&mut self, copy: &Siblings, horizon: Hlc, now: u64) -> bool {
+        let mut has_changed = false;
         // A last-writer-wins version keeps replacing earlier ones by its timestamp, without a vector entry.
         let is_lww = |version: &&Version| version.policy(self.initial_policy) == ConflictPolicy::LastWriterWins;
         let has_recent_winner = copy.versions().iter().filter(is_lww).any(|version| version.hlc >= horizon);
@@ -163,9 +168,10 @@ impl ItemHistory {
             let is_settled = entry.is_some_and(|entry| entry.stamp < horizon);
             observed.forgotten |= is_settled || copy.version(observed.dot).is_some_and(|it| end_of(it) < horizon);
             if is_settled && !(observed.is_lww && has_recent_winner) {
-                observed.extinct_at.get_or_insert(now);
+                has_changed |= *observed.extinct_at.get_or_insert(now) == now;
             }
         }
+        has_changed
     }
 
     /// Whether a write replaces all that its coordinator sees, whatever its client has seen.

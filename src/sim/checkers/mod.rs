@@ -2,6 +2,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | `black_box` | Checks of strict reads that use only the clients' requests and replies |
 //! | `oracle` | Validation of responses and committed records against the writes that clients sent |
 //! | `history` | The writes of one item and their causal dependencies |
 //! | `convergence` | Checks that replicas become identical and traffic stops after all faults are healed |
@@ -10,6 +11,7 @@
 //! | `violation` | The description of a failed check |
 //! | [`coverage`] | The list of checkers, and the capability that each one requires |
 
+pub(crate) mod black_box;
 pub(crate) mod convergence;
 pub mod coverage;
 pub(crate) mod deletes;

@@ -144,6 +144,7 @@ impl Oracle {
             required: VersionVector::new(),
             acked: VersionVector::new(),
             oldest_stamp: Hlc::MAX,
+            hinted_only: BTreeMap::new(),
             rmw_sessions: None,
             indeterminate: 0,
         });

@@ -27,6 +27,8 @@ pub enum Checker {
     Durability,
     /// 11: who is well is not held unreachable for long, all members agree, and gossip stays within its bounds.
     Detector,
+    /// 12: as clients see it, no acknowledged strict write is lost or undone.
+    BlackBox,
 }
 
 /// A broken promise.
@@ -66,6 +68,7 @@ impl Checker {
             Self::Bounds => "no node panics, and no named bound is exceeded",
             Self::Durability => "what is said to be stored, or fsynced, is",
             Self::Detector => "a member that is well is not held unreachable for long, and gossip stays bounded",
+            Self::BlackBox => "as clients see it, no acknowledged strict write is lost or undone",
         }
     }
 }

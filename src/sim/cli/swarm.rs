@@ -109,6 +109,12 @@ impl fmt::Display for SwarmSummary {
             stats.datagrams,
             stats.unreachable_verdicts
         )?;
+        let (runs, reads) = (stats.black_box_runs, stats.black_box_reads);
+        writeln!(
+            f,
+            "black-box checker: {runs} of {} seeds within the fault tolerance, {reads} strict reads",
+            self.seeds
+        )?;
         for seed in self.failed.iter().take(FAILED_SEEDS_SHOWN_MAX) {
             writeln!(f, "failed: seed {seed}")?;
         }

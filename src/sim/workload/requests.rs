@@ -1,6 +1,7 @@
 //! What clients ask: a session chooses its next request and sends it, and the oracle hears of it.
 
 use bytes::Bytes;
+use quorate_protocol::purge::QUIET_EPOCHS;
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{Address, Expiry, Instant, PartitionId, Strictness, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, VersionVector, checksum};
@@ -9,6 +10,7 @@ use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, 
 use super::sessions::{
     ExpectedItem, LWW_TABLE, Operation, OperationKind, RMW_TABLE, SessionKind, TABLES, WRITES_PER_KEY_MAX,
 };
+use crate::checkers::black_box;
 use crate::checkers::history::ItemHistory;
 use crate::checkers::oracle::{ContextSource, SentWrite, WriteHistory};
 use crate::cluster::{RunPhase, SimCluster};
@@ -21,6 +23,8 @@ use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
 const TIMEOUT_SLACK_NS: u64 = 200 * MS;
 /// How long after its end a write may be sent once more, milliseconds.
 const LATE_RETRY_MS_MAX: u64 = 5_000;
+/// Clients do not retry for longer than `purge_after`. An attempt may take two more epochs to execute.
+const RETRY_EPOCHS_MAX: u32 = QUIET_EPOCHS - 2;
 /// The attempt of which nobody waits for the answer.
 const LATE_ATTEMPT: u32 = u32::MAX;
 
@@ -222,6 +226,10 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
     {
         sim.oracle.record_overwrite(*item, *write_id);
     }
+    let has_supplied_id = matches!(op_kind, OperationKind::Put { .. })
+        && !session_kind.uses_objects()
+        && sim.workload.rng.chance(sim.options.load.late_retries);
+    sim.workload.start_epochs.insert(id, sim.purge.epoch);
     let operation = Operation {
         session: session_idx,
         kind: op_kind,
@@ -231,9 +239,11 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
         strictness,
         required,
         started_at: sim.now,
+        has_supplied_id,
         clock_range: sim.clock_range(),
     };
     sim.workload.operations.insert(id, operation);
+    black_box::record_request(sim, id);
     send_attempt(sim, id, node);
 }
 
@@ -247,9 +257,11 @@ pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     if sim.options.bug == Some(SimBug::CountHintsAsOwners) {
         strictness = Strictness::Sloppy;
     }
+    let is_repeat = attempt > 1 || operation.has_supplied_id;
     let (op_kind, session) = (operation.kind.clone(), operation.session);
     let (kind, body) = encode_request(sim, &op_kind, attempt, strictness);
     let header = Header::new(kind, id, budget, sim.nodes[0].view.layout.id());
+    let header = if is_repeat { header.as_repeat() } else { header };
     let header = if sim.workload.sessions[session].kind.uses_objects() { header.as_model_write() } else { header };
     let bytes = Frame::new(header, body.into()).to_bytes();
     let latency = sim.workload.rng.between(20_000, CLIENT_LATENCY_NS_MAX);
@@ -308,15 +320,11 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
 
 /// A client that has its answer, or has given up, sends its write once more: a queue that was stuck, perhaps.
 pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
-    // Whoever carries out a model's requests gives up in time.
-    if sim.workload.sessions[operation.session].kind.uses_objects() {
-        return;
-    }
-    if !matches!(operation.kind, OperationKind::Put { .. }) || !sim.workload.rng.chance(sim.options.load.late_retries) {
+    if !operation.has_supplied_id {
         return;
     }
     let (kind, body) = encode_request(sim, &operation.kind, 1, operation.strictness);
-    let header = Header::new(kind, id, operation.budget_ms, sim.nodes[0].view.layout.id());
+    let header = Header::new(kind, id, operation.budget_ms, sim.nodes[0].view.layout.id()).as_repeat();
     let bytes = Frame::new(header, body.into()).to_bytes();
     let node = u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("at most 50");
     let after = sim.workload.rng.between(1, LATE_RETRY_MS_MAX) * MS;
@@ -325,7 +333,8 @@ pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
 
 /// A client's request arrives at a node.
 pub(crate) fn deliver_request(sim: &mut SimCluster, node: u16, operation: u64, attempt: u32, bytes: &Bytes) {
-    if attempt == LATE_ATTEMPT && sim.phase != RunPhase::Load {
+    let age = sim.purge.epoch.as_u32() - sim.workload.start_epochs[&operation].as_u32();
+    if age >= RETRY_EPOCHS_MAX || attempt == LATE_ATTEMPT && sim.phase != RunPhase::Load {
         return;
     }
     if !sim.nodes.get(usize::from(node)).is_some_and(|node| node.running) {

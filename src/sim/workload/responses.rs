@@ -9,6 +9,7 @@ use quorate_protocol::wire::{Failure, FailureCode, GetReply, Kind, PutReply, Ran
 use super::objects::{ItemResponse, ObjectWorkload};
 use super::sessions::{Operation, OperationKind, SessionKind};
 use super::{range, requests};
+use crate::checkers::black_box;
 use crate::checkers::history::ClockRange;
 use crate::checkers::violation::{Checker, Violation};
 use crate::cloned_node;
@@ -31,6 +32,7 @@ pub(crate) fn handle_response(
         return;
     }
     let frame = parse_frame(bytes);
+    black_box::check_reply(sim, id, &frame);
     match frame.kind() {
         Some(Kind::Error) => {
             let failure = decode_control::<Failure>(&frame.body, "error").expect("a node's failure decodes");

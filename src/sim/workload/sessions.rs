@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::types::{Address, Expiry, PartitionId, Strictness, WriteId};
 use quorate_protocol::version::VersionVector;
@@ -120,6 +121,8 @@ pub(crate) struct Operation {
     pub(crate) required: VersionVector,
     /// The time of the first attempt.
     pub(crate) started_at: u64,
+    /// Whether the caller supplied the write ID, and will send it again later. Every attempt is then a repeat.
+    pub(crate) has_supplied_id: bool,
     /// What the nodes' clocks said by then.
     pub(crate) clock_range: ClockRange,
 }
@@ -130,6 +133,8 @@ pub(crate) struct Workload {
     pub(crate) sessions: Vec<WorkloadSession>,
     pub(crate) operations: BTreeMap<u64, Operation>,
     pub(crate) started: u64,
+    /// The purge epoch in which each operation began.
+    pub(crate) start_epochs: BTreeMap<u64, PurgeEpoch>,
     /// Those among them that have to do with objects.
     pub(crate) started_for_objects: u64,
     /// Items and nodes still to be read at the end, and how often each was tried.
@@ -182,6 +187,7 @@ impl Workload {
             sessions,
             operations: BTreeMap::new(),
             started: 0,
+            start_epochs: BTreeMap::new(),
             started_for_objects: 0,
             audits: VecDeque::new(),
             generations: BTreeMap::new(),

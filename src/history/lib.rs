@@ -1,0 +1,301 @@
+//! A black-box checker of client histories, shared by the simulator and the chaos tests.
+//!
+//! The checker sees only what clients sent and what they were told. It knows nothing of dots, replicas, retries or
+//! faults, so none of those can excuse a result. For strict requests, it checks two rules:
+//!
+//! 1. **A replaced value does not return.** If A was acknowledged before B began, and B is a put or delete without a
+//!    context or with one that covers A, then no read that begins after B's acknowledgment shows A.
+//! 2. **An acknowledged value is not lost.** A read that begins after A's acknowledgment shows A, unless A may have
+//!    expired or may have been replaced. A put counts as a replacement only if the read accounts for that put in turn.
+//!
+//! In addition, no read shows a value that was never written, has expired, or appears twice.
+//!
+//! A context *covers* the writes that its reply showed or wrote, and the writes that those replaced. A write that is
+//! never acknowledged may take effect at any later time, or never. The same goes for any sloppy write.
+//!
+//! # Usage
+//!
+//! Keep one [`ItemHistory`] per item. Record a write before it is first sent, and a reply after it has arrived. All
+//! attempts with one write ID are one write. Times come from one monotonic clock, in any unit, and events with equal
+//! times are concurrent. Expiry times are compared only with [`Read::wall_clocks`].
+//!
+//! # Limitations
+//!
+//! - After a context-free delete of unknown outcome or a sloppy context-free write, any later value of the item may
+//!   have been replaced, so only rule 1 has any force. A workload should move on to new items from time to time.
+//! - A reply takes time linear in the number of writes to its item.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::RangeInclusive;
+
+/// A time after all others.
+const NEVER: u64 = u64::MAX;
+
+/// The conflict policy of an item's table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Policy {
+    /// Concurrent values are all kept.
+    Siblings,
+    /// Every write replaces the current value, whatever its context. The nodes' clocks must agree.
+    LastWriterWins,
+    /// The policy changes during the history. A write must replace what it would under `Siblings`, and may hide any
+    /// other value.
+    Changing,
+}
+
+/// The kind of quorum that a request asked for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Quorum {
+    /// Only owners count, and read and write quorums intersect.
+    Strict,
+    /// Any other quorum.
+    Sloppy,
+}
+
+/// The writes that one reply showed or wrote. The default is the empty context.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Context(Vec<usize>);
+
+/// A put or a delete, as its client sent it.
+#[derive(Debug, Clone)]
+pub struct Write {
+    /// The time before the first attempt was sent.
+    pub began: u64,
+    /// The requested quorum.
+    pub quorum: Quorum,
+    /// A number that identifies the value among those of its item, or `None` for a delete.
+    pub value: Option<u64>,
+    /// The wall-clock time from which the value is expired.
+    pub expires_at: Option<u64>,
+    /// The context that was sent, or `None` for a write that replaces the current value.
+    pub context: Option<Context>,
+}
+
+/// A successful read.
+#[derive(Debug, Clone)]
+pub struct Read {
+    /// The time before the request was sent.
+    pub began: u64,
+    /// The requested quorum.
+    pub quorum: Quorum,
+    /// The values in the reply.
+    pub values: Vec<u64>,
+    /// Bounds on the wall clocks of all nodes during the read. The upper one also bounds all earlier readings.
+    pub wall_clocks: RangeInclusive<u64>,
+}
+
+/// A reference to a write in the [`ItemHistory`] that returned it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WriteHandle(usize);
+
+/// An acknowledged write, as an [`Anomaly`] reports it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AckedWrite {
+    /// The value, or `None` for a delete.
+    pub value: Option<u64>,
+    /// The time at which the write began.
+    pub began: u64,
+    /// The time of the acknowledgment.
+    pub acked: u64,
+}
+
+/// A read result that the history does not allow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Anomaly {
+    /// The read shows a value that had been replaced (rule 1).
+    Resurrected {
+        /// The put that the read shows.
+        write: AckedWrite,
+        /// The first write that had to replace it.
+        replaced_by: AckedWrite,
+    },
+    /// The read lacks a value that nothing can have replaced (rule 2).
+    Lost(AckedWrite),
+    /// The read shows a value that no client wrote to the item.
+    Phantom(u64),
+    /// The read shows a value that had expired by every clock.
+    Expired(u64),
+    /// The read shows a value twice.
+    Duplicate(u64),
+}
+
+#[derive(Debug)]
+struct Entry {
+    write: Write,
+    /// The time of the acknowledgment of a strict write, or else `NEVER`.
+    acked: u64,
+    /// The first acknowledged write that had to replace this one.
+    replaced_by: Option<AckedWrite>,
+}
+
+impl Entry {
+    fn summary(&self) -> AckedWrite {
+        AckedWrite { value: self.write.value, began: self.write.began, acked: self.acked }
+    }
+
+    /// Returns the indexes of the writes in this write's context, which are all lower than its own.
+    fn context(&self) -> &[usize] {
+        self.write.context.as_ref().map_or(&[], |context| &context.0)
+    }
+
+    fn is_expired(&self, wall_clock: u64) -> bool {
+        self.write.expires_at.is_some_and(|expires_at| expires_at <= wall_clock)
+    }
+}
+
+/// The writes that clients sent for one item, against which its reads are checked.
+#[derive(Debug)]
+pub struct ItemHistory {
+    policy: Policy,
+    entries: Vec<Entry>,
+    index_by_value: BTreeMap<u64, usize>,
+}
+
+impl ItemHistory {
+    /// Creates the history of an item that has never been written.
+    #[must_use]
+    pub fn new(policy: Policy) -> Self {
+        Self { policy, entries: Vec::new(), index_by_value: BTreeMap::new() }
+    }
+
+    /// Records a write that is about to be sent. Its outcome is unknown until [`acknowledge`](Self::acknowledge).
+    ///
+    /// # Panics
+    ///
+    /// Panics if another write of the item has the same value.
+    pub fn begin_write(&mut self, write: Write) -> WriteHandle {
+        let index = self.entries.len();
+        if let Some(value) = write.value {
+            assert!(self.index_by_value.insert(value, index).is_none(), "value {value} is written twice");
+        }
+        self.entries.push(Entry { write, acked: NEVER, replaced_by: None });
+        WriteHandle(index)
+    }
+
+    /// Records that a write was acknowledged at time `now`, and returns the context of the reply.
+    pub fn acknowledge(&mut self, WriteHandle(index): WriteHandle, now: u64) -> Context {
+        let entry = &mut self.entries[index];
+        if entry.write.quorum == Quorum::Strict {
+            entry.acked = entry.acked.min(now);
+            self.mark_replaced(index);
+        }
+        Context(vec![index])
+    }
+
+    /// Checks the reply to a read, and returns its context.
+    pub fn check_read(&self, read: &Read) -> Result<Context, Anomaly> {
+        let mut shown = Vec::new();
+        for &value in &read.values {
+            let index = *self.index_by_value.get(&value).ok_or(Anomaly::Phantom(value))?;
+            let entry = &self.entries[index];
+            if shown.contains(&index) {
+                return Err(Anomaly::Duplicate(value));
+            }
+            if entry.is_expired(*read.wall_clocks.start()) {
+                return Err(Anomaly::Expired(value));
+            }
+            if read.quorum == Quorum::Strict
+                && let Some(replaced_by) = entry.replaced_by.filter(|by| by.acked < read.began)
+            {
+                return Err(Anomaly::Resurrected { write: entry.summary(), replaced_by });
+            }
+            shown.push(index);
+        }
+        if read.quorum == Quorum::Strict
+            && let Some(lost) = self.find_lost(read, &shown)
+        {
+            return Err(Anomaly::Lost(lost.summary()));
+        }
+        Ok(Context(shown))
+    }
+
+    fn replaces_current(&self, entry: &Entry) -> bool {
+        entry.write.context.is_none() || self.policy == Policy::LastWriterWins
+    }
+
+    /// Marks the writes that the acknowledged write `by` must have replaced.
+    fn mark_replaced(&mut self, by: usize) {
+        let summary = self.entries[by].summary();
+        let mut covered = vec![false; by + 1];
+        covered[by] = true;
+        let mut overwritten_before = 0;
+        for index in (0..=by).rev() {
+            let entry = &self.entries[index];
+            if !covered[index] && entry.acked >= overwritten_before {
+                continue;
+            }
+            for &seen in entry.context() {
+                covered[seen] = true;
+            }
+            if self.replaces_current(entry) && entry.write.quorum == Quorum::Strict {
+                overwritten_before = overwritten_before.max(entry.write.began);
+            }
+            if entry.acked < summary.began {
+                self.entries[index].replaced_by.get_or_insert(summary);
+            }
+        }
+    }
+
+    /// Returns an acknowledged put that the read neither shows nor accounts for.
+    ///
+    /// A missing put needs a chain of possible replacements that ends in a write that is shown or leaves nothing to
+    /// show. Each write in the chain took effect before its own acknowledgment and before those of its successors.
+    fn find_lost(&self, read: &Read, shown: &[usize]) -> Option<&Entry> {
+        // For each write in a chain, the latest time at which it can have taken effect.
+        let mut deadlines = vec![None; self.entries.len()];
+        for &index in shown {
+            deadlines[index] = Some(NEVER);
+        }
+        let mut overwritten_until = None;
+        for (index, entry) in self.entries.iter().enumerate().rev() {
+            // A delayed attempt of a sloppy overwrite can replace a value and then be dropped as a duplicate.
+            let may_be_invisible = entry.write.value.is_none()
+                || entry.is_expired(*read.wall_clocks.end())
+                || entry.write.quorum == Quorum::Sloppy && entry.write.context.is_none();
+            if may_be_invisible {
+                deadlines[index] = Some(NEVER);
+            }
+            let Some(deadline) = deadlines[index].map(|deadline| deadline.min(entry.acked)) else { continue };
+            for &seen in entry.context() {
+                deadlines[seen] = deadlines[seen].max(Some(deadline));
+            }
+            if self.policy == Policy::Changing {
+                overwritten_until = Some(NEVER);
+            } else if self.replaces_current(entry) {
+                overwritten_until = overwritten_until.max(Some(deadline));
+            }
+        }
+        let unchained = self.entries.iter().zip(deadlines).filter(|(_, deadline)| deadline.is_none());
+        unchained
+            .map(|(entry, _)| entry)
+            .rfind(|entry| entry.acked < read.began && Some(entry.write.began) > overwritten_until)
+    }
+}
+
+impl fmt::Display for AckedWrite {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.value {
+            Some(value) => write!(f, "the put of value {value}")?,
+            None => f.write_str("the delete")?,
+        }
+        write!(f, " (began at {}, acknowledged at {})", self.began, self.acked)
+    }
+}
+
+impl fmt::Display for Anomaly {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Resurrected { write, replaced_by } => write!(f, "{write} is shown after {replaced_by} replaced it"),
+            Self::Lost(write) => write!(f, "{write} is missing, and no write can have replaced it"),
+            Self::Phantom(value) => write!(f, "value {value} is shown but was never written"),
+            Self::Expired(value) => write!(f, "value {value} is shown after its expiry"),
+            Self::Duplicate(value) => write!(f, "value {value} is shown twice"),
+        }
+    }
+}
+
+impl std::error::Error for Anomaly {}

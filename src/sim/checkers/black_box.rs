@@ -1,0 +1,166 @@
+//! Passes the requests and replies of the simulated clients to the black-box checker, `quorate_history`.
+//!
+//! Only [`is_within_tolerance`] and [`item_policy`] look at the cluster. Context tokens are treated as opaque. In a
+//! finding, a value is named by the operation that wrote it, and times are virtual microseconds.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_history::{Context, ItemHistory, Policy, Quorum, Read, Write, WriteHandle};
+use quorate_protocol::types::{Address, Strictness, WallTime};
+use quorate_protocol::version::{Version, checksum};
+use quorate_protocol::wire::{Frame, GetReply, Kind, PutReply, RangeReply};
+
+use super::violation::Checker;
+use crate::cluster::SimCluster;
+use crate::options::SimOptions;
+use crate::workload::requests::with_sort_key;
+use crate::workload::sessions::{LWW_TABLE, Operation, OperationKind, TABLES};
+
+/// Returns whether the run has so far stayed within the conditions under which strict requests have their guarantees.
+///
+/// - R + W > N.
+/// - If partitions move, R and W are majorities: H5 (new owners sync with a quorum).
+/// - No node has run as two processes at once, on copies of its disk. Two quorums could then share only its name.
+/// - No administrator has accepted a loss.
+///
+/// The nemesis itself ensures that fewer than W copies are lost.
+pub(crate) fn is_within_tolerance(sim: &SimCluster) -> bool {
+    let options = &sim.options;
+    let has_majorities = 2 * options.r.min(options.w) > options.n;
+    options.reads_see_writes()
+        && (has_majorities || !options.has_rebalancing())
+        && sim.stats.clones == 0
+        && sim.stats.accepted_losses == 0
+}
+
+/// Returns the policy of an item, or `None` if it can be last-writer-wins and the clocks disagree.
+fn item_policy(options: &SimOptions, address: &Address) -> Option<Policy> {
+    let table = TABLES.iter().position(|table| *table == address.table().as_str());
+    let policy = match table {
+        Some(0 | LWW_TABLE) if options.has_table_changes() => Policy::Changing,
+        Some(LWW_TABLE) => Policy::LastWriterWins,
+        _ => return Some(Policy::Siblings),
+    };
+    (options.nemesis.clock_skew_ms_max == 0).then_some(policy)
+}
+
+/// The requests and replies of all clients.
+#[derive(Debug, Default)]
+pub(crate) struct ClientHistory {
+    items: BTreeMap<Address, TrackedItem>,
+    /// The unacknowledged writes, by operation.
+    writes: BTreeMap<u64, WriteHandle>,
+}
+
+#[derive(Debug)]
+struct TrackedItem {
+    history: ItemHistory,
+    /// The operation that first sent each write, by the checksum of its write ID and value.
+    operations: BTreeMap<u64, u64>,
+    /// The latest reply that gave each token to each session.
+    contexts: BTreeMap<(usize, Bytes), Context>,
+}
+
+impl ClientHistory {
+    fn item(&mut self, options: &SimOptions, address: &Address) -> Option<&mut TrackedItem> {
+        let history = ItemHistory::new(item_policy(options, address)?);
+        let item = TrackedItem { history, operations: BTreeMap::new(), contexts: BTreeMap::new() };
+        Some(self.items.entry(address.clone()).or_insert(item))
+    }
+}
+
+fn quorum(options: &SimOptions, operation: &Operation) -> Quorum {
+    let is_small = matches!(operation.kind, OperationKind::Get { r, .. } if r != 0 && r < options.r);
+    if operation.strictness == Strictness::Strict && !is_small { Quorum::Strict } else { Quorum::Sloppy }
+}
+
+/// Records that a client is about to send the first attempt of operation `id`.
+pub(crate) fn record_request(sim: &mut SimCluster, id: u64) {
+    if !is_within_tolerance(sim) {
+        return;
+    }
+    let (operation, began) = (&sim.workload.operations[&id], sim.now / 1_000);
+    let OperationKind::Put { item, want, token, checksum, expires_at, .. } = &operation.kind else {
+        return;
+    };
+    let Some(item) = sim.client_history.item(&sim.options, &sim.oracle.items[*item].address) else { return };
+    let context = (!want.reads_first()).then(|| match token.is_empty() {
+        true => Context::default(),
+        false => item.contexts.get(&(operation.session, token.clone())).expect("a token comes from a reply").clone(),
+    });
+    // A delete that reuses the ID of an earlier one may be taken for its retry, so its acknowledgment promises nothing.
+    let is_new = *item.operations.entry(*checksum).or_insert(id) == id;
+    let handle = item.history.begin_write(Write {
+        began,
+        quorum: if is_new { quorum(&sim.options, operation) } else { Quorum::Sloppy },
+        value: (!want.is_delete()).then_some(id),
+        expires_at: expires_at.time().map(WallTime::as_millis),
+        context,
+    });
+    sim.client_history.writes.insert(id, handle);
+}
+
+/// Records and checks the reply that a client accepts for operation `id`.
+pub(crate) fn check_reply(sim: &mut SimCluster, id: u64, frame: &Frame) {
+    if !is_within_tolerance(sim) {
+        return;
+    }
+    let (operation, body) = (&sim.workload.operations[&id], frame.body.clone());
+    match (&operation.kind, frame.kind()) {
+        (OperationKind::Put { item, .. }, Some(Kind::PutReply)) => {
+            let reply = PutReply::decode(body).expect("a node's reply decodes");
+            if let Some(handle) = sim.client_history.writes.remove(&id)
+                && let Some(item) = sim.client_history.items.get_mut(&sim.oracle.items[*item].address)
+            {
+                let context = item.history.acknowledge(handle, sim.now / 1_000);
+                item.contexts.insert((operation.session, reply.token), context);
+            }
+        }
+        (OperationKind::Get { item, .. }, Some(Kind::GetReply)) => {
+            let reply = GetReply::decode(body).expect("a node's reply decodes");
+            let address = sim.oracle.items[*item].address.clone();
+            check_read(sim, id, &address, Some(&reply));
+        }
+        (OperationKind::Range { first, reverse, expected, .. }, Some(Kind::RangeReply)) => {
+            let reply = RangeReply::decode(body).expect("a node's reply decodes");
+            let is_omitted = |address: &&Address| {
+                let (sort, last) = (address.sort(), &reply.last_sort_key);
+                let is_passed = reply.end || if *reverse { sort >= last } else { sort <= last };
+                is_passed && reply.items.iter().all(|(listed, _)| listed != sort)
+            };
+            let in_range = expected.iter().map(|expected| &sim.oracle.items[expected.item].address);
+            let mut reads: Vec<_> = in_range.filter(is_omitted).map(|address| (address.clone(), None)).collect();
+            // An item that is listed without a reply has to be read separately.
+            let shown = reply.items.iter().filter(|(_, item)| item.is_some());
+            reads.extend(shown.map(|(sort, item)| (with_sort_key(first, sort.clone()), item.as_ref())));
+            for (address, item) in reads {
+                check_read(sim, id, &address, item);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Checks the result of operation `id` for one item. `reply` is `None` if a range omitted the item.
+fn check_read(sim: &mut SimCluster, id: u64, address: &Address, reply: Option<&GetReply>) {
+    let operation = &sim.workload.operations[&id];
+    let began = operation.started_at / 1_000;
+    let wall_clocks = operation.clock_range.earliest.as_millis()..=sim.clock_range().latest.as_millis();
+    let Some(item) = sim.client_history.item(&sim.options, address) else { return };
+    // Operations are numbered from one, so zero is reported as a value that was never written.
+    let writer = |version: &Version| {
+        item.operations.get(&checksum(address, version.write_id, false, &version.value)).copied().unwrap_or(0)
+    };
+    let values = reply.iter().flat_map(|reply| &reply.versions).map(writer).collect();
+    let read = Read { began, quorum: quorum(&sim.options, operation), values, wall_clocks };
+    sim.stats.black_box_reads += u64::from(read.quorum == Quorum::Strict);
+    match item.history.check_read(&read) {
+        Ok(context) => item.contexts.extend(reply.map(|reply| ((operation.session, reply.token.clone()), context))),
+        Err(anomaly) => {
+            let message =
+                format!("operation {id} (began at {began}) read {:?} from {address:?}: {anomaly}", read.values);
+            sim.report_violation(Checker::BlackBox, message);
+        }
+    }
+}
