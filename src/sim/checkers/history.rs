@@ -57,6 +57,8 @@ pub(crate) struct ObservedVersion {
     pub(crate) replaced_by: Vec<usize>,
     /// Whether the purge horizon allows a replica to keep no trace of this version.
     forgotten: bool,
+    /// The timestamp from which this version has no value.
+    end: Hlc,
     /// The time from which no node may hold this version, because the record of its replacement can be purged.
     extinct_at: Option<u64>,
 }
@@ -124,6 +126,7 @@ impl ItemHistory {
             context,
             replaced_by: Vec::new(),
             forgotten: false,
+            end: end_of(version),
             extinct_at: None,
         });
     }
@@ -166,8 +169,9 @@ impl ItemHistory {
         for observed in &mut self.versions {
             let entry = copy.vector().entry(observed.dot.actor()).filter(|_| copy.has_replaced(observed.dot));
             let is_settled = entry.is_some_and(|entry| entry.stamp < horizon);
-            observed.forgotten |= is_settled || copy.version(observed.dot).is_some_and(|it| end_of(it) < horizon);
-            if is_settled && !(observed.is_lww && has_recent_winner) {
+            observed.forgotten |= is_settled || observed.end < horizon;
+            // A tombstone that this copy has purged can look replaced, while other nodes have yet to purge it.
+            if is_settled && observed.end >= horizon && !(observed.is_lww && has_recent_winner) {
                 has_changed |= *observed.extinct_at.get_or_insert(now) == now;
             }
         }

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 use std::{fs, thread};
 
+use quorate_protocol::purge::PurgeBug;
 use quorate_shard::InjectedBug;
 use quorate_sim::checkers::coverage::{CHECKER_COVERAGE, contains_code};
 use quorate_sim::scale::{GrowthCost, measure_growth};
@@ -31,64 +32,32 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (102, "the checker of sibling counts did not know that stale reads make siblings"),
     (954, "the oracle took a dot beside a delete for one that the delete replaced"),
     (143, "a hint was weighed without what its coordinator had read of other hints"),
-    (346, "the checker of strips took a sibling below a stripped entry for lost"),
-    (384, "a tombstone whose lookup failed once was not looked at again before the next day"),
     (4_576, "the checker of gossip did not allow for the news with which everybody starts"),
     (11_074, "the same, in another run of less than a second"),
     (6_000_064, "a retry was taken for a write that the log knew and a damaged copy had taken along"),
     (1_085_481_814_849_303, "a retry was confirmed by copies that had never had its first attempt"),
     (2_000_000_605, "a range left out what its coordinator had lost with its disk"),
-    (2_000_003_404, "an owner on an old disk showed what had been deleted and reaped since"),
     (2_000_018_894, "a late retry left a past behind, over which a deleted value came back"),
-    (2_000_021_332, "an owner that had lost its clock was believed before it had those of the others"),
-    (1_797_713_307_809, "a value on an old disk was said to have replaced a tombstone that was reaped elsewhere"),
     (3_200_000_803, "a page came after its partition had been given back"),
-    (3_400_000_494, "a value was reaped that a new owner had copied just before"),
-    (3_400_001_049, "the same, with the copy on its way"),
     (3_600_000_583, "the owners of a fourth open crew were compared with nobody, and the partition never settled"),
     (1_797_740_956_968, "the checker of gossip called a second quiet in which members heard that one had left"),
-    (5_100_000_044, "an old disk kept a tombstone, and a partition on the move, until its clock was past a stamp"),
     (5_100_010_160, "a partition that a lost disk had forgotten was believed by the next process, without a write"),
-    (1_797_764_656_192, "the checker forgot a last write whose entry was stripped, and missed what that had outlived"),
     (412_112_839_797_951, "a partition was settled on the only owner of its crew, which had left meanwhile"),
     (5_600_000_152, "a client replaced two dots of a write, and the third, of other rules of its table, came back"),
-    (5_410_002_329, "the checker of deletes did not know a value whose entry was stripped for one that is over"),
     (375_450_685_513_742, "an owner that stood in for one of another crew was told as one of a full quorum"),
     (5_800_000_233, "the checker counted an exchange that had begun before all were equal"),
-    (5_810_000_162, "the checker took questions about what may be reaped to be shorter than they are"),
     (7_000_000_150, "an owner that alone had a value and those who were taking over waited for each other for ever"),
-    (569_593_763_303_445, "the checker of deletes asked one that became an owner after the round of reaping"),
-    (9_310_050_541, "a refused tombstone waited for an owner that was gone, and a move for the tombstone"),
     (9_310_086_076, "each stage of a move waited for two damaged copies, and then for its back-off"),
     (9_310_022_851, "the same, and for one more back-off after the doubt of an owner had ended"),
-    (9_310_020_073, "the checker of deletes expected a clone that had heard of nobody to know what was reaped"),
-    (9_310_035_968, "a last write, deleted as a sibling and reaped at once, won against a later one"),
-    (9_310_044_575, "a guest was believed with a reaped value because an owner had been unsure three times"),
-    (9_310_095_077, "a guest retired a twin beside a reaped value, which owners then took for a write they had lost"),
     (5_400_000_560, "a damaged copy waited for an owner that was gone, and a move for the copy"),
     (9_200_000_887, "an owner that had missed a move settled the way back alone, on a node that had nothing"),
-    (772_945_588_565_414, "the checker of clocks missed a twin that gave way to a tombstone reaped elsewhere"),
     (9_310_069_381, "the checker sought a delivered hint with an owner that had handed its partition on"),
     (9_410_011_765, "the checker sought a hint under a key that was not fsynced yet, and not under the old one"),
-    (9_310_095_550, "the checker did not wait for a tombstone, and then took its reaping for idle talk"),
     (9_310_036_233, "the checker held a read at R = 1 to its promise at an owner that a move had left behind"),
-    (
-        9_420_004_767,
-        "the checker did not let two owners wait for their clocks with a tombstone that the third had reaped",
-    ),
-    (9_630_015_033, "a guest took over with a reaped value, because its disk had failed to read it once"),
     (9_650_008_497, "the checker held the hint of a later write against a removal that pauses had delayed"),
     (9_650_013_521, "an owner on an old disk coordinated a read, and showed what another old disk had"),
-    (9_670_003_516, "a late page brought a reaped value to an owner that had forgotten its clock with a rotten record"),
     (9_740_003_195, "two owners whose copies of one item had rotted waited for each other"),
     (9_760_002_766, "the checker did not know the owners that a stand-in had gone by before it lost its power"),
-    (9_760_028_723, "an owner that could not read its own copy showed a late hint of a reaped value"),
-    (9_760_043_544, "the same, beside a value that was written since"),
-    (9_760_049_452, "a tombstone that one owner had reaped made another think that its disk had lost a write"),
-    (9_780_014_530, "the checker of strips looked into an owner that had confirmed, and left the partition since"),
-    (9_820_003_724, "an old disk refused the tombstone of its last write as obsolete, and gave the value to others"),
-    (9_840_005_632, "a tombstone took a late hint into its past while it was reaped, and stayed with one owner"),
-    (9_860_005_140, "the checker of deletes expected a node that was given up, and lived, to know what was reaped"),
     (9_862_008_412, "the simulated disk brought a hash tree back that it had thrown away before it was fsynced"),
 ];
 
@@ -272,8 +241,11 @@ fn swarm_reaches_what_it_is_for() {
     reached("large clusters", count(&|report| report.options.nodes > 10));
     reached("several shards", count(&|report| report.options.shards.iter().any(|shards| *shards > 1)));
     reached("values whose time was over", count(&|report| report.stats.expired > 0));
-    reached("reaped items", count(&|report| report.stats.reaped > 0));
-    reached("stripped vectors", count(&|report| report.stats.pruned > 0));
+    reached("purges during the load", count(&|report| report.stats.purged_under_load > 0));
+    reached("several losses in turn", count(&|report| report.stats.repaired_nodes > 1));
+    let checked = count(&|report| report.stats.black_box_runs > 0);
+    assert!(checked > 70, "only {checked} of 100 seeds stay within the fault tolerance");
+    reached("pruned vectors", count(&|report| report.stats.pruned > 0));
     reached("members given up as unreachable", count(&|report| report.stats.unreachable_verdicts > 0));
     reached("data that may be lost", count(&|report| report.options.data_loss_owners_max() > 0));
 }
@@ -300,11 +272,8 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::JudgeByNewDurability, &[Checker::AckedWrites, Checker::Sessions], 10, 800),
     (SimBug::OverlookCopies, &[Checker::AckedWrites, Checker::Sessions], 52, 800),
     (SimBug::Shard(InjectedBug::PassLatch), &[Checker::AckedWrites, Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::TrimNeededLog), &[Checker::Convergence], 4, 60),
     (SimBug::Shard(InjectedBug::KeepActorOfLostRecord), &[Checker::Siblings, Checker::AckedWrites], 230, 800),
     (SimBug::Shard(InjectedBug::CompareBeforeFsync), &[Checker::Durability], 0, 60),
-    (SimBug::Shard(InjectedBug::SettleOtherLife), &[Checker::Convergence], 2, 60),
-    (SimBug::Shard(InjectedBug::ConfirmUnverified), &[Checker::Deletes], 0, 60),
     (SimBug::BlessRot, &[Checker::Siblings], 25, 400),
     (SimBug::RetrySync, &[Checker::Durability], 5, 400),
     (SimBug::ConfirmUnstored, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 0, 60),
@@ -312,7 +281,6 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::AcknowledgeBeforeCommit, &[Checker::Durability, Checker::AckedWrites, Checker::Sessions], 2, 60),
     (SimBug::ReleaseBeforeDurable, &[Checker::Durability], 0, 60),
     (SimBug::RemintForwarded, &[Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::KeepTwins), &[Checker::Siblings], 0, 60),
     (SimBug::PlanTwoOnOne, &[Checker::Owners], 0, 60),
     (SimBug::SkipWriteBack, &[Checker::Sessions], 66, 1_000),
     (SimBug::PanicOnGarbage, &[Checker::Bounds], 1, 60),
@@ -324,12 +292,6 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::CountHintsAsOwners, &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::KeepStandInActor), &[Checker::Siblings, Checker::AckedWrites, Checker::Bounds], 8, 200),
     (SimBug::SkipTreeLeaf, &[Checker::Convergence], 0, 200),
-    (SimBug::Shard(InjectedBug::ReapTooEarly), &[Checker::Deletes], 0, 100),
-    (SimBug::Shard(InjectedBug::ReapDespiteHints), &[Checker::Deletes], 47, 800),
-    // What was stripped comes back as a sibling of what replaced it, what was reaped as a value.
-    (SimBug::Shard(InjectedBug::TakeObsoleteBack), &[Checker::Deletes, Checker::Siblings], 0, 200),
-    (SimBug::Shard(InjectedBug::StripUnproven), &[Checker::Deletes], 2, 400),
-    (SimBug::Shard(InjectedBug::ExpireLocally), &[Checker::Siblings], 0, 60),
     (SimBug::BelieveStaleTree, &[Checker::Convergence], 0, 400),
     (SimBug::Shard(InjectedBug::TrustHead), &[Checker::Siblings], 0, 400),
     (SimBug::Shard(InjectedBug::WriteBesideHead), &[Checker::Siblings], 0, 60),
@@ -337,13 +299,6 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ReplaceOwnCopy), &[Checker::Siblings], 0, 60),
     (SimBug::Shard(InjectedBug::ForgetWrites), &[Checker::Siblings], 0, 400),
     (SimBug::Shard(InjectedBug::ConsultOnce), &[Checker::Siblings], 2, 400),
-    (SimBug::Shard(InjectedBug::ConfirmNameless), &[Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::TrustEarlyCopies), &[Checker::Deletes], 113, 400),
-    (SimBug::Shard(InjectedBug::ShowUnjudged), &[Checker::Deletes], 78, 400),
-    (SimBug::Shard(InjectedBug::ShowBesideUnreadable), &[Checker::Deletes], 35, 400),
-    (SimBug::Shard(InjectedBug::KeepLastWrite), &[Checker::Deletes], 45, 400),
-    (SimBug::Shard(InjectedBug::AskByWholePast), &[Checker::Convergence], 49, 1_500),
-    (SimBug::Shard(InjectedBug::ForgetWholeClock), &[Checker::Deletes], 38, 400),
     (SimBug::Shard(InjectedBug::CountGoneCopies), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
     (SimBug::CollectByMajority, &[Checker::AckedWrites], 62, 150),
@@ -353,6 +308,19 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::ForgetUnreachable, &[Checker::Detector], 166, 400),
     (SimBug::RepeatGossip, &[Checker::Detector], 0, 60),
     (SimBug::KeepReturnsFromShards, &[Checker::Convergence, Checker::Termination], 1, 200),
+    (SimBug::OverlookLogDamage, &[Checker::AckedWrites, Checker::Sessions, Checker::BlackBox], 0, 400),
+    (SimBug::Shard(InjectedBug::OmitReceipts), &[Checker::BlackBox], 0, 200),
+    (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::BlackBox], 0, 200),
+    (SimBug::Shard(InjectedBug::KeepContextStamps), &[Checker::Deletes], 0, 200),
+    // The eight rules of the purge horizon.
+    (SimBug::Shard(InjectedBug::StampBelowCut), &[Checker::Deletes], 0, 200),
+    (SimBug::Shard(InjectedBug::ReportUnrepaired), &[Checker::Deletes], 0, 200),
+    (SimBug::Shard(InjectedBug::ReportUndrained), &[Checker::Deletes], 0, 200),
+    (SimBug::Shard(InjectedBug::RejuvenateHints), &[Checker::Deletes], 0, 200),
+    (SimBug::Shard(InjectedBug::AcceptOldFrames), &[Checker::Deletes], 0, 200),
+    (SimBug::Purge(PurgeBug::AdmitStaleDisk), &[Checker::Deletes], 0, 200),
+    (SimBug::Purge(PurgeBug::SkipAdmission), &[Checker::Deletes], 0, 200),
+    (SimBug::Purge(PurgeBug::IgnoreDisturbances), &[Checker::Deletes], 0, 200),
     // Partitions on the move, by the rules of `protocol::ring::ownership` and `shard::rebalance`.
     (SimBug::Shard(InjectedBug::AnswerUnderAnyName), &[Checker::Convergence], 0, 60),
     (SimBug::Shard(InjectedBug::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 740, 1_500),
@@ -360,32 +328,21 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 25, 400),
     (SimBug::Shard(InjectedBug::CompareSettledCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 1, 400),
     (SimBug::Shard(InjectedBug::DropBeforeLastExchange), &[Checker::AckedWrites], 5, 100),
-    (SimBug::Shard(InjectedBug::TakeLateSettle), &[Checker::Convergence], 0, 60),
     (SimBug::Shard(InjectedBug::ForgetHolding), &[Checker::Bounds, Checker::AckedWrites], 3, 60),
     (SimBug::Shard(InjectedBug::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 11, 400),
-    (SimBug::Shard(InjectedBug::ReadyWithoutClock), &[Checker::Deletes], 42, 400),
     (SimBug::Shard(InjectedBug::JoinerJudges), &[Checker::Deletes], 0, 100),
-    // It takes over with the value, or never agrees with the owners.
-    (SimBug::Shard(InjectedBug::KeepReaped), &[Checker::Deletes, Checker::Convergence], 0, 200),
     (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 2, 100),
     (SimBug::Shard(InjectedBug::LeaveAtOnce), &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes], 47, 400),
-    (SimBug::Shard(InjectedBug::ReapBySettledCrew), &[Checker::Deletes], 15, 400),
     (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 12, 800),
 ];
 
 /// Rules that were broken for thousands of seeds without a checker finding it, and what shows them instead. One that is
 /// found belongs into `INJECTED_BUGS` with its bound.
-const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
-    (
-        SimBug::VouchForAnything,
-        "`older_disk_is_known_however_often_it_was_started_without_reaching_anybody`: a lost disk is doubted for what \
+const UNDETECTED_BUGS: &[(SimBug, &str)] = &[(
+    SimBug::VouchForAnything,
+    "`older_disk_is_known_however_often_it_was_started_without_reaching_anybody`: a lost disk is doubted for what \
          it has forgotten, a copied one for where it lies, and nobody puts a volume's snapshot back here",
-    ),
-    (
-        SimBug::Shard(InjectedBug::ObsoleteOverGaps),
-        "`rule_8_what_follows_a_gap_in_the_clock_is_not_obsolete`: it takes a record that is lost without a word",
-    ),
-];
+)];
 
 #[test]
 fn every_mutation_has_a_bound() {
