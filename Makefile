@@ -44,7 +44,7 @@ ALL := --ignore-default-filter
 LONG_SIM := test(/^(changes_beside_one_kind_|more_fixed_seeds_)/)
 LONG_PROCESS := test(/^(bench_report::|bench_run::two_builds_|chaos::.*_in_one_direction_)/)
 
-.PHONY: help run test test-system build package soak soak-system soak-upgrade soak-s3 bench bench-moves clean \
+.PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package fmt clippy build-dev unit doctest build-sim sim process \
 	deny doc sim-system build-release process-system
 
@@ -140,17 +140,6 @@ soak: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-s
 soak-system: deps-system ## the tests that are too long for the system tier
 	$(NEXTEST) $(SIM) $(ALL) -E '$(LONG_SIM)'
 	$(NEXTEST) $(RELEASE) $(ALL) -E '$(LONG_PROCESS)'
-
-OLD := 6655903
-soak-upgrade: deps ## build version 0.1 and replace its nodes one by one under load
-	built="$(or $(CARGO_TARGET_DIR),$(CURDIR)/target)"; old="$$built/quorate-0.1"
-	if [[ ! -x "$$old" ]]; then
-	  source="$$(mktemp -d)"; trap 'git worktree remove --force "$$source"' EXIT
-	  git worktree add --detach "$$source" $(OLD)
-	  CARGO_TARGET_DIR="$$built" cargo build --release --locked --manifest-path "$$source/Cargo.toml" --bin quorate
-	  mv "$$built/release/quorate" "$$old"
-	fi
-	OLD_QUORATE="$$old" cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture upgrading
 
 soak-s3: deps-system ## back up 500 MiB over S3 while nodes are killed, and run the test suites of moto and s3s
 	@tools="$$(realpath -m "$${CARGO_TARGET_DIR:-target}")/tools"

@@ -72,7 +72,6 @@ pub struct OpMix {
     /// Short scans.
     pub scan: u32,
     /// Short ranges of the items of one key (YCSB E).
-    #[serde(default)]
     pub range: u32,
     /// A get, and a put with its context.
     pub read_modify_write: u32,

@@ -85,7 +85,6 @@ pub struct RunReport {
     /// Every process that worked for the run: servers on this machine, and the generator.
     pub processes: Vec<ProcessStats>,
     /// Share of the machine's processor time that anything else took, 0 to 1, as far as the system tells.
-    #[serde(default)]
     #[serde(rename = "others")]
     pub background_load: Option<f64>,
     /// Second by second.
@@ -217,7 +216,6 @@ pub struct BaselineStep {
     /// Requests in flight.
     pub in_flight: usize,
     /// Frames in flight on one lane, when each node coordinates its share of the requests.
-    #[serde(default)]
     #[serde(rename = "lane_frames")]
     pub stream_frames: usize,
     /// CPU of one quinn round trip with these frames, both ends, microseconds.

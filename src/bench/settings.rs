@@ -40,7 +40,6 @@ pub struct RunSettings {
     /// How many different items; keys, where each has one.
     pub key_count: u64,
     /// Items that have a key in common and differ in their sort keys.
-    #[serde(default = "one")]
     pub items_per_key: u16,
     /// How large values are.
     pub value: ValueSize,
@@ -56,7 +55,6 @@ pub struct RunSettings {
     /// Puts beside what is there: each leaves a sibling beside the others until somebody merges.
     pub blind: bool,
     /// Puts without the item's context: each has its coordinator read what it replaces.
-    #[serde(default)]
     pub replace: bool,
     /// Values carry their key and a sequence number, and what is read is checked against what was acknowledged.
     pub verify: bool,
@@ -114,11 +112,6 @@ pub enum Pacing {
     Constant(f64),
     /// Open loop: so many a second on average, at random (a Poisson process).
     Poisson(f64),
-}
-
-/// What reports of before mean.
-const fn one() -> u16 {
-    1
 }
 
 impl RunSettings {

@@ -299,8 +299,7 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
     let (controls, states) = connect_all(plan, credentials, timeout).await?;
     let spec = plan.cluster_spec(credentials.cluster(), &states)?;
     // Whoever comes later gets the cluster as it is now, and its part from those who have it.
-    let member =
-        controls.iter().zip(&states).find(|(control, state)| state.spec.is_some() && control.hello().can_move());
+    let member = controls.iter().zip(&states).find(|(_, state)| state.spec.is_some());
     let metadata = match member {
         Some((control, _)) => Some(control.metadata().await?),
         None => None,
@@ -337,7 +336,7 @@ async fn bootstrap_node(
     spec: &ClusterSpec,
     metadata: Option<&ClusterMetadata>,
 ) -> Result<NodeState, ClientError> {
-    match metadata.filter(|_| control.hello().can_move()) {
+    match metadata {
         Some(metadata) => control.join(spec, metadata).await,
         None => control.create(spec).await,
     }

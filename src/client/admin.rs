@@ -120,7 +120,7 @@ impl AdminClient {
     pub async fn create(&self, spec: &ClusterSpec) -> Result<NodeState, ClientError> {
         let layout = Layout::verified(&spec.roster, spec.parameters, spec.layout);
         let layout = layout.map_err(|source| ClientError::Layout { address: self.address, source })?;
-        let body = encode_with_layout(spec, &layout, self.hello());
+        let body = encode_with_layout(spec, &layout);
         self.call_decoded(Kind::Create, body, Kind::Created, "created").await
     }
 

@@ -81,7 +81,6 @@ impl Dialer {
             process: 0,
             shard_ports: Vec::new(),
             layouts: Vec::new(),
-            features: Hello::LAYOUTS,
         }
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::types::{Address, TableName};
-use quorate_protocol::wire::{FailureCode, TableChange};
+use quorate_protocol::wire::TableChange;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -91,11 +91,7 @@ impl TableAdmin {
     /// # Errors
     /// No member answers.
     pub async fn settings(&self, name: &TableName) -> Result<TableSettings, ClientError> {
-        match self.all().await {
-            // A member of version 0.1, before whose eyes no table changes.
-            Err(error) if error.code() == Some(FailureCode::Unsupported) => Ok(TableSettings::default()),
-            all => Ok(all?.settings(name.as_str())),
-        }
+        Ok(self.all().await?.settings(name.as_str()))
     }
 
     /// Gives a table other settings, or none, in place of an entry that was looked at before. It is on the disk of one

@@ -302,7 +302,6 @@ impl FakeCluster {
             process: 0,
             shard_ports: data.iter().map(|endpoint| endpoint.local_addr().unwrap().port()).collect(),
             layouts: Vec::new(),
-            features: 0,
         };
         *node.endpoints.lock().unwrap() = data.iter().chain([&control]).cloned().collect();
         self.serve(node, control, ConnectionPurpose::Control, 0, &hello);
@@ -365,12 +364,16 @@ impl FakeCluster {
         let state = |spec: Option<ClusterSpec>| NodeState { node: node.id, name: node.name.clone(), spec };
         let (kind, body) = match frame.kind().unwrap() {
             Kind::Ping => (Kind::Pong, Bytes::new()),
-            Kind::View => (Kind::ViewReply, encode_control(&*self.view.lock().unwrap())),
+            Kind::View => {
+                let view = self.view.lock().unwrap();
+                let layout = Layout::initial(&view.roster, view.parameters).unwrap();
+                (Kind::ViewReply, encode_with_layout(&*view, &layout))
+            }
             Kind::Status => (Kind::StatusReply, encode_control(&status_of(node))),
             Kind::Counts => (Kind::CountsReply, encode_control(&NodeStatsReply::default())),
             Kind::State => (Kind::StateReply, encode_control(&state(node.spec.lock().unwrap().clone()))),
             Kind::Create => {
-                let spec: ClusterSpec = decode_control(&frame.body, "create").unwrap();
+                let (spec, _) = decode_with_layout::<ClusterSpec>(&frame.body, "create").unwrap();
                 *node.spec.lock().unwrap() = Some(spec.clone());
                 (Kind::Created, encode_control(&state(Some(spec))))
             }

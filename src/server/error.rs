@@ -32,7 +32,7 @@ pub enum NodeError {
     Meta(#[from] MetaError),
     /// The record of the cluster's creation.
     #[error(
-        "the record of the cluster's creation cannot be used: {0}; this data directory needs another program version"
+        "the record of the cluster's creation cannot be used: {0}; it is damaged or was written by another version"
     )]
     InvalidMetadata(String),
     /// The node cannot serve what the cluster gave it.

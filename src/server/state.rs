@@ -273,7 +273,6 @@ impl NodeShared {
             process: self.disk_epoch,
             shard_ports: (0..self.config.shards).map(port).collect(),
             layouts,
-            features: Hello::LAYOUTS | Hello::MOVES | Hello::TABLES | Hello::ACCESS_KEYS,
         }
     }
 

@@ -114,7 +114,7 @@ pub(crate) fn start(
     let boot_id = kernel_boot_id().into_bytes();
     let same_kernel_boot =
         !boot_id.is_empty() && meta.record(meta::KERNEL_BOOT).map_err(failed)? == Some(boot_id.clone().into());
-    // A version that did not keep its place yet may have left the directory.
+    // The record is missing until the first boot has finished.
     let moved = meta
         .record(meta::DIR_IDENTITY)
         .map_err(failed)?

@@ -166,8 +166,7 @@ impl<'a> Rebuilder<'a> {
             let entry = entry.map_err(|source| RebuildError::Io { path: dir.clone(), source })?;
             let path = entry.path();
             match entry.file_name().to_str().and_then(CfName::parse) {
-                // Version 0.1 removed a copy file by file under its name: without a report it is what was left of one.
-                Some(name) if path.join(REPORT_FILE).exists() => names.push(name),
+                Some(name) => names.push(name),
                 _ if path.is_dir() => fs::remove_dir_all(&path).map_err(|source| RebuildError::Io { path, source })?,
                 _ => {}
             }

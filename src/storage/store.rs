@@ -138,8 +138,7 @@ impl Store {
         Ok(Self { found_clean, booted, boot_state, ..reopened })
     }
 
-    /// Writes down who owns partitions, before any shard goes by it: of a cluster that is founded, or whose store is of
-    /// a version that knew one layout only. All of it is on the disk when this returns.
+    /// Durably stores the replica configurations of a new member, before any shard uses them.
     pub fn put_replica_configs(
         &self,
         configs: impl IntoIterator<Item = (PartitionId, Vec<u8>)>,

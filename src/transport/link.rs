@@ -121,8 +121,6 @@ struct LinkState {
     address: SocketAddr,
     /// While it is up.
     up: Option<(SessionSenders, Peer)>,
-    /// What the peer said of itself when it was up last.
-    last_hello: Option<Hello>,
     last_error: Option<String>,
     /// Who has greeted this node from there since the link's task last looked.
     inbound_process: Option<ProcessId>,
@@ -139,14 +137,8 @@ impl LinkShared {
 impl Link {
     /// A link and the future that keeps it; spawn that where the owner lives. Dropped, it takes the link down silently.
     pub fn new<O: LinkOwner>(options: LinkOptions, owner: O) -> (Self, impl Future<Output = ()> + use<O>) {
-        let state = LinkState {
-            address: options.address,
-            up: None,
-            last_hello: None,
-            last_error: None,
-            inbound_process: None,
-            stopped: false,
-        };
+        let state =
+            LinkState { address: options.address, up: None, last_error: None, inbound_process: None, stopped: false };
         let link = Self(Arc::new(LinkShared { node: options.node, state: Mutex::new(state), notify: Notify::new() }));
         let driver = LinkDriver { link: link.clone(), backoff: Backoff::new(options.seed), options, owner };
         (link, driver.run())
@@ -175,12 +167,6 @@ impl Link {
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.0.lock().up.is_some()
-    }
-
-    /// What the peer said of itself last, also while it is away; none before it was ever reached.
-    #[must_use]
-    pub fn last_hello(&self) -> Option<Hello> {
-        self.0.lock().last_hello.clone()
     }
 
     /// For status pages.
@@ -331,7 +317,6 @@ impl<O: LinkOwner> LinkDriver<O> {
         let started = Instant::now();
         let jitter = self.backoff.jitter();
         self.options.stats.record(TransportEvent::Session);
-        self.link.0.lock().last_hello = Some(peer.hello().clone());
         self.link.0.lock().up = Some((senders, peer.clone()));
         tracing::info!(peer = %self.options.node, %address, "link up");
         self.owner.on_up(peer.hello());

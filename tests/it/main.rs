@@ -46,7 +46,6 @@
 //! | `bench_run`, `bench_report` | Measurements and reports of `quorate bench` |
 //! | `dashboards`, `prometheus` | The files in `grafana/`, checked statically and with a real Prometheus |
 //! | `sd_notify`, `systemd_units` | Notifications to systemd, and validation of the unit files |
-//! | `upgrading` | Compatibility with the data and the nodes of version 0.1 |
 //! | `production` | The Debian package, and the commands of the README on separate machines |
 
 #![expect(clippy::panic, reason = "a test's way to fail; clippy exempts only functions marked #[test]")]
@@ -96,7 +95,6 @@ mod status_output;
 mod systemd_units;
 mod tables;
 mod ttl;
-mod upgrading;
 
 use std::time::{Duration, Instant};
 

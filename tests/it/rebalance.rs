@@ -111,15 +111,6 @@ pub(crate) struct Writers {
 
 impl Writers {
     pub(crate) fn start(client: &Client, runtime: &Runtime) -> Self {
-        Self::spawn(client, runtime, false)
-    }
-
-    /// The same with writes as version 0.1 knows them.
-    pub(crate) fn start_legacy(client: &Client, runtime: &Runtime) -> Self {
-        Self::spawn(client, runtime, true)
-    }
-
-    fn spawn(client: &Client, runtime: &Runtime, as_sibling: bool) -> Self {
         let mut writers = Self {
             stop: Arc::default(),
             acked: Arc::default(),
@@ -136,7 +127,7 @@ impl Writers {
                     ticker.tick().await;
                     let key = format!("live {writer} {}", count.fetch_add(1, Ordering::Relaxed));
                     let put = client.put(address(TABLE, &key), value(&key)).w(2);
-                    match if as_sibling { put.sibling() } else { put }.send().await {
+                    match put.send().await {
                         Ok(_) => done.lock().expect("nobody panics with it").push(key),
                         Err(error) => failed.lock().expect("nobody panics with it").push(format!("{key}: {error}")),
                     }

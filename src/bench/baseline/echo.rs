@@ -98,7 +98,6 @@ fn hello(peer: &EchoPeer, cluster: ClusterId) -> Hello {
         process: 1,
         shard_ports: Vec::new(),
         layouts: Vec::new(),
-        features: 0,
     }
 }
 

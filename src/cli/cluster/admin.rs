@@ -4,11 +4,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use clap::Args;
 use quorate_client::AdminClient;
 use quorate_pki::{Credentials, Role};
-use quorate_protocol::ring::ClusterMetadata;
 
 use crate::cli::connection::Connector;
 use crate::cli::request::parse_timeout;
@@ -94,13 +93,4 @@ pub(super) async fn dial_any(
         }
     }
     bail!("no member answers: {}", errors.join("; "))
-}
-
-/// What a member knows of the cluster. One of a version that knows the first layout only cannot tell.
-pub(super) async fn fetch_metadata(control: &AdminClient) -> anyhow::Result<ClusterMetadata> {
-    ensure!(
-        control.hello().can_move(),
-        "the member that answers runs a program that cannot move partitions; upgrade every member first"
-    );
-    Ok(control.metadata().await?)
 }

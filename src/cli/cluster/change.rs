@@ -22,7 +22,7 @@ use quorate_protocol::wire::NodeState;
 use super::super::connection::{Connector, block_on};
 use super::super::exit_code::CommandOutcome;
 use super::super::output;
-use super::admin::{MemberArgs, dial_any, fetch_metadata};
+use super::admin::{MemberArgs, dial_any};
 use super::desired::DesiredChange;
 use super::diff::describe_latest_change;
 use super::members::{broadcast_metadata, propagation_summary, query_all};
@@ -122,7 +122,7 @@ fn apply_change(
     let (nodes, credentials, timeout) = member.resolve(connector)?;
     block_on(async {
         let control = dial_any(&nodes, &credentials, timeout).await?;
-        let current = fetch_metadata(&control).await?;
+        let current = control.metadata().await?;
         let text = match next(&current, admin_name(&credentials)?)? {
             None => format!("layout {} is like that already\n", current.layout().id()),
             Some(next) => {
@@ -190,7 +190,7 @@ async fn change(
     (nodes, credentials, timeout): (Vec<SocketAddr>, Credentials, Duration),
 ) -> anyhow::Result<CommandOutcome> {
     let control = dial_any(&nodes, &credentials, timeout).await?;
-    let current = fetch_metadata(&control).await?;
+    let current = control.metadata().await?;
     let new_nodes = connect_new_nodes(&desired.add, &credentials, timeout).await?;
     let states: Vec<NodeState> = new_nodes.iter().map(|new_node| new_node.state.clone()).collect();
     let next = desired.apply(&current, &states, admin_name(&credentials)?)?;
@@ -287,10 +287,6 @@ async fn connect_new_nodes(
         let control = AdminClient::connect(credentials, *value, timeout).await;
         let control = control.with_context(|| format!("nothing was changed: {name} does not answer"))?;
         let state = control.state().await?;
-        ensure!(
-            control.hello().can_move(),
-            "nothing was changed: {name} runs a program that partitions cannot be moved to; upgrade it first"
-        );
         new_nodes.push(JoiningNode { name: name.clone(), state, control });
     }
     Ok(new_nodes)

@@ -24,7 +24,7 @@ use text::ProgressTrend;
 use super::super::connection::{Connector, block_on};
 use super::super::exit_code::CommandOutcome;
 use super::super::output;
-use super::admin::{MemberArgs, dial_any, fetch_metadata};
+use super::admin::{MemberArgs, dial_any};
 use super::members::query_all;
 
 mod state;
@@ -72,7 +72,7 @@ async fn fetch_progress(
     timeout: Duration,
 ) -> anyhow::Result<(ClusterMetadata, ChangeProgress)> {
     let control = dial_any(nodes, credentials, timeout).await?;
-    let metadata = fetch_metadata(&control).await?;
+    let metadata = control.metadata().await?;
     control.close().await;
     let reports = query_all(metadata.roster().members().iter(), credentials, timeout).await;
     let progress = ChangeProgress::new(&metadata, &reports);

@@ -75,8 +75,6 @@ pub(super) enum ManifestContent {
     Inline(Vec<u8>),
     /// In the chunks of one piece, which has the upload's number.
     Extent(u128),
-    /// In the pieces of the only list of the upload with this number. Read, and not written any more.
-    LegacyMultipart(u128),
     /// In the pieces of the upload's list with this hash: two who finish an upload at once may choose different parts.
     Multipart { upload: u128, list_hash: u128 },
 }
@@ -146,15 +144,8 @@ impl Manifest {
     pub(super) const fn upload(&self) -> Option<u128> {
         match self.content {
             ManifestContent::Inline(_) => None,
-            ManifestContent::Extent(upload)
-            | ManifestContent::LegacyMultipart(upload)
-            | ManifestContent::Multipart { upload, .. } => Some(upload),
+            ManifestContent::Extent(upload) | ManifestContent::Multipart { upload, .. } => Some(upload),
         }
-    }
-
-    /// The hash of its list of pieces.
-    pub(super) const fn list_hash(&self) -> Option<u128> {
-        if let ManifestContent::Multipart { list_hash, .. } = self.content { Some(list_hash) } else { None }
     }
 }
 
@@ -190,7 +181,7 @@ mod tests {
         for content in [
             ManifestContent::Inline(b"abc".to_vec()),
             ManifestContent::Extent(u128::MAX),
-            ManifestContent::LegacyMultipart(7),
+            ManifestContent::Multipart { upload: 7, list_hash: 8 },
         ] {
             let manifest = manifest(content);
             let value = manifest.encode();

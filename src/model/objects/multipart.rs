@@ -161,7 +161,7 @@ impl<I: ItemStore> ObjectStore<I> {
         let list_hash = xxh3_128(&listed);
         let content = ManifestContent::Multipart { upload, list_hash };
         let Some(record) = record else { return self.find_completed((bucket, name, upload), &etag).await };
-        let address = part_list_address(upload, Some(list_hash));
+        let address = part_list_address(upload, list_hash);
         let found = self.read(address.clone()).await?;
         self.write(address, listed, found.token).await?;
         let labels = record.multipart.unwrap_or_default();

@@ -79,8 +79,8 @@ impl<I: ItemStore> ObjectStore<I> {
                 ManifestContent::Extent(upload) => {
                     ObjectData::Extents { upload: *upload, extents: vec![Extent { id: *upload, size: manifest.size }] }
                 }
-                ManifestContent::LegacyMultipart(upload) | ManifestContent::Multipart { upload, .. } => {
-                    let list = self.read(part_list_address(*upload, manifest.list_hash())).await?;
+                ManifestContent::Multipart { upload, list_hash } => {
+                    let list = self.read(part_list_address(*upload, *list_hash)).await?;
                     let Some(list) = newest(&list.versions) else {
                         if self.is_referenced(bucket, name, *upload).await? {
                             return Err(ObjectError::Incomplete { found: 0, expected: 1 });

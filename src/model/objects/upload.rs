@@ -114,8 +114,8 @@ pub(super) fn part_address(upload: u128, number: u16, extent: u128) -> Address {
 }
 
 /// Where a list of parts lies, by its hash: before all parts.
-pub(super) fn part_list_address(upload: u128, hash: Option<u128>) -> Address {
-    hash.map_or_else(|| parts_table_address(upload, Bytes::new()), |hash| part_address(upload, 0, hash))
+pub(super) fn part_list_address(upload: u128, hash: u128) -> Address {
+    part_address(upload, 0, hash)
 }
 
 pub(super) fn parts_table_address(upload: u128, sort: Bytes) -> Address {
@@ -146,11 +146,7 @@ impl PartRecord {
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        const WHAT: &str = "record of a part";
-        // Earlier programs kept no checksums.
-        let without_checksums =
-            |(reserved, touched, completed)| Self { reserved, touched, completed, checksums: BTreeMap::new() };
-        record::decode(WHAT, value).or_else(|_| record::decode(WHAT, value).map(without_checksums))
+        record::decode("record of a part", value)
     }
 }
 
@@ -169,16 +165,9 @@ mod tests {
     }
 
     #[test]
-    fn part_of_an_earlier_program_is_read() {
-        let completed = Some(UploadedPart { size: 9, etag: "e".to_owned() });
-        let read = PartRecord::decode(&record::encode(&(1_u32, 2_u64, &completed))).unwrap();
-        assert_eq!(read, PartRecord { reserved: 1, touched: 2, completed, checksums: BTreeMap::new() });
-    }
-
-    #[test]
     fn part_is_known_by_its_sort_key() {
         assert_eq!(parse_part_key(part_address(7, 10_000, u128::MAX).sort()), Some((10_000, u128::MAX)));
-        assert_eq!(parse_part_key(part_list_address(7, Some(1)).sort()), None);
+        assert_eq!(parse_part_key(part_list_address(7, 1).sort()), None);
         assert_eq!(parse_part_key(part_address(7, 0, 1).sort()), None, "parts count from one");
     }
 }

@@ -225,8 +225,7 @@ impl<I: ItemStore> ObjectStore<I> {
         for version in &found.versions {
             let manifest = Manifest::decode(&version.value)?;
             let Some(upload) = manifest.upload().filter(|upload| Some(*upload) != replaced_by) else { continue };
-            let multipart =
-                matches!(manifest.content, ManifestContent::LegacyMultipart(_) | ManifestContent::Multipart { .. });
+            let multipart = matches!(manifest.content, ManifestContent::Multipart { .. });
             let chunks = if multipart { 0 } else { Extent { id: upload, size: manifest.size }.chunks() };
             let created = self.items.now().as_millis();
             let cause = GcCause::Replaced;

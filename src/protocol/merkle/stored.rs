@@ -6,8 +6,7 @@
 //! ```
 //!
 //! That there is a record says that nothing was written to the partition since: the first batch that does also deletes
-//! it, so a crash leaves either none or a true one. The sequence is asked all the same: a program that does not know of
-//! the record does not delete it either.
+//! it, so a crash leaves either none or a true one. The sequence number is checked as a second safeguard.
 
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;

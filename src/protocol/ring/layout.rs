@@ -43,17 +43,13 @@ impl Layout {
         }
     }
 
-    /// The layout that a message or a store names. `shown` is its record, which is checked, not planned. Programs that
-    /// could name a layout only show nothing; they know no other than the first.
+    /// Decodes a layout's record, and checks it against the ID, roster and parameters that came with it.
     pub fn resolve(
         claimed: LayoutId,
         record: &[u8],
         roster: &Roster,
         parameters: RingParameters,
     ) -> Result<Self, LayoutError> {
-        if record.is_empty() {
-            return Self::verified(roster, parameters, claimed);
-        }
         let layout = Self::from_record(record)?;
         if layout.id != claimed || layout.parameters() != parameters {
             return Err(LayoutError::UnexpectedLayout { claimed, shown: layout.id });

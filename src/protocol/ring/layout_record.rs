@@ -6,9 +6,6 @@
 //!
 //! The fields are postcard's. A planner may change from one version of the program to the next; what it once made does
 //! not change with it.
-//!
-//! Programs of before name layout 1 and show nothing. For them alone `plan` still runs, and its results are pinned by a
-//! test. A bit in the hello says who reads layouts; nobody else is sent one.
 
 use std::fmt;
 
@@ -72,7 +69,7 @@ impl LayoutRecord {
         bytes.extend_from_slice(&self.parameters.partitions.to_be_bytes());
         bytes.push(self.parameters.replicas);
         bytes.extend_from_slice(&self.parameters.hash_seed.to_be_bytes());
-        // Layout 1 has none of these, and had its name before there were any.
+        // Layout 1 has none of these.
         if self.number != 1 {
             bytes.extend_from_slice(&self.parent.number().to_be_bytes());
             bytes.extend_from_slice(&self.parent.hash().to_be_bytes());

@@ -38,10 +38,8 @@ pub enum MetadataError {
 }
 
 /// The record's first byte.
-const FORMAT: u8 = 1;
-/// That of a record behind which the tables' lies: programs that know nothing of them would lose what they say.
-const FORMAT_WITH_TABLES: u8 = 2;
-/// What the record has: the format, the register's record, the layout's, and that of the one before.
+const FORMAT: u8 = 2;
+/// The format and the records of the registry, the layout and the previous layout. The tables' record follows.
 type EncodedMetadata = (u8, Vec<u8>, Vec<u8>, Option<Vec<u8>>);
 
 impl ClusterMetadata {
@@ -132,29 +130,22 @@ impl ClusterMetadata {
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
         let previous = self.previous_layout.as_ref().map(Layout::to_record);
-        let format = if self.tables.is_empty() { FORMAT } else { FORMAT_WITH_TABLES };
-        let parts = (format, self.registry.to_record(), self.layout.to_record(), previous);
+        let parts = (FORMAT, self.registry.to_record(), self.layout.to_record(), previous);
         let mut record = postcard::to_allocvec(&parts).expect("postcard can write bytes");
-        if format == FORMAT_WITH_TABLES {
-            record.extend_from_slice(&self.tables.to_record());
-        }
+        record.extend_from_slice(&self.tables.to_record());
         record
     }
 
     /// Reads [`ClusterMetadata::to_record`].
     pub fn from_record(record: &[u8]) -> Result<Self, MetadataError> {
         match record.first() {
-            Some(&(FORMAT | FORMAT_WITH_TABLES)) => {}
+            Some(&FORMAT) => {}
             Some(&other) => return Err(MetadataError::Format(other)),
             None => return Err(MetadataError::Malformed),
         }
         let read = postcard::take_from_bytes::<EncodedMetadata>(record).map_err(|_| MetadataError::Malformed)?;
-        let ((format, registry, layout, previous), rest) = read;
-        let tables = match (format, rest) {
-            (FORMAT, []) => Tables::default(),
-            (FORMAT, _) => return Err(MetadataError::Malformed),
-            (_, rest) => Tables::from_record(rest)?,
-        };
+        let ((_, registry, layout, previous), rest) = read;
+        let tables = Tables::from_record(rest)?;
         let metadata = Self::new(MemberRegistry::from_record(&registry)?, Layout::from_record(&layout)?)?;
         let previous = previous.map(|record| Layout::from_record(&record)).transpose()?;
         match &previous {
@@ -205,12 +196,6 @@ mod tests {
         assert_ne!(joined.digests(), a.digests());
         assert_eq!(joined.previous_layout(), Some(initial().layout()), "how it is undone");
         assert_eq!(ClusterMetadata::from_record(&joined.to_record()).unwrap(), joined);
-    }
-
-    #[test]
-    fn first_day_has_the_digest_that_earlier_versions_compare() {
-        let metadata = initial();
-        assert_eq!(metadata.digests(), (metadata.roster().digest(), metadata.layout().id().hash_prefix()));
     }
 
     #[test]

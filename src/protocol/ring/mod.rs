@@ -5,8 +5,7 @@
 //! ```
 //!
 //! A [`Layout`] is planned once and then carried whole, to stores, nodes and clients: who gets it checks that it can be
-//! followed and has the name of its content. Only layout 1 was ever named without being shown, so [`plan`], which makes
-//! it, is never to give another result.
+//! followed and has the name of its content.
 
 mod balance;
 mod hash;

@@ -161,7 +161,7 @@ impl ReplicaConfig {
         owners
     }
 
-    /// What frames about the partition call it by. That of one crew is its layout's id, as before there were holdings.
+    /// What frames about the partition call it by. That of one crew is its layout's id.
     #[must_use]
     pub fn id(&self) -> LayoutId {
         let Some(newest) = self.pending.last() else { return self.current.layout };

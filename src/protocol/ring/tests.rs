@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
 use crate::types::{Address, NodeId, PartitionId};
@@ -160,54 +159,6 @@ fn golden_hashes_pin_the_placement_of_existing_data() {
     assert_ne!(KeyHash::of(&address("ab", "c"), 0), KeyHash::of(&address("a", "bc"), 0));
     assert_eq!(KeyHash::of(&address("t", "k"), 0).to_bits(), GOLDEN_T_K);
     assert_eq!(KeyHash::of(&address("users", "alice"), 42).to_bits(), GOLDEN_USERS_ALICE);
-}
-
-/// Nodes as (weight, zone), log2 of the partitions, copies; then what follows from them: the name, the hash of all
-/// owners as text, and the first of them.
-type Existing = (&'static [(u32, u8)], u32, u8, u128, u64, &'static str);
-
-/// A store holds the name of its layout, and its items lie with the owners of that layout. A plan that gives another
-/// name keeps every existing node from starting; one that gives other owners under this name loses their data.
-#[test]
-fn layout_1_of_existing_clusters_keeps_its_name() {
-    const SPREAD: [(u32, u8); 10] = [(1, 1), (2, 2), (3, 3), (1, 4), (2, 1), (3, 2), (1, 3), (2, 4), (3, 1), (1, 2)];
-    let existing: [Existing; 6] = [
-        (&[(1, 0)], 0, 1, 0x5b4c_4a41_a2c8_b319_51a5_3a26_0f50_ceaa, 0x1982_e3a7_bb24_1055, "0"),
-        (&[(1, 0); 3], 6, 3, 0x1265_7bf3_17fe_731b_b34d_2c2c_7f34_fbf5, 0xddc8_ba9d_29ad_96e0, "012 120 201 012 "),
-        (
-            &[(100, 1), (100, 1), (200, 2), (100, 3), (50, 3)],
-            6,
-            3,
-            0xde0a_2c26_60ca_0a5f_44a2_a751_12d7_98c8,
-            0x1789_7a97_2bc5_c6a9,
-            "023 123 230 321 ",
-        ),
-        (
-            &[(1, 1), (1, 2), (3, 1), (1, 2)],
-            5,
-            3,
-            0x0049_97c7_43d1_e25d_d63a_5ad7_e4c3_77ba,
-            0xad6d_a958_70f9_3917,
-            "012 230 120 320 ",
-        ),
-        (&SPREAD, 10, 3, 0xba64_672c_b2d6_e830_e614_9b9c_4d67_e2f0, 0x2228_eb2d_2832_00fc, "258 582 825 258 "),
-        (
-            &[(1, 0), (2, 1), (1, 1), (1, 2), (7, 0), (1, 3), (1, 0), (1, 1)],
-            8,
-            5,
-            0x208a_abd9_fbe3_a95b_9016_1524_a07a_eec1,
-            0x1a42_10e4_5f82_01d8,
-            "01345 13460 ",
-        ),
-    ];
-    for (nodes, bits, replicas, hash, owners_hash, first_owners) in existing {
-        let layout = Layout::initial(&roster(nodes), parameters(bits, replicas)).unwrap();
-        let digits = |partition| layout.owner_indices(partition).iter().map(ToString::to_string).collect::<String>();
-        let owners = layout.partitions().map(digits).collect::<Vec<_>>().join(" ");
-        assert!(owners.starts_with(first_owners), "{nodes:?}: {owners}");
-        assert_eq!(xxh3_64(owners.as_bytes()), owners_hash, "{nodes:?}: {owners}");
-        assert_eq!(layout.id(), LayoutId::new(1, hash), "{nodes:?}");
-    }
 }
 
 const GOLDEN_T_K: u64 = 13_775_314_880_373_105_695;

@@ -367,7 +367,6 @@ fn control() {
         process: 0,
         shard_ports: vec![7001, 7002],
         layouts: vec![LayoutId::new(1, 2)],
-        features: Hello::LAYOUTS,
     };
     let spec = cluster_spec();
     let view = ViewReply {
@@ -391,7 +390,7 @@ fn control() {
         encode_control(&hello).to_vec(),
         encode_control(&spec).to_vec(),
         encode_control(&view).to_vec(),
-        encode_with_layout(&view, &layout, &hello).to_vec(),
+        encode_with_layout(&view, &layout).to_vec(),
         layout.to_record(),
         encode_control(&failure).to_vec(),
         encode_control(&state).to_vec(),

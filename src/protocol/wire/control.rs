@@ -34,9 +34,6 @@ pub struct Hello {
     pub shard_ports: Vec<u16>,
     /// Its live layouts.
     pub layouts: Vec<LayoutId>,
-    /// Optional abilities, a bit each: [`Hello::LAYOUTS`], [`Hello::MOVES`], [`Hello::TABLES`],
-    /// [`Hello::ACCESS_KEYS`].
-    pub features: u64,
 }
 
 /// One run of the server on one data directory. No two processes have the same, not even those on copies of a
@@ -49,41 +46,6 @@ pub struct ProcessId {
 }
 
 impl Hello {
-    /// Reads the layout's record behind a message that names a layout. Programs without this refuse the message then,
-    /// and plan layout 1 themselves.
-    pub const LAYOUTS: u64 = 1;
-    /// Goes by who owns each partition, not by the layout: partitions can be moved to it and from it.
-    pub const MOVES: u64 = 2;
-    /// Reads the settings of tables in a charter, and versions that were written by another policy than their table
-    /// began with.
-    pub const TABLES: u64 = 4;
-    /// Keeps the access keys of the S3 door.
-    pub const ACCESS_KEYS: u64 = 8;
-
-    /// Whether it has that ability.
-    #[must_use]
-    pub const fn reads_layouts(&self) -> bool {
-        self.features & Self::LAYOUTS != 0
-    }
-
-    /// Whether partitions can be moved to it and from it.
-    #[must_use]
-    pub const fn can_move(&self) -> bool {
-        self.features & Self::MOVES != 0
-    }
-
-    /// Whether tables may change before its eyes.
-    #[must_use]
-    pub const fn reads_tables(&self) -> bool {
-        self.features & Self::TABLES != 0
-    }
-
-    /// Whether it keeps access keys.
-    #[must_use]
-    pub const fn keeps_access_keys(&self) -> bool {
-        self.features & Self::ACCESS_KEYS != 0
-    }
-
     /// Which process speaks.
     #[must_use]
     pub const fn process_id(&self) -> ProcessId {
@@ -337,11 +299,8 @@ pub fn encode_control<T: Serialize>(message: &T) -> Bytes {
     postcard::to_allocvec(message).expect("our own control messages have no type that postcard cannot write").into()
 }
 
-/// A message that names a layout, and the layout's record when the receiver reads it.
-pub fn encode_with_layout<T: Serialize>(message: &T, layout: &Layout, receiver: &Hello) -> Bytes {
-    if !receiver.reads_layouts() {
-        return encode_control(message);
-    }
+/// Encodes a message that names a layout, followed by the layout's record.
+pub fn encode_with_layout<T: Serialize>(message: &T, layout: &Layout) -> Bytes {
     [encode_control(message), layout.to_record().into()].concat().into()
 }
 
@@ -351,8 +310,7 @@ pub fn decode_control<T: DeserializeOwned>(body: &[u8], what: &'static str) -> R
     if rest.is_empty() { Ok(message) } else { Err(WireError::Trailing(rest.len())) }
 }
 
-/// Reads a message that a layout's record may follow. The record is for [`Layout::resolve`]; it is empty when the
-/// sender has shown none.
+/// Decodes a message and returns the bytes after it, such as the record for [`Layout::resolve`].
 pub fn decode_with_layout<'a, T: DeserializeOwned>(
     body: &'a [u8],
     what: &'static str,

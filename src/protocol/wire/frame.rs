@@ -92,8 +92,7 @@ impl Header {
         self
     }
 
-    /// Whether the asker wants to hear only of what is fsynced. A node that does not know the flag answers that its
-    /// copy is not.
+    /// Whether the asker wants to hear only of what is fsynced.
     #[must_use]
     pub const fn wants_fsync(&self) -> bool {
         self.flags & FLAG_FSYNC != 0
@@ -120,7 +119,7 @@ impl Header {
         self
     }
 
-    /// Whether the head of a large item is answer enough. A node that does not know the flag sends the whole item.
+    /// Whether the head of a large item is answer enough.
     #[must_use]
     pub const fn wants_header_only(&self) -> bool {
         self.flags & FLAG_HEADER_ONLY != 0
@@ -133,7 +132,7 @@ impl Header {
         self
     }
 
-    /// Whether a data model writes. A node that does not know the flag takes every write for one.
+    /// Whether a data model writes.
     #[must_use]
     pub const fn is_model_write(&self) -> bool {
         self.flags & FLAG_MODEL != 0
@@ -146,8 +145,7 @@ impl Header {
         self
     }
 
-    /// Whether the asker of a `Merge` reads an answer that is to several. A node that does not know the flag answers
-    /// each by itself.
+    /// Whether the asker of a `Merge` reads an answer that is to several.
     #[must_use]
     pub const fn accepts_batched_acks(&self) -> bool {
         self.flags & FLAG_BATCHED_ACKS != 0

@@ -10,7 +10,7 @@
 //!              | checksum u64 | len u32 | value | expiry u64, or nothing when it has none
 //!              | preserved time u64, only if it has one; the expiry is then always present
 //!   PutReply   dot u128 | write id u128 | versions u16 | token len u32 | token | count u16 | (node u128 | flags u8)*
-//!   Scan       partition u16 | limit u16 | table len u16 | table | after len u16 | after ( | owner u8 )
+//!   Scan       partition u16 | limit u16 | table len u16 | table | after len u16 | after | quorum u8
 //!   ScanReply  more u8 | count u16 | (key len u16 | key)*
 //! ```
 //!
@@ -164,8 +164,8 @@ pub struct ScanRequest {
     pub table: Bytes,
     /// After this item key; empty for the beginning.
     pub after: Bytes,
-    /// As a quorum of its owners has them, whichever node is asked. Else as that node alone has, which is all that
-    /// version 0.1 knows, and what owners ask each other.
+    /// Whether to list the keys of a quorum of owners. Otherwise the node lists only its own, as owners do for each
+    /// other.
     pub use_quorum: bool,
 }
 
@@ -414,9 +414,7 @@ impl Body for ScanRequest {
         out.put_u16(self.limit);
         put_bytes_u16(out, &self.table);
         put_bytes_u16(out, &self.after);
-        if self.use_quorum {
-            out.put_u8(1);
-        }
+        out.put_u8(self.use_quorum.into());
     }
 }
 
@@ -429,7 +427,11 @@ impl ScanRequest {
             limit: reader.u16("limit")?,
             table: reader.bytes_u16("table")?,
             after: reader.bytes_u16("cursor")?,
-            use_quorum: !reader.is_at_end() && reader.u8("quorum")? != 0,
+            use_quorum: match reader.u8("quorum")? {
+                0 => false,
+                1 => true,
+                other => return Err(WireError::Field { what: "quorum", found: u64::from(other) }),
+            },
         };
         reader.finish()?;
         Ok(out)

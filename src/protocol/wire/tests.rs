@@ -468,10 +468,8 @@ fn counts_come_back_as_they_went() {
     assert!(decode_control::<NodeStatsReply>(&body[..body.len() - 1], "counts").is_err());
 }
 
-/// Nodes of different versions talk to each other while a cluster is upgraded: these bytes stay.
-/// Programs of before refuse bytes behind a message, and send none.
 #[test]
-fn a_layout_follows_its_message_only_for_who_reads_it() {
+fn message_and_its_layout_round_trip() {
     let member = |n: u16| Member {
         id: NodeId::new(u128::from(n)),
         name: format!("n{n}"),
@@ -484,25 +482,10 @@ fn a_layout_follows_its_message_only_for_who_reads_it() {
     let layout = Layout::initial(&roster, parameters).unwrap();
     let (cluster, named) = (ClusterId::new(1), layout.id());
     let view = ViewReply { cluster, roster, parameters, layout: named, read_quorum: 2, write_quorum: 2 };
-    for features in [0, Hello::LAYOUTS] {
-        let reader = Hello {
-            version_min: 1,
-            version_max: 1,
-            cluster: None,
-            node: None,
-            generation: BootGeneration::new(0),
-            disk: DiskId::new(0),
-            process: 0,
-            shard_ports: Vec::new(),
-            layouts: Vec::new(),
-            features,
-        };
-        let body = encode_with_layout(&view, &layout, &reader);
-        assert_eq!(decode_control::<ViewReply>(&body, "view").is_ok(), features == 0);
-        let (decoded, record) = decode_with_layout::<ViewReply>(&body, "view").unwrap();
-        assert_eq!((&decoded, record.is_empty()), (&view, features == 0));
-        assert_eq!(Layout::resolve(named, record, &decoded.roster, parameters).unwrap(), layout);
-    }
+    let body = encode_with_layout(&view, &layout);
+    let (decoded, record) = decode_with_layout::<ViewReply>(&body, "view").unwrap();
+    assert_eq!(decoded, view);
+    assert_eq!(Layout::resolve(named, record, &decoded.roster, parameters).unwrap(), layout);
 }
 
 #[test]

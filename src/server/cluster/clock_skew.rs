@@ -27,7 +27,7 @@ pub(crate) fn send_ping(shared: &NodeShared, node: NodeId, link: &Link) {
     }
 }
 
-/// A member has answered. One of an earlier version says nothing of the time.
+/// Records the wall-clock time in a member's reply to a ping.
 pub(crate) fn handle_pong(shared: &NodeShared, node: NodeId, frame: &Frame) {
     let Ok(wall_time) = <[u8; 8]>::try_from(frame.body.as_ref()) else { return };
     let wall_time = WallTime::from_millis(u64::from_be_bytes(wall_time));

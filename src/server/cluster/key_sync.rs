@@ -50,8 +50,9 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
         let frame = Frame::new(Header::new(Kind::AccessKeys, CORRELATION, 5_000, layout), encode_control(&request));
         let frame = frame.to_bytes();
         for (member, link) in shared.links().iter() {
-            let is_supported = link.peer().is_some_and(|peer| peer.hello().keeps_access_keys());
-            if is_supported && let Err(error) = link.send(StreamClass::Normal, frame.clone()) {
+            if link.is_up()
+                && let Err(error) = link.send(StreamClass::Normal, frame.clone())
+            {
                 tracing::debug!(%member, %error, "not asked for access keys");
             }
         }

@@ -162,7 +162,7 @@ impl ControlHandler {
             }
             Some(Kind::View) => {
                 let view = shared.view().ok_or_else(uninitialized)?;
-                Ok(Some((Kind::ViewReply, encode_with_layout(&view.to_reply(), &view.layout, peer.hello()))))
+                Ok(Some((Kind::ViewReply, encode_with_layout(&view.to_reply(), &view.layout))))
             }
             Some(Kind::State) => {
                 self.submit(sender, correlation, ControlCommand::State, |state| {

@@ -26,7 +26,7 @@ pub(crate) struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// On the cluster's first day. `record` is the layout's; empty when whoever told the creation shows none.
+    /// On the cluster's first day. `record` is the layout's.
     pub(crate) fn new(spec: ClusterSpec, record: &[u8]) -> Result<Self, LayoutError> {
         let layout = Layout::resolve(spec.layout, record, &spec.roster, spec.parameters)?;
         let metadata = ClusterMetadata::initial(&spec.roster, layout)?;
@@ -48,17 +48,12 @@ impl Bootstrap {
         !self.is_new_cluster && self.spec.cluster == current.cluster && self.spec.parameters == current.parameters
     }
 
-    /// What the store of a member holds. That of an earlier version knows the first layout only: it is planned once
-    /// more, and in force.
-    pub(crate) fn load(store: &Store, me: NodeId, spec: ClusterSpec) -> Result<Self, NodeError> {
+    /// Reads the cluster metadata from the store of a member.
+    pub(crate) fn load(store: &Store, spec: &ClusterSpec) -> Result<Self, NodeError> {
         let invalid = |error: &dyn std::fmt::Display| NodeError::InvalidMetadata(error.to_string());
-        if let Some(record) = store.meta().record(METADATA_RECORD)? {
-            let metadata = ClusterMetadata::from_record(&record).map_err(|error| invalid(&error))?;
-            return Ok(Self::joining(&spec, metadata));
-        }
-        let bootstrap = Self::new(spec, &[]).map_err(|error| invalid(&error))?;
-        bootstrap.persist(store, me)?;
-        Ok(bootstrap)
+        let record = store.meta().record(METADATA_RECORD)?.ok_or_else(|| invalid(&"the metadata record is missing"))?;
+        let metadata = ClusterMetadata::from_record(&record).map_err(|error| invalid(&error))?;
+        Ok(Self::joining(spec, metadata))
     }
 
     /// Makes the store a member's. Who owns what goes first: a charter without that is one of a node that has to ask.
@@ -95,7 +90,7 @@ mod tests {
     use std::time::Duration;
 
     use quorate_protocol::replica::Storage;
-    use quorate_protocol::ring::{LayoutId, LayoutNode, Member, MemberRegistry, RingParameters, Roster};
+    use quorate_protocol::ring::{LayoutNode, Member, MemberRegistry, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, Durability};
     use quorate_storage::{ShardCallbacks, StoreOptions};
 
@@ -151,24 +146,11 @@ mod tests {
     }
 
     #[test]
-    fn store_of_an_earlier_version_opens_and_its_layout_is_in_force() {
-        let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
-        let store = store(dir.path());
-        store.meta().put_cluster_spec(&encode_control(&spec)).unwrap();
-        let bootstrap = Bootstrap::load(&store, ME, spec.clone()).unwrap();
-        assert_eq!(bootstrap.metadata.layout().id(), spec.layout);
-        let found = replica_configs(&store);
-        assert!(found.len() == 8 && found.iter().all(|config| config.current().layout() == spec.layout));
-        let again = Bootstrap::load(&store, ME, spec).unwrap();
-        assert_eq!(again.metadata, bootstrap.metadata);
-        assert_eq!(replica_configs(&store), found);
-    }
-
-    #[test]
     fn node_that_joins_a_cluster_owns_nothing_before_it_is_told() {
         let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
         let store = store(dir.path());
-        let first = Bootstrap::new(spec.clone(), &[]).unwrap();
+        let record = Layout::initial(&spec.roster, spec.parameters).unwrap().to_record();
+        let first = Bootstrap::new(spec.clone(), &record).unwrap();
         // An attempt that was given up left something.
         first.persist(&store, ME).unwrap();
         let nodes = (1..5).map(|id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 }).collect();
@@ -181,17 +163,15 @@ mod tests {
         assert!(replica_configs(&store).iter().all(|config| !config.is_known() && !config.owners().contains(&ME)));
         let record = store.meta().cluster_spec().unwrap().unwrap();
         let stored = quorate_protocol::wire::decode_control(&record, "creation").unwrap();
-        assert_eq!(Bootstrap::load(&store, ME, stored).unwrap().metadata, joining.metadata);
+        assert_eq!(Bootstrap::load(&store, &stored).unwrap().metadata, joining.metadata);
     }
 
     #[test]
-    fn store_whose_creation_or_charter_cannot_be_followed_is_refused() {
+    fn store_with_missing_or_malformed_metadata_is_refused() {
         let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
         let store = store(dir.path());
-        let other = ClusterSpec { layout: LayoutId::new(1, 7), ..spec.clone() };
-        let error = Bootstrap::load(&store, ME, other).unwrap_err().to_string();
-        assert!(error.contains(&LayoutId::new(1, 7).to_string()), "{error}");
-        store.meta().put_record(METADATA_RECORD, b"\x01rot").unwrap();
-        assert!(Bootstrap::load(&store, ME, spec).unwrap_err().to_string().contains("malformed"));
+        assert!(Bootstrap::load(&store, &spec).unwrap_err().to_string().contains("missing"));
+        store.meta().put_record(METADATA_RECORD, b"\x02bad").unwrap();
+        assert!(Bootstrap::load(&store, &spec).unwrap_err().to_string().contains("malformed"));
     }
 }

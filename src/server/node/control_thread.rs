@@ -219,7 +219,7 @@ impl ControlPlane {
             Some(spec) => {
                 self.join(&spec.roster, false).await?;
                 let store = self.store.as_ref().expect("the store is open until a shard takes it");
-                let bootstrap = Bootstrap::load(store, self.shared.node, spec)?;
+                let bootstrap = Bootstrap::load(store, &spec)?;
                 self.become_member(bootstrap).await.map_err(|failure| NodeError::JoinFailed(failure.message))?;
             }
         }

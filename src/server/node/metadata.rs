@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy};
 use quorate_protocol::types::TableName;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::wire::{Failure, FailureCode, Hello, TableChange};
+use quorate_protocol::wire::{Failure, FailureCode, TableChange};
 use quorate_storage::MetaError;
 use tokio::sync::oneshot;
 
@@ -51,7 +51,6 @@ impl ControlPlane {
                 let text = "the number of partitions, of copies and the hash seed are those of the cluster's first day";
                 return Err(Failure::new(FailureCode::BadInput, text));
             }
-            self.require_feature(&next, Hello::can_move, "cannot move partitions")?;
         }
         let unreadable = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
         self.merge_metadata(next).await.map_err(unreadable)?;
@@ -86,7 +85,6 @@ impl ControlPlane {
         if current.and_then(|entry| entry.settings) == change.settings && current.is_some() {
             return Ok(view.tables().to_record());
         }
-        self.require_feature(&metadata, Hello::reads_tables, "does not know of tables that change")?;
         let now = self.shared.clock.now();
         let error = self.shared.peer_clocks.offset_ms(now);
         if error.unsigned_abs() > u64::try_from(HLC_AHEAD_MAX.as_millis()).unwrap_or(u64::MAX) {
@@ -105,26 +103,6 @@ impl ControlPlane {
         // Gossip would find the difference, a little later.
         self.shared.links().keys().for_each(|member| send_metadata(&self.shared, *member));
         Ok(self.shared.view().map(|view| view.tables().to_record()).unwrap_or_default())
-    }
-
-    /// A member of an earlier version would not understand what the others do: also one that is restarting, unless it
-    /// is given up. Of one that this process has never reached nothing is known.
-    fn require_feature(&self, next: &ClusterMetadata, supports: fn(&Hello) -> bool, what: &str) -> Result<(), Failure> {
-        let (links, view) = (self.shared.links(), self.shared.view());
-        let peers = links.iter().filter_map(|(node, link)| Some((*node, link.last_hello()?)));
-        let old = peers
-            .filter(|(node, hello)| !supports(hello) && next.registry().removal(*node).is_none())
-            .map(|(node, _)| node);
-        let names: Vec<String> =
-            old.map(|node| view.as_ref().map_or_else(|| node.to_string(), |view| view.roster.name_of(node))).collect();
-        if names.is_empty() {
-            return Ok(());
-        }
-        let text = format!(
-            "nothing was changed: {} runs a program that {what}; upgrade every member first",
-            names.join(" and ")
-        );
-        Err(Failure::new(FailureCode::Conflict, text))
     }
 
     /// Somebody's charter: what it has more than this node's own is followed once it is on the disk.

@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use control_thread::ControlPlane;
-use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{AccessKeys, ClusterSpec, Failure, FailureCode, NodeState, RekeyRequest, encode_control};
 use quorate_storage::MetaError;
@@ -97,7 +97,8 @@ impl Node {
 
     /// Makes it a member, as an administrator's `Create` does.
     pub fn create(&self, spec: ClusterSpec) -> Result<NodeState, Failure> {
-        let bootstrap = Bootstrap::new(spec, &[]);
+        let layout = Layout::initial(&spec.roster, spec.parameters);
+        let bootstrap = layout.and_then(|layout| Bootstrap::new(spec, &layout.to_record()));
         self.bootstrap(bootstrap.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?)
     }
 

@@ -439,20 +439,6 @@ fn staged_copy_is_over_wherever_its_removal_is_cut_off() {
     }
 }
 
-/// What version 0.1 left of a copy when it was killed while removing it.
-#[test]
-fn staged_copy_without_a_report_is_none() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    two_generations(temp_dir.path());
-    let left = temp_dir.path().join("rebuild/p0000");
-    fs::create_dir_all(&left).unwrap();
-    fs::write(left.join("000001.sst"), b"the rest").unwrap();
-    let store = open(temp_dir.path(), Durability::Os);
-    assert_eq!(store.rebuild_reports().unwrap(), []);
-    assert_eq!(count_lost_items(&store), 0);
-    assert!(!left.exists());
-}
-
 /// The partition was on the disk, and the node did not know that it had it.
 #[test]
 fn family_that_a_crash_left_dropped_is_there_after_the_next_open() {

@@ -49,7 +49,6 @@ pub(super) fn hello(node: Option<NodeId>) -> Hello {
         process: 0,
         shard_ports: Vec::new(),
         layouts: Vec::new(),
-        features: 0,
     }
 }
 

@@ -16,7 +16,6 @@ pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 /// One program and its output, over as many processes as it is started.
 #[derive(Debug)]
 pub(crate) struct Process {
-    program: OsString,
     arguments: Vec<OsString>,
     directory: PathBuf,
     log: PathBuf,
@@ -33,7 +32,6 @@ impl Process {
     pub(crate) fn new(arguments: impl IntoIterator<Item = impl Into<OsString>>, directory: &Path, log: &Path) -> Self {
         let arguments = arguments.into_iter().map(Into::into).collect();
         Self {
-            program: PROGRAM.into(),
             arguments,
             directory: directory.to_owned(),
             log: log.to_owned(),
@@ -42,11 +40,6 @@ impl Process {
             log_offset: 0,
             child: None,
         }
-    }
-
-    /// Another program, from the next start on: one of an earlier version.
-    pub(crate) fn set_program(&mut self, program: impl Into<OsString>) {
-        self.program = program.into();
     }
 
     /// One more argument, from the next start on.
@@ -72,11 +65,11 @@ impl Process {
         let output = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log in our own directory");
         let errors: File = output.try_clone().expect("another handle of an open file");
         let mut command = match self.files_max {
-            None => Command::new(&self.program),
+            None => Command::new(PROGRAM),
             Some(files_max) => {
                 // The shell sets the limit and then becomes the program: the same process.
                 let mut shell = Command::new("sh");
-                shell.args(["-c", &format!("ulimit -n {files_max} && exec \"$0\" \"$@\"")]).arg(&self.program);
+                shell.args(["-c", &format!("ulimit -n {files_max} && exec \"$0\" \"$@\"")]).arg(PROGRAM);
                 shell
             }
         };

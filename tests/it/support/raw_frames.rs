@@ -46,7 +46,6 @@ pub(crate) fn hello_for(credentials: &Credentials) -> Hello {
         process: 0,
         shard_ports: Vec::new(),
         layouts: Vec::new(),
-        features: 0,
     }
 }
 

@@ -100,12 +100,10 @@ fn a_layout_that_cannot_be_followed_is_refused() {
 }
 
 #[test]
-fn a_layout_that_is_shown_is_checked_and_one_that_is_only_named_is_planned() {
+fn resolve_accepts_only_a_record_that_matches_its_message() {
     let roster = roster(&[(1, 1), (2, 0), (1, 2)]);
     let (first, parameters) = (Layout::from(first_record()), parameters(2, 2));
-    for record in [Vec::new(), first.to_record()] {
-        assert_eq!(Layout::resolve(first.id(), &record, &roster, parameters).unwrap(), first);
-    }
+    assert_eq!(Layout::resolve(first.id(), &first.to_record(), &roster, parameters).unwrap(), first);
     // No plan gives these owners: what is shown is followed all the same.
     let mut layout_record = first_record();
     layout_record.owners = [0, 1].repeat(4);
@@ -113,7 +111,7 @@ fn a_layout_that_is_shown_is_checked_and_one_that_is_only_named_is_planned() {
     assert_eq!(Layout::resolve(other.id(), &other.to_record(), &roster, parameters).unwrap(), other);
     let refused =
         |record: &[u8], roster, parameters| Layout::resolve(other.id(), record, roster, parameters).unwrap_err();
-    assert!(matches!(refused(&[], &roster, parameters), LayoutError::IdMismatch { .. }));
+    assert!(matches!(refused(&[], &roster, parameters), LayoutError::Malformed));
     assert!(matches!(refused(&first.to_record(), &roster, parameters), LayoutError::UnexpectedLayout { .. }));
     let reseeded = RingParameters { hash_seed: 1, ..parameters };
     assert!(matches!(refused(&other.to_record(), &roster, reseeded), LayoutError::UnexpectedLayout { .. }));

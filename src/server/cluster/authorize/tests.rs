@@ -33,7 +33,6 @@ fn hello(node: NodeId, disk: u128) -> Hello {
         process: 0,
         shard_ports: Vec::new(),
         layouts: Vec::new(),
-        features: 0,
     }
 }
 
