@@ -7,6 +7,7 @@
 //!   a hint;
 //! - nothing that was acknowledged is lost: it is in what a strict quorum read shows, once;
 //! - nothing is there that nobody tried to write;
+//! - the black-box checker accepts every strict read of the shared keys (`strict_workload`), during the fault too;
 //! - of the writes of each side, from the fault's beginning to the end of the load, more than 99.9 % succeeded. Each
 //!   side reaches two nodes at least, whatever happens; while all nodes are down there is no such client.
 //!
@@ -14,6 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -26,6 +28,7 @@ use crate::support::fault_proxy::ProxyPeer;
 use crate::support::process::Signal;
 use crate::support::proxied_cluster::{NAMES, ProxiedCluster};
 use crate::support::replica_audit::audit;
+use crate::support::strict_workload::StrictWorkload;
 use crate::support::workload::{CARTS, EAST, SIDES, TABLE, WEST, Workload, WriteAttempt, WriteHistory, address, union};
 
 /// By then all owners are equal and hints are gone.
@@ -50,16 +53,22 @@ enum ExpectedService {
     Interrupted,
 }
 
+/// Starts a cluster whose `purge_after` is shorter than the faults, but covers the retries of one request.
+fn start_cluster() -> ProxiedCluster {
+    ProxiedCluster::start_with(|cluster| cluster.set_purge_after("2s"))
+}
+
 /// A fault under load, and what is demanded after it. `fault` returns when it has ended.
 fn run_fault(
     cluster: &mut ProxiedCluster,
+    strict: &Arc<StrictWorkload>,
     name: &str,
     service: ExpectedService,
     fault: impl FnOnce(&mut ProxiedCluster),
 ) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime needs an epoll descriptor");
-    let workload = Workload::start(cluster, &runtime, name);
+    let workload = Workload::start(cluster, &runtime, name, strict);
     let started = Instant::now();
     fault(cluster);
     let healed = Instant::now();
@@ -70,7 +79,11 @@ fn run_fault(
     }
     eprintln!("{name}: the fault lasted {:.1?}", healed - started);
     wait_for_convergence(cluster, &runtime, healed);
-    assert_no_lost_or_phantom_writes(cluster, &runtime, &history);
+    let client = cluster.client(&runtime, SIDES[0], &[0, 1, 2, 3, 4]);
+    assert_no_lost_or_phantom_writes(cluster, &client, &runtime, &history);
+    strict.check_all_keys(&client, &runtime);
+    let purged: f64 = (0..NAMES.len()).map(|node| cluster.http(node).metric("quorate_tombstones_purged_total")).sum();
+    eprintln!("  {purged} tombstones purged by the running processes");
     let since = |attempt: &&WriteAttempt| attempt.started >= started;
     let is_enough = check_availability(&history.attempts.iter().filter(since));
     eprintln!("  {} carts could not be read", history.failed_cart_reads);
@@ -112,12 +125,16 @@ fn check_no_hints(cluster: &ProxiedCluster) -> Result<(), String> {
 }
 
 /// Every acknowledged write is shown by a strict quorum read, once; and whatever is shown was tried.
-fn assert_no_lost_or_phantom_writes(cluster: &ProxiedCluster, runtime: &Runtime, history: &WriteHistory) {
-    let client = cluster.client(runtime, SIDES[0], &[0, 1, 2, 3, 4]);
+fn assert_no_lost_or_phantom_writes(
+    cluster: &ProxiedCluster,
+    client: &Client,
+    runtime: &Runtime,
+    history: &WriteHistory,
+) {
     let mismatches = runtime.block_on(async {
-        let mut mismatches = find_mismatches(&client, history).await;
+        let mut mismatches = find_mismatches(client, history).await;
         for (cart, tried) in &history.attempted_carts {
-            let found = union(&read(&client, CARTS, cart).await);
+            let found = union(&read(client, CARTS, cart).await);
             let acknowledged = history.acked_carts.get(cart).cloned().unwrap_or_default();
             mismatches.extend(acknowledged.difference(&found).map(|element| format!("{cart}: {element} is lost")));
             mismatches.extend(found.difference(tried).map(|element| format!("{cart}: nobody wrote {element}")));
@@ -242,26 +259,30 @@ fn restart_all(cluster: &mut ProxiedCluster) {
 
 #[test]
 fn cluster_is_whole_after_a_kill_a_stop_and_a_restart_of_all() {
-    let mut cluster = ProxiedCluster::start();
-    run_fault(&mut cluster, "kill", ExpectedService::Available, |cluster| kill_one(cluster, SHORT_FAULT));
-    run_fault(&mut cluster, "stop", ExpectedService::Available, |cluster| stop_one(cluster, STOP_DURATION));
-    run_fault(&mut cluster, "restart", ExpectedService::Interrupted, restart_all);
+    let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
+    run_fault(&mut cluster, &strict, "kill", ExpectedService::Available, |cluster| kill_one(cluster, SHORT_FAULT));
+    run_fault(&mut cluster, &strict, "stop", ExpectedService::Available, |cluster| stop_one(cluster, STOP_DURATION));
+    run_fault(&mut cluster, &strict, "restart", ExpectedService::Interrupted, restart_all);
 }
 
 #[test]
 fn cluster_is_whole_after_a_cut_and_both_sides_are_served() {
-    let mut cluster = ProxiedCluster::start();
-    run_fault(&mut cluster, "short cut", ExpectedService::Available, |cluster| cut_two_ways(cluster, SHORT_FAULT));
-    run_fault(&mut cluster, "cut", ExpectedService::Available, |cluster| cut_two_ways(cluster, PARTITION_DURATION));
+    let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
+    run_fault(&mut cluster, &strict, "short cut", ExpectedService::Available, |cluster| {
+        cut_two_ways(cluster, SHORT_FAULT)
+    });
+    run_fault(&mut cluster, &strict, "cut", ExpectedService::Available, |cluster| {
+        cut_two_ways(cluster, PARTITION_DURATION)
+    });
 }
 
 #[test]
 fn cluster_is_whole_after_a_cut_in_one_direction_and_all_are_served() {
-    let mut cluster = ProxiedCluster::start();
-    run_fault(&mut cluster, "short one-way cut", ExpectedService::Available, |cluster| {
+    let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
+    run_fault(&mut cluster, &strict, "short one-way cut", ExpectedService::Available, |cluster| {
         cut_one_way(cluster, SHORT_FAULT);
     });
-    run_fault(&mut cluster, "one-way cut", ExpectedService::Available, |cluster| {
+    run_fault(&mut cluster, &strict, "one-way cut", ExpectedService::Available, |cluster| {
         cut_one_way(cluster, PARTITION_DURATION);
     });
 }

@@ -12,6 +12,7 @@
 //! | `proxied_cluster` | Five nodes whose QUIC traffic passes through the fault proxy |
 //! | `replica_audit` | Direct reads of every replica's copy of every item |
 //! | `workload` | Writers that record each attempt and its result |
+//! | `strict_workload` | Strict requests to shared keys, checked by the black-box checker |
 
 pub(crate) mod cluster;
 pub(crate) mod command;
@@ -22,4 +23,5 @@ pub(crate) mod proxied_cluster;
 pub(crate) mod pty;
 pub(crate) mod raw_frames;
 pub(crate) mod replica_audit;
+pub(crate) mod strict_workload;
 pub(crate) mod workload;

@@ -30,6 +30,11 @@ pub(crate) struct ProxiedCluster {
 impl ProxiedCluster {
     /// Five running nodes that are a cluster, all connected.
     pub(crate) fn start() -> Self {
+        Self::start_with(|_| ())
+    }
+
+    /// Starts the cluster after `configure` has adjusted its nodes.
+    pub(crate) fn start_with(configure: impl FnOnce(&mut TestCluster)) -> Self {
         let options =
             ClusterOptions { nodes: NAMES.len(), shards: 1, durability: "os", proxy_port_offset: PROXY_PORT_OFFSET };
         let mut cluster = TestCluster::prepare(options);
@@ -39,6 +44,7 @@ impl ProxiedCluster {
             ports: PORTS_PER_NODE,
         };
         let proxy = FaultProxy::start(&[0, 1, 2, 3, 4].map(node_ports));
+        configure(&mut cluster);
         cluster.launch();
         Self { cluster, proxy }
     }

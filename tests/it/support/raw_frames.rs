@@ -213,4 +213,4 @@ async fn with_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
 }
 
 /// A purge epoch that passes the frame fence of every node.
-const UNFENCED: PurgeEpoch = PurgeEpoch::new(u32::MAX);
+pub(crate) const UNFENCED: PurgeEpoch = PurgeEpoch::new(u32::MAX);

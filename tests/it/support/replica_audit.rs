@@ -21,7 +21,7 @@ use quorate_protocol::wire::{
 use tokio::runtime::Runtime;
 
 use super::proxied_cluster::{NAMES, ProxiedCluster};
-use super::raw_frames::RawConnection;
+use super::raw_frames::{RawConnection, UNFENCED};
 
 /// Keys of a page, and reads under way at once: far below what a lane holds.
 const PAGE_SIZE: u16 = 512;
@@ -176,7 +176,7 @@ impl AuditSession {
     }
 
     fn frame(&self, kind: Kind, correlation: u64, body: Vec<u8>) -> Frame {
-        Frame::new(Header::new(kind, correlation, BUDGET_MS, self.layout_id()), body.into())
+        Frame::new(Header::new(kind, correlation, BUDGET_MS, self.layout_id()).with_purge_epoch(UNFENCED), body.into())
     }
 
     /// Asks all of it at once; the answers' bodies in the order of the questions, whose correlations count from the

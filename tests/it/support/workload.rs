@@ -16,6 +16,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use super::proxied_cluster::ProxiedCluster;
+use super::strict_workload::StrictWorkload;
 use crate::wait_for;
 
 /// Where the items of single writers are.
@@ -76,7 +77,9 @@ pub(crate) struct Workload {
 
 impl Workload {
     /// Writers on both sides, whose items have this name in their keys. Returns when writes flow.
-    pub(crate) fn start(cluster: &ProxiedCluster, runtime: &Runtime, name: &str) -> Self {
+    ///
+    /// A session of `strict` runs beside each writer.
+    pub(crate) fn start(cluster: &ProxiedCluster, runtime: &Runtime, name: &str, strict: &Arc<StrictWorkload>) -> Self {
         let mut workload = Self {
             history: Arc::default(),
             stop: Arc::default(),
@@ -95,6 +98,8 @@ impl Workload {
                     acknowledged: workload.acknowledged.clone(),
                 };
                 workload.writers.spawn_on(writer.run(workload.stop.clone()), runtime.handle());
+                let session = strict.clone().run_session(client.clone(), workload.stop.clone());
+                workload.writers.spawn_on(session, runtime.handle());
             }
         }
         workload.wait_for_progress();
