@@ -115,8 +115,10 @@ impl KeyScan {
         };
         // The same write in every try, so that none of them leaves a sibling.
         let id = self.client.next_write_id();
+        let was_sent = std::cell::Cell::new(false);
         let put = async || {
-            let put = self.client.put(address.clone(), value.clone()).write_id(id);
+            let put = self.client.put(address.clone(), value.clone());
+            let put = if was_sent.replace(true) { put.write_id(id) } else { put.unused_write_id(id) };
             let put = match context {
                 Some(context) => put.context(context),
                 None => put.sibling(),

@@ -66,6 +66,13 @@ impl TriedNodes {
         }
     }
 
+    pub(crate) fn remove(&mut self, candidate: &Candidate) {
+        match candidate.slot {
+            Some(slot) => self.owners.0 &= !(1 << slot),
+            None => self.others.retain(|node| *node != candidate.node.id),
+        }
+    }
+
     pub(crate) const fn is_empty(&self) -> bool {
         self.owners.0 == 0 && self.others.is_empty()
     }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::item_store::Attempt;
 use quorate_pki::ExpectedNode;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::NodeId;
@@ -66,11 +67,12 @@ pub(crate) struct RequestKind {
     pub(crate) kind: Kind,
     /// A data model writes, in tables of its own.
     pub(crate) by_model: bool,
+    pub(crate) attempt: Attempt,
 }
 
 impl From<Kind> for RequestKind {
     fn from(kind: Kind) -> Self {
-        Self { kind, by_model: false }
+        Self { kind, by_model: false, attempt: Attempt::First }
     }
 }
 
@@ -210,7 +212,7 @@ impl NodeConnection {
         let granted = budget.saturating_sub((budget / 10).min(GRACE));
         let header = Header::new(request_kind.kind, call.correlation(), budget_ms(granted), layout);
         let header = if request_kind.by_model { header.as_model_write() } else { header };
-        let frame = Frame::encode(header, body);
+        let frame = Frame::encode(request_kind.attempt.mark(header), body);
         let class = if frame.len() > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal };
         self.send(class, frame)?;
         Ok(PendingRequest { call, deadline, budget, packets_received })

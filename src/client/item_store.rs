@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::item_store::{ItemStore, TimedItemStore, drop_corrupt_items};
+use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore, drop_corrupt_items};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest};
 use tokio::time::{Instant, sleep};
@@ -73,7 +73,8 @@ impl ItemStore for ClientItemStore {
         let mut rounds = 0;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let error = match write(&self.shared, &request, self.by_model, remaining).await {
+            let attempt = if rounds == 0 { Attempt::First } else { Attempt::Repeat };
+            let error = match write(&self.shared, &request, self.by_model, attempt, remaining).await {
                 Ok(written) => return Ok(written),
                 Err(error) => error,
             };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::item_store::Attempt;
 use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WallTime, WriteId};
 use quorate_protocol::version::{Version, checksum};
@@ -106,6 +107,7 @@ pub struct Put<'a> {
     w: u8,
     strictness: Strictness,
     write_id: Option<WriteId>,
+    attempt: Attempt,
     by_model: bool,
     ttl: Ttl,
     timeout: Duration,
@@ -147,6 +149,7 @@ impl<'a> Put<'a> {
             w: quorums.write.unwrap_or(0),
             strictness: quorums.strictness,
             write_id: None,
+            attempt: Attempt::First,
             by_model: false,
             ttl: Ttl::TableDefault,
             timeout: shared.timeouts.request,
@@ -190,9 +193,22 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// The write's name: the same as in an attempt before this one, to make both one write. A new one when not given.
+    /// Sets the write ID, so that this request and earlier ones with the same ID are one write. The default is a new ID.
+    ///
+    /// The request counts as a repeat: it reads a quorum first and leaves a receipt in the item.
     pub const fn write_id(mut self, write_id: WriteId) -> Self {
         self.write_id = Some(write_id);
+        self.attempt = Attempt::Repeat;
+        self
+    }
+
+    /// Sets a write ID that has never been sent, without the cost of a repeat. Retries must use [`Put::write_id`].
+    ///
+    /// Only for Quorate's bulk loaders. If the ID was sent before, a delayed attempt can overwrite a later write.
+    #[doc(hidden)]
+    pub const fn unused_write_id(mut self, write_id: WriteId) -> Self {
+        self.write_id = Some(write_id);
+        self.attempt = Attempt::First;
         self
     }
 
@@ -230,8 +246,8 @@ impl<'a> Put<'a> {
 
     /// Writes the item.
     pub async fn send(self) -> Result<WriteResult, ClientError> {
-        let (shared, timeout, by_model) = (self.shared, self.timeout, self.by_model);
-        write(shared, &self.into_request()?, by_model, timeout).await.map(WriteResult::from_reply)
+        let Self { shared, timeout, by_model, attempt, .. } = self;
+        write(shared, &self.into_request()?, by_model, attempt, timeout).await.map(WriteResult::from_reply)
     }
 
     fn into_request(self) -> Result<PutRequest, ExpiryError> {
@@ -257,13 +273,14 @@ pub(crate) async fn write(
     shared: &Arc<ClientInner>,
     request: &PutRequest,
     by_model: bool,
+    attempt: Attempt,
     timeout: Duration,
 ) -> Result<PutReply, ClientError> {
     let (found, limit) = (HEADER_BYTES + request.body_bytes(), CLIENT_FRAME_BYTES_MAX);
     if found > limit {
         return Err(ClientError::TooLarge { found, limit });
     }
-    let request_kind = RequestKind { kind: Kind::Put, by_model };
+    let request_kind = RequestKind { kind: Kind::Put, by_model, attempt };
     let retrying = RetryingRequest::new(shared, &request.address, request_kind, Some(request.write_id), timeout);
     let spec =
         RequestSpec { body: request, reply_kind: Kind::PutReply, decode: |body: Bytes| Ok(PutReply::decode(body)?) };

@@ -13,12 +13,16 @@
 //! Every attempt of a write carries the same write id, so that an attempt whose answer was lost and its repetition are
 //! one write. An attempt gets half of the time that is left while there is another node to try: a coordinator that is
 //! there and never answers costs half of the time, not all of it.
+//!
+//! Every attempt of a write but the first is marked as a repeat. From then on only a reply with the repeat flag is an
+//! acknowledgment, because only a receipt keeps the other attempts from being applied later.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, PartitionId, WriteId, backoff};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{Body, FailureCode, Kind, WireError};
@@ -161,6 +165,13 @@ impl<'a> RetryingRequest<'a> {
             {
                 self.shared.map().record_forwarded(self.partition, slot);
             }
+            let needs_receipt = self.request_kind.attempt == Attempt::Repeat;
+            if needs_receipt && frame.kind() == Some(Kind::PutReply) && !frame.header.is_repeat() {
+                // The node is responsive again, and may be the only one that can take the repeat.
+                self.tried.remove(&candidate);
+                self.last_failure = Some(format!("{}: replied after the write was retried", candidate.node.name));
+                continue;
+            }
             let decoded = if frame.kind() == Some(spec.reply_kind) {
                 (spec.decode)(frame.body)
             } else {
@@ -185,6 +196,9 @@ impl<'a> RetryingRequest<'a> {
         B: Body,
         R: Fn(Bytes) -> Result<T, RetryableFailure>,
     {
+        if self.attempts > 0 && self.write_id.is_some() {
+            self.request_kind.attempt = Attempt::Repeat;
+        }
         self.attempts += 1;
         let now = Instant::now();
         let remaining = self.deadline.saturating_duration_since(now);

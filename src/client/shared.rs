@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use crate::admin::AdminClient;
+use crate::clock::wall_clock_now;
 use crate::cluster_map::ClusterMap;
 use crate::connection::random_seed;
 use crate::dialer::Dialer;
@@ -38,7 +39,8 @@ pub(crate) struct ClientInner {
     refresh_lock: tokio::sync::Mutex<()>,
     /// A refresh that answers asked for is under way, or was a moment ago.
     refresh_pending: AtomicBool,
-    write_ids: WriteIdGenerator,
+    /// The unique part of the next write ID. Starts at a random number.
+    write_counter: AtomicU64,
 }
 
 impl ClientInner {
@@ -61,7 +63,7 @@ impl ClientInner {
             changed,
             refresh_lock: tokio::sync::Mutex::default(),
             refresh_pending: AtomicBool::new(false),
-            write_ids: WriteIdGenerator { high: random_seed(), low: AtomicU64::new(random_seed()) },
+            write_counter: AtomicU64::new(random_seed()),
         })
     }
 
@@ -76,8 +78,7 @@ impl ClientInner {
     }
 
     pub(crate) fn next_write_id(&self) -> WriteId {
-        let low = self.write_ids.low.fetch_add(1, Ordering::Relaxed);
-        WriteId::new(u128::from(self.write_ids.high) << 64 | u128::from(low))
+        WriteId::generate(wall_clock_now(), self.write_counter.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Learns the view anew; waits for a refresh that is under way instead of beginning another.
@@ -122,12 +123,6 @@ impl ClientInner {
             }
         });
     }
-}
-
-/// 128-bit names of writes: a random beginning, then one after the other.
-struct WriteIdGenerator {
-    high: u64,
-    low: AtomicU64,
 }
 
 /// A node that told its view.

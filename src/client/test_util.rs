@@ -84,6 +84,7 @@ pub struct LoggedRequest {
     pub shard: usize,
     pub kind: Kind,
     pub write_id: Option<WriteId>,
+    pub is_repeat: bool,
     pub layout_hash: u64,
 }
 
@@ -387,7 +388,9 @@ impl FakeCluster {
         let kind = frame.kind().unwrap();
         let put = (kind == Kind::Put).then(|| PutRequest::decode(frame.body.clone()).unwrap());
         let write_id = put.as_ref().map(|put| put.write_id);
-        let logged = LoggedRequest { node: node.id, shard, kind, write_id, layout_hash: frame.header.layout_hash };
+        let is_repeat = frame.header.is_repeat();
+        let logged =
+            LoggedRequest { node: node.id, shard, kind, write_id, is_repeat, layout_hash: frame.header.layout_hash };
         self.log.lock().unwrap().push(logged);
         let behavior = node.behavior.lock().unwrap().clone();
         let layout = self.layout().id();
@@ -414,6 +417,7 @@ impl FakeCluster {
         let answer = |kind, body| {
             let header = Header::new(kind, frame.header.correlation, 0, layout);
             let header = if behavior == Behavior::Forwards { header.as_forwarded() } else { header };
+            let header = if is_repeat { header.as_repeat() } else { header };
             Frame::new(header, body).to_bytes()
         };
         let bytes = match put {

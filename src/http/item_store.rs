@@ -4,8 +4,8 @@ use std::mem::take;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_model::item_store::{ItemStore, TimedItemStore, drop_corrupt_items};
-use quorate_protocol::types::WallTime;
+use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore, drop_corrupt_items};
+use quorate_protocol::types::{WallTime, WriteId};
 use quorate_protocol::wire::{
     Body, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
 };
@@ -30,17 +30,20 @@ pub(crate) struct HttpItemStore<D> {
     deadline: Option<Instant>,
     /// For what is read to be shown, while more is read. What is read to be changed is gone before long.
     charges: Option<Arc<Mutex<Vec<MemoryCharge>>>>,
+    /// The write ID that the client supplied. A write with this ID is a repeat.
+    supplied_id: Option<WriteId>,
 }
 
 impl<D> Clone for HttpItemStore<D> {
     fn clone(&self) -> Self {
-        let Self { state, client, request_timeout, deadline, charges } = self;
+        let Self { state, client, request_timeout, deadline, charges, supplied_id } = self;
         Self {
             state: state.clone(),
             client: client.clone(),
             request_timeout: *request_timeout,
             deadline: *deadline,
             charges: charges.clone(),
+            supplied_id: *supplied_id,
         }
     }
 }
@@ -48,7 +51,19 @@ impl<D> Clone for HttpItemStore<D> {
 impl<D> HttpItemStore<D> {
     /// With so much time for each request.
     pub(crate) fn new(state: &Arc<AppState<D>>, client: &ClientIdentity, request_timeout: Duration) -> Self {
-        Self { state: state.clone(), client: client.clone(), request_timeout, deadline: None, charges: None }
+        Self {
+            state: state.clone(),
+            client: client.clone(),
+            request_timeout,
+            deadline: None,
+            charges: None,
+            supplied_id: None,
+        }
+    }
+
+    /// Sets the write ID that the client supplied.
+    pub(crate) fn with_supplied_id(self, supplied_id: Option<WriteId>) -> Self {
+        Self { supplied_id, ..self }
     }
 
     /// With so much time for all requests together.
@@ -105,14 +120,13 @@ impl<D: Backend> ItemStore for HttpItemStore<D> {
         if request.value.len() > limit {
             return Err(body::too_large(&format!("{} bytes", request.value.len()), limit));
         }
-        put(&self.state, &self.client, &request, self.next_timeout()).await
+        let attempt = if self.supplied_id == Some(request.write_id) { Attempt::Repeat } else { Attempt::First };
+        put(&self.state, &self.client, &request, attempt, self.next_timeout()).await
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, ApiError> {
-        let message = request.to_body();
-        let body =
-            call_backend(&self.state, &self.client, (Kind::Range, Kind::RangeReply), message, self.next_timeout())
-                .await?;
+        let (kinds, message) = ((Kind::Range, Kind::RangeReply), request.to_body());
+        let body = call_backend(&self.state, &self.client, kinds, message, Attempt::First, self.next_timeout()).await?;
         let mut reply = RangeReply::decode(body).map_err(malformed_reply)?;
         drop_corrupt_items(&request, &mut reply);
         reply.items.iter().filter_map(|(_, item)| item.as_ref()).try_for_each(|item| self.charge_reply(item))?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::item_store::Attempt;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
 
@@ -22,6 +23,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
         &self,
         client: &ClientIdentity,
         message: (Kind, Bytes),
+        attempt: Attempt,
         timeout: Duration,
     ) -> impl Future<Output = Result<Frame, Failure>> + Send;
 

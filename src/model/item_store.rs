@@ -6,12 +6,32 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::types::{Address, Expiry, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, WriteMode};
+use quorate_protocol::wire::{GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, WriteMode};
+
+/// The position of a request among the attempts of its write (see `quorate_protocol::version::Receipts`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Attempt {
+    /// The write ID has never been sent. Reads always use this value.
+    First,
+    /// The write ID may have been sent before, so the write has to leave a receipt.
+    Repeat,
+}
+
+impl Attempt {
+    /// Adds the repeat flag to `header` if this is a repeat.
+    #[must_use]
+    pub const fn mark(self, header: Header) -> Header {
+        match self {
+            Self::First => header,
+            Self::Repeat => header.as_repeat(),
+        }
+    }
+}
 
 /// Items of a cluster. The client is one, over its lanes; a node's own doors have another. Clones are the same.
 ///
-/// Whoever carries a request out may repeat it, with the same write id, and shows no version whose checksum does not
-/// match.
+/// An implementation may retry a write with the same write ID, as an [`Attempt::Repeat`]. It never returns a version
+/// whose checksum does not match.
 pub trait ItemStore: Clone + Send + Sync + 'static {
     /// Why a request did not succeed.
     type Error: std::error::Error + Send + Sync + 'static;
@@ -37,6 +57,12 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
 
     /// A random number: a name that nobody else draws.
     fn random_id(&self) -> u128;
+
+    /// Generates a time-ordered write ID.
+    #[expect(clippy::cast_possible_truncation, reason = "any 64 of the random bits will do")]
+    fn new_write_id(&self) -> WriteId {
+        WriteId::generate(self.now(), self.random_id() as u64)
+    }
 }
 
 /// Items whose requests can be given less time than they have.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_config::ServerConfig;
 use quorate_http::{ClientIdentity, HttpCounters};
+use quorate_model::item_store::Attempt;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::{ClusterMetadata, KeyHash, LayoutId, ReplicaRole, partition_of};
 use quorate_protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId};
@@ -281,10 +282,11 @@ impl NodeShared {
         &self,
         client: &ClientIdentity,
         request: (Kind, Bytes),
+        attempt: Attempt,
         timeout: Duration,
     ) -> Result<Frame, Failure> {
         let permit = self.admission.for_http_client(client).admit(request.1.len())?;
-        self.call_with(permit, request, timeout, |header| header).await
+        self.call_with(permit, request, timeout, |header| attempt.mark(header)).await
     }
 
     /// The same for a data model that has its permit. It may write to its own tables.
@@ -292,9 +294,10 @@ impl NodeShared {
         &self,
         permit: AdmissionPermit,
         request: (Kind, Bytes),
+        attempt: Attempt,
         timeout: Duration,
     ) -> Result<Frame, Failure> {
-        self.call_with(permit, request, timeout, Header::as_model_write).await
+        self.call_with(permit, request, timeout, |header| attempt.mark(header.as_model_write())).await
     }
 
     async fn call_with(
@@ -302,7 +305,7 @@ impl NodeShared {
         permit: AdmissionPermit,
         (kind, body): (Kind, Bytes),
         timeout: Duration,
-        map_header: fn(Header) -> Header,
+        map_header: impl FnOnce(Header) -> Header,
     ) -> Result<Frame, Failure> {
         let view = self.view().ok_or_else(|| {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";

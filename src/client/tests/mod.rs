@@ -1,5 +1,6 @@
 //! The client against nodes that are made of the real transport and a map in memory.
 
+mod repeats;
 mod requests;
 mod routing;
 mod scans;

@@ -33,6 +33,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, Strictness, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, PutReply, PutRequest};
@@ -41,7 +42,7 @@ use serde::de::{Deserializer, Error as _, SeqAccess};
 use serde::{Deserialize, Serialize};
 
 use super::Route;
-use super::kv::{client_identity, expiry_from_ttl, get, put, random_write_id, write_mode};
+use super::kv::{client_identity, expiry_from_ttl, get, new_write_id, put, write_mode};
 use crate::error::{ApiError, ErrorCode, ErrorJson};
 use crate::listener::memory_budget::MemoryCharge;
 use crate::parameter_names::decode;
@@ -231,11 +232,12 @@ impl Operation<'_> {
         };
         let write_id = match &fields.write_id {
             Some(text) => text.parse().map_err(|error| bad_input(format!("write_id is wrong: {error}")))?,
-            None => random_write_id()?,
+            None => new_write_id(),
         };
+        let attempt = if fields.write_id.is_some() { Attempt::Repeat } else { Attempt::First };
         let request = fields.to_put(is_delete, write_id, state.backend.value_bytes_max());
         let result = match request {
-            Ok(request) => put(state, client, &request, timeout).await,
+            Ok(request) => put(state, client, &request, attempt, timeout).await,
             Err(api_error) => Err(api_error),
         };
         result.map(OperationResult::Write).map_err(|api_error| api_error.with_write_id(write_id))

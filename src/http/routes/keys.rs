@@ -23,6 +23,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_model::item_store::Attempt;
 use quorate_model::item_store::{ItemsPage, read_page};
 use quorate_protocol::replica::{KeysCursor, Listing, ListingStep};
 use quorate_protocol::types::Address;
@@ -167,7 +168,8 @@ impl<D: Backend> KeyScan<'_, D> {
             // Too little time would fail the last question, and with it the page.
             let timeout = self.state.request_timeout.max(self.deadline.saturating_duration_since(Instant::now()));
             let kinds = (Kind::Scan, Kind::ScanReply);
-            let reply = call_backend(self.state, self.client, kinds, request.to_body(), timeout).await?;
+            let reply =
+                call_backend(self.state, self.client, kinds, request.to_body(), Attempt::First, timeout).await?;
             self.listing.add_page(ScanReply::decode_for(&request, reply).map_err(malformed_reply)?);
         }
         Ok(NextKey::TimedOut)

@@ -21,6 +21,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Request};
 use axum::response::Response;
 use bytes::Bytes;
+use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Expiry, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
@@ -31,8 +32,9 @@ use quorate_protocol::wire::{
 use super::Route;
 use crate::error::{ApiError, ErrorCode};
 use crate::parameters::{QueryParams, RequestKind, context_header, wants_json, write_id_header};
+use crate::response::WRITE_ID;
 use crate::state::AppState;
-use crate::system::wall_clock;
+use crate::system::{random, wall_clock};
 use crate::{Backend, ClientIdentity, body, path, reply};
 
 /// A node answers within the budget by itself; past this much more the door answers for it.
@@ -74,7 +76,7 @@ pub(crate) async fn get<D: Backend>(
     timeout: Duration,
 ) -> Result<GetReply, ApiError> {
     let message = request.to_body();
-    let reply = call_backend(state, client, (Kind::Get, Kind::GetReply), message, timeout).await?;
+    let reply = call_backend(state, client, (Kind::Get, Kind::GetReply), message, Attempt::First, timeout).await?;
     let reply = GetReply::decode(reply).map_err(malformed_reply)?;
     let address = &request.address;
     if let Some(corrupt) = reply.versions.iter().find(|version| !version.has_valid_checksum(address)) {
@@ -90,7 +92,7 @@ pub(crate) async fn get<D: Backend>(
 }
 
 async fn write<D: Backend>(state: &AppState<D>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
-    let write_id = write_id_or_random(&parts.headers)?;
+    let write_id = write_id_or_new(&parts.headers)?;
     let result = write_with_id(state, parts, body, write_id).await;
     result.map_err(|error| error.with_write_id(write_id))
 }
@@ -129,7 +131,7 @@ async fn write_with_id<D: Backend>(
         expires_at,
         preserved_time: None,
     };
-    let reply = put(state, client, &request, parameters.timeout).await?;
+    let reply = put(state, client, &request, attempt_of(&parts.headers), parameters.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
@@ -163,10 +165,11 @@ pub(crate) async fn put<D: Backend>(
     state: &AppState<D>,
     client: &ClientIdentity,
     request: &PutRequest,
+    attempt: Attempt,
     timeout: Duration,
 ) -> Result<PutReply, ApiError> {
     let message = request.to_body();
-    let reply = call_backend(state, client, (Kind::Put, Kind::PutReply), message, timeout).await?;
+    let reply = call_backend(state, client, (Kind::Put, Kind::PutReply), message, attempt, timeout).await?;
     PutReply::decode(reply).map_err(malformed_reply)
 }
 
@@ -182,10 +185,12 @@ pub(crate) async fn call_backend<D: Backend>(
     client: &ClientIdentity,
     (question, expected): (Kind, Kind),
     body: Bytes,
+    attempt: Attempt,
     timeout: Duration,
 ) -> Result<Bytes, ApiError> {
     let result =
-        tokio::time::timeout(timeout + REPLY_GRACE, state.backend.request(client, (question, body), timeout)).await;
+        tokio::time::timeout(timeout + REPLY_GRACE, state.backend.request(client, (question, body), attempt, timeout))
+            .await;
     let Ok(reply) = result else {
         let text = format!(
             "the node did not answer in {} ms; a write may still surface; retry it with the same write id",
@@ -215,19 +220,19 @@ pub(crate) fn malformed_reply(error: WireError) -> ApiError {
     ApiError::new(ErrorCode::Internal, format!("the node's answer is malformed ({error}); report this"))
 }
 
-/// What a write's client has named it, or a new name.
-pub(crate) fn write_id_or_random(headers: &HeaderMap) -> Result<WriteId, ApiError> {
-    write_id_header(headers)?.map_or_else(random_write_id, Ok)
+/// Returns the write ID that the client supplied, or a new one.
+pub(crate) fn write_id_or_new(headers: &HeaderMap) -> Result<WriteId, ApiError> {
+    Ok(write_id_header(headers)?.unwrap_or_else(new_write_id))
 }
 
-/// A name for a write whose client gave it none.
-pub(crate) fn random_write_id() -> Result<WriteId, ApiError> {
-    let mut bytes = [0; 16];
-    let generated = getrandom::fill(&mut bytes).map(|()| WriteId::new(u128::from_be_bytes(bytes)));
-    generated.map_err(|error| {
-        let text = format!("no random write id could be made ({error}); send one in Quorate-Write-Id");
-        ApiError::new(ErrorCode::Internal, text)
-    })
+/// Generates a time-ordered write ID.
+pub(crate) fn new_write_id() -> WriteId {
+    WriteId::generate(wall_clock(), u64::from_be_bytes(random()))
+}
+
+/// Returns `Repeat` if the client supplied the write ID, because it may have sent that ID before.
+pub(crate) fn attempt_of(headers: &HeaderMap) -> Attempt {
+    if headers.contains_key(WRITE_ID) { Attempt::Repeat } else { Attempt::First }
 }
 
 fn bad_input(message: &str) -> ApiError {

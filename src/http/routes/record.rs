@@ -27,11 +27,11 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::Route;
-use super::kv::{client_identity, get, write_id_or_random};
+use super::kv::{client_identity, get, write_id_or_new};
 use crate::error::ApiError;
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::truncate;
-use crate::parameters::{QueryParams, RequestKind};
+use crate::parameters::{QueryParams, RequestKind, write_id_header};
 use crate::response::CONTEXT;
 use crate::state::AppState;
 use crate::{Backend, body, path, reply};
@@ -79,7 +79,7 @@ async fn read<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response
 }
 
 async fn write<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
-    let write_id = write_id_or_random(&parts.headers)?;
+    let write_id = write_id_or_new(&parts.headers)?;
     write_with_id(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
 }
 
@@ -100,7 +100,8 @@ async fn write_with_id<D: Backend>(
     let changes = parse_changes(&buffered.value, parts.method == Method::PUT)?;
     let options = QuorumOptions { r: 0, w: parameters.quorum, strictness: parameters.strictness };
     let (ttl, timeout) = (parameters.ttl, parameters.timeout);
-    let store = HttpItemStore::with_total_timeout(state, client, timeout);
+    let store =
+        HttpItemStore::with_total_timeout(state, client, timeout).with_supplied_id(write_id_header(&parts.headers)?);
     let reply = changes.write(&store, (address, write_id), options, ttl, timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }

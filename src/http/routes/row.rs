@@ -28,11 +28,11 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Route;
-use super::kv::{client_identity, write_id_or_random};
+use super::kv::{client_identity, write_id_or_new};
 use crate::error::ApiError;
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::{decode, truncate};
-use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_ttl};
+use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_ttl, write_id_header};
 use crate::state::AppState;
 use crate::{Backend, body, parameter_names, path, reply, response};
 
@@ -111,7 +111,7 @@ async fn read<D: Backend>(
 }
 
 async fn write<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
-    let write_id = write_id_or_random(&parts.headers)?;
+    let write_id = write_id_or_new(&parts.headers)?;
     write_with_id(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
 }
 
@@ -135,7 +135,7 @@ async fn write_with_id<D: Backend>(
     let buffered = body::read(body, state.backend.value_bytes_max(), &state.body_budget, client).await?;
     let (times, value) = ((params.time, SystemTime::now().into()), buffered.value.clone());
     let reply = params
-        .cells(HttpItemStore::new(state, client, params.timeout))
+        .cells(HttpItemStore::new(state, client, params.timeout).with_supplied_id(write_id_header(&parts.headers)?))
         .put((&family, name.clone()), times, value, write_id)
         .await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))

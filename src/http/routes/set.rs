@@ -27,7 +27,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Route;
-use super::kv::{client_identity, put, write_id_or_random};
+use super::kv::{attempt_of, client_identity, put, write_id_or_new};
 use crate::error::ApiError;
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::{QuerySpec, decode};
@@ -64,7 +64,7 @@ pub(crate) async fn serve<D: Backend>(State(state): State<Arc<AppState<D>>>, req
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {
         (Err(error), _) => Err(error),
         (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts).await,
-        (Ok(()), &Method::POST) => match write_id_or_random(&parts.headers) {
+        (Ok(()), &Method::POST) => match write_id_or_new(&parts.headers) {
             Ok(write_id) => write(&state, &parts, body, write_id).await.map_err(|error| error.with_write_id(write_id)),
             Err(error) => Err(error),
         },
@@ -94,7 +94,8 @@ async fn write<D: Backend>(
     let (want, content) =
         if params.remove { (WriteMode::DeleteCurrent, Bytes::new()) } else { (WriteMode::Replace, content) };
     let request = params.options.put((address, write_id), want, (content, Expiry::NEVER), Bytes::new());
-    Ok(reply::write_response(&put(state, client, &request, params.timeout).await?, state.backend.view().as_deref()))
+    let reply = put(state, client, &request, attempt_of(&parts.headers), params.timeout).await?;
+    Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
 impl SetParams {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::item_store::Attempt;
 use quorate_protocol::ring::{Member, RingParameters, Roster};
 use quorate_protocol::types::{ActorId, Address, BootGeneration, ClusterId, Hlc, NodeId, Quorum, Strictness, WallTime};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
@@ -46,6 +47,7 @@ struct State {
     script: Option<ScriptedReply>,
     requests: Vec<RecordedRequest>,
     clients: Vec<ClientIdentity>,
+    last_attempt: Option<Attempt>,
     minted: u64,
     not_ready: Option<String>,
 }
@@ -112,6 +114,10 @@ impl FakeBackend {
     /// Who asked last.
     pub(super) fn last_client(&self) -> ClientIdentity {
         self.state.lock().unwrap().clients.last().expect("nothing was asked").clone()
+    }
+
+    pub(super) fn last_attempt(&self) -> Attempt {
+        self.state.lock().unwrap().last_attempt.expect("no request was sent")
     }
 
     pub(super) fn request_count(&self) -> usize {
@@ -208,9 +214,11 @@ impl Backend for FakeBackend {
         &self,
         client: &ClientIdentity,
         (kind, body): (Kind, Bytes),
+        attempt: Attempt,
         timeout: Duration,
     ) -> Result<Frame, Failure> {
         self.state.lock().unwrap().clients.push(client.clone());
+        self.state.lock().unwrap().last_attempt = Some(attempt);
         let script = self.state.lock().unwrap().script.take();
         match script {
             None => self.execute(kind, body, timeout),

@@ -4,6 +4,7 @@ mod auth;
 mod batches;
 mod client;
 mod fake_node;
+mod headers;
 mod health;
 mod input;
 mod items;

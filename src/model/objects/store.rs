@@ -4,7 +4,7 @@
 //! sees what was acknowledged before, whatever the cluster's usual quorums are.
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Expiry, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Expiry, Strictness, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, PutReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode};
 use serde::{Deserialize, Serialize};
@@ -105,7 +105,7 @@ impl<I: ItemStore> ObjectStore<I> {
         value: Bytes,
         token: Bytes,
     ) -> Result<PutReply, StoreError<I>> {
-        let write_id = WriteId::new(self.items.random_id());
+        let write_id = self.items.new_write_id();
         // An object ends when somebody deletes it, manifest and chunks in their order. Its tables give nothing a time.
         let request = self.quorum().put((address, write_id), want, (value, Expiry::NEVER), token);
         self.items.put(request).await.map_err(store_error)

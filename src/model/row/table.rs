@@ -112,7 +112,7 @@ where
     /// Deletes exactly what was read, up to the first error.
     async fn delete_all(&self, found: Vec<KeyedReply>) -> Result<(), I::Error> {
         let delete = |(sort, reply): KeyedReply| async move {
-            let at = (self.address(sort)?, WriteId::new(self.items.random_id()));
+            let at = (self.address(sort)?, self.items.new_write_id());
             let request = self.quorum.put(at, WriteMode::Delete, (Bytes::new(), Expiry::NEVER), reply.token);
             self.items.put(request).await.map(drop)
         };

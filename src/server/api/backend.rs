@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_http::{Backend, ClientIdentity, HttpCounters};
+use quorate_model::item_store::Attempt;
 use quorate_pki::ReloadableCredentials;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::types::NodeId;
@@ -162,9 +163,10 @@ impl Backend for NodeBackend {
         &self,
         client: &ClientIdentity,
         request: (Kind, Bytes),
+        attempt: Attempt,
         timeout: Duration,
     ) -> Result<Frame, Failure> {
-        self.shared.call(client, request, timeout).await
+        self.shared.call(client, request, attempt, timeout).await
     }
 
     fn status(&self) -> NodeStatus {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_http::ClientIdentity;
-use quorate_model::item_store::{ItemStore, drop_corrupt_items};
+use quorate_model::item_store::{Attempt, ItemStore, drop_corrupt_items};
 use quorate_pki::Role;
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::wire::{
@@ -61,11 +61,16 @@ impl NodeItemStore {
             large => Some(admission.admit_queued(large).await?),
         };
         let deadline = Instant::now() + TIMEOUT;
+        let mut next_attempt = Attempt::First;
+        let retry = if kind == Kind::Put { Attempt::Repeat } else { Attempt::First };
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let reply = match permit.take().map_or_else(|| admission.admit(body.len()), Ok) {
                 Ok(permit) => {
-                    self.shared.call_as_model(permit, (kind, body.clone()), remaining.min(ATTEMPT_TIMEOUT)).await
+                    let attempt = std::mem::replace(&mut next_attempt, retry);
+                    self.shared
+                        .call_as_model(permit, (kind, body.clone()), attempt, remaining.min(ATTEMPT_TIMEOUT))
+                        .await
                 }
                 Err(failure) => Err(failure),
             };

@@ -1,0 +1,62 @@
+//! The repeat flag on the attempts of a write.
+
+use quorate_protocol::wire::{FailureCode, Kind};
+
+use crate::node::Reachability;
+use crate::test_util::*;
+use crate::*;
+
+/// Returns a client that is connected to every owner of `item`.
+async fn connected_client(cluster: &FakeCluster, item: &Address) -> Client {
+    let client = cluster.client().await;
+    wait_until("every owner is connected", || {
+        let map = client.0.map();
+        let partition = map.partition_of(item);
+        map.owners(partition).all(|(_, node)| matches!(node.reachability(partition), Reachability::Up(_)))
+    })
+    .await;
+    client
+}
+
+fn take_repeat_flags(cluster: &FakeCluster) -> Vec<bool> {
+    cluster.take_requests(Kind::Put).iter().map(|request| request.is_repeat).collect()
+}
+
+/// A record write also starts a second round after every owner has failed.
+#[tokio::test]
+async fn every_attempt_but_the_first_is_a_repeat() {
+    let cluster = FakeCluster::start().await;
+    let client = connected_client(&cluster, &address("item")).await;
+    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::RejectsNext(FailureCode::QuorumNotMet)));
+    let written = client.record(address("item")).set("a", "1").replace_all().send().await.unwrap();
+    let flags = take_repeat_flags(&cluster);
+    assert!(flags.len() > 3 && flags.iter().filter(|is_repeat| !**is_repeat).count() == 1, "{flags:?}");
+    assert!(written.write_id.created_at().is_some());
+}
+
+#[tokio::test]
+async fn write_with_a_supplied_id_is_a_repeat() {
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
+    client.put(address("item"), "x").write_id(client.next_write_id()).send().await.unwrap();
+    assert!(!take_repeat_flags(&cluster).contains(&false));
+}
+
+#[tokio::test]
+async fn reply_to_the_first_attempt_is_no_acknowledgment_after_a_repeat() {
+    let cluster = FakeCluster::start().await;
+    let item = address("item");
+    let owners = cluster.owners(&item);
+    let first_owner = cluster.run_on_own_thread(&owners[0]).await;
+    let client = connected_client(&cluster, &item).await;
+    owners[1..].iter().for_each(|node| node.set_behavior(Behavior::Rejects(FailureCode::Overloaded)));
+    first_owner.pause();
+    let (written, ()) = tokio::join!(client.put(item, "x").send(), async {
+        let has_put = || cluster.log.lock().unwrap().iter().any(|request| request.kind == Kind::Put);
+        wait_until("another owner gets the write", has_put).await;
+        first_owner.resume();
+    });
+    written.unwrap();
+    let requests = cluster.take_requests(Kind::Put);
+    assert!(requests.iter().any(|request| request.node == owners[0].id && request.is_repeat), "{requests:?}");
+}
