@@ -1,6 +1,11 @@
-//! `quorate delete`: deletes an item.
+//! `quorate delete`: deletes an item, or all items of a key.
 
+use anyhow::Context as _;
 use clap::Args;
+use quorate_client::{BatchResponse, Client, ClientError, Cursor, Page};
+use quorate_protocol::types::Address;
+use quorate_protocol::wire::RANGE_ITEMS_MAX;
+use serde_json::json;
 
 use super::address::AddressArgs;
 use super::connection::Connector;
@@ -9,14 +14,20 @@ use super::output;
 use super::put::WriteArgs;
 use super::request::RequestArgs;
 
-/// Delete an item.
+/// Delete an item, or a key with all its sort keys.
 ///
 /// Without --context it deletes what a quorum holds now. With the context of a get it deletes what that get showed, and
 /// what was written since stays.
+///
+/// A set, a row or a log consists of items with sort keys, and needs --all. If the key has only such items and neither
+/// --sort nor --all is given, nothing is deleted and the exit code is 4.
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
     address: AddressArgs,
+    /// Delete the items of all sort keys, one by one. Items that are written meanwhile may stay.
+    #[arg(long, conflicts_with_all = ["sort", "context", "write_id"])]
+    all: bool,
     #[command(flatten)]
     write: WriteArgs,
     #[command(flatten)]
@@ -29,16 +40,115 @@ pub(crate) struct DeleteArgs {
 /// The client's; a refused quorum says what is stored all the same.
 pub(crate) fn run(args: &DeleteArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let address = args.address.validate()?;
-    let deleted = connector.with_client(args.request.timeout, async |client| {
-        let delete = args.write.apply(client.delete(address), args.request.strict);
-        Ok((delete.send().await?, client.view().roster))
-    });
-    let (deleted, roster) = deleted?;
+    connector.with_client(args.request.timeout, async |client| {
+        if args.all { delete_key(args, client, &address).await } else { delete_item(args, client, &address).await }
+    })
+}
+
+async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> anyhow::Result<CommandOutcome> {
+    // The read only serves the report. A delete with a context can succeed while there is no read quorum.
+    let before = read_key_state(args, client, address).await;
+    let written = args.write.apply(client.delete(address.clone()), args.request.strict).send().await?;
+    let roster = client.view().roster;
+    let existed = before.as_ref().ok().map(|state| state.has_item);
     if args.request.json {
-        output::print_json(&output::write_result_json(&deleted, &roster))?;
+        let mut json = output::write_result_json(&written, &roster);
+        json["existed"] = existed.into();
+        output::print_json(&json)?;
     } else {
-        output::print(output::write_result_text("deleted", &deleted, &roster).as_bytes())?;
-        output::print_stderr(&format!("context: {}", deleted.context));
+        let summary = match (existed, written.versions) {
+            (_, 1..) => format!("{address:?} keeps a value that this delete has not seen; tombstone stored"),
+            (Some(true), 0) => format!("deleted {address:?}"),
+            (Some(false), 0) => format!("{address:?} had no value; tombstone stored"),
+            (None, 0) => format!("tombstone for {address:?} stored"),
+        };
+        output::print(output::write_result_text(&summary, &written, &roster).as_bytes())?;
+        output::print_stderr(&format!("context: {}", written.context));
+    }
+    match before {
+        Ok(KeyState { has_item, has_sort_keys: true }) => {
+            output::print_stderr("the key has items with sort keys, which were not deleted; use --all to delete them");
+            return Ok(if has_item { CommandOutcome::Success } else { CommandOutcome::NotFound });
+        }
+        Ok(_) => {}
+        Err(error) => output::print_stderr(&format!("warning: cannot tell which items the key had: {error}")),
     }
     Ok(CommandOutcome::Success)
+}
+
+/// The contents of a key before one of its items is deleted.
+struct KeyState {
+    /// The item has a value.
+    has_item: bool,
+    /// No sort key was given, but the key has items with one.
+    has_sort_keys: bool,
+}
+
+async fn read_key_state(args: &DeleteArgs, client: &Client, address: &Address) -> Result<KeyState, ClientError> {
+    let mut state = KeyState { has_item: false, has_sort_keys: false };
+    let mut after = None;
+    loop {
+        let page = read_page(args, client, address, after.as_ref(), 2).await?;
+        state.has_item |= page.items.iter().any(|item| item.sort == address.sort());
+        if !address.sort().is_empty() {
+            return Ok(state);
+        }
+        state.has_sort_keys = page.items.iter().any(|item| !item.sort.is_empty());
+        after = page.next;
+        if state.has_sort_keys || after.is_none() {
+            return Ok(state);
+        }
+    }
+}
+
+async fn delete_key(args: &DeleteArgs, client: &Client, key: &Address) -> anyhow::Result<CommandOutcome> {
+    let incomplete = |deleted| format!("deleted {deleted} items of {key:?}, but not all; run the command again");
+    let (mut deleted, mut kept, mut after) = (0_u64, 0_u64, None);
+    loop {
+        let page = read_page(args, client, key, after.as_ref(), RANGE_ITEMS_MAX).await;
+        let page = page.with_context(|| incomplete(deleted))?;
+        let mut batch = client.batch();
+        for item in page.items {
+            let address = Address::new(key.table().as_bytes().clone(), key.key().clone(), item.sort)?;
+            let delete = client.delete(address).context(&item.versions.context);
+            batch = batch.with(args.write.apply(delete, args.request.strict));
+        }
+        let mut outcome = Ok(());
+        for result in batch.send().await {
+            match result {
+                Ok(BatchResponse::Write(written)) if written.versions > 0 => kept += 1,
+                Ok(_) => deleted += 1,
+                Err(error) => outcome = Err(error),
+            }
+        }
+        outcome.with_context(|| incomplete(deleted))?;
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    if args.request.json {
+        output::print_json(&json!({ "deleted": deleted }))?;
+    } else {
+        let plural = if deleted == 1 { "" } else { "s" };
+        output::print(format!("deleted {deleted} item{plural} of {key:?}\n").as_bytes())?;
+    }
+    if kept > 0 {
+        output::print_stderr(&format!("{kept} items were written meanwhile and keep their new values"));
+    }
+    Ok(CommandOutcome::Success)
+}
+
+/// Reads a page of the key's items from `first` on, without their values.
+async fn read_page(
+    args: &DeleteArgs,
+    client: &Client,
+    first: &Address,
+    after: Option<&Cursor>,
+    limit: u16,
+) -> Result<Page, ClientError> {
+    let range = client.range(first.clone()).limit(limit).without_values();
+    let range = if args.request.strict { range.strict() } else { range };
+    let range = if let Some(cursor) = after { range.after(cursor) } else { range };
+    range.send().await
 }

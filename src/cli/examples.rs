@@ -165,6 +165,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         &[
             ("quorate delete greeting", "what a quorum holds now"),
             ("quorate delete cart --table carts --context AQF5", "only what a get showed"),
+            ("quorate delete ann --table friends --all", "a whole set, row or log: the items of all sort keys"),
         ],
     ),
     (

@@ -40,7 +40,10 @@ race leave two versions, side by side.
 
 The parts of a path are bytes, percent-encoded: a slash within a key is %2F. A name that a query does not know is \
 refused. Where a bearer token is asked for is up to the node's configuration ([http.data]); elsewhere a client \
-certificate of the cluster, or being on the same machine, is enough.";
+certificate of the cluster, or being on the same machine, is enough.
+
+Conditional requests are not supported. A request for data with If-Match, If-None-Match or another precondition is \
+rejected with status 400 and the code `unsupported`.";
 
 /// The whole description, as JSON for people.
 #[must_use]

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use axum::http::HeaderMap;
 use axum::http::header::ACCEPT;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX};
 use quorate_protocol::types::{Strictness, WriteId};
@@ -15,6 +16,7 @@ use crate::error::ApiError;
 use crate::parameter_names;
 use crate::parameter_names::{QuerySpec, decode, truncate};
 use crate::response::{CONTEXT, WRITE_ID};
+use crate::routes::Route;
 
 /// What a request does, hence which number of its quorum it may name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,6 +139,38 @@ pub(crate) fn parse_ttl(value: &str) -> Result<Duration, ApiError> {
     let invalid =
         || bad_input(format!("ttl_ms = {:?} is no number of milliseconds; an hour is 3600000", truncate(value)));
     value.parse().map(Duration::from_millis).map_err(|_| invalid())
+}
+
+/// Rejects a request for data with a header that restricts its effect and that its route does not evaluate.
+pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
+    let route = || Route::from_path(parts.uri.path()).filter(|route| route.is_data());
+    let is_write = !parts.method.is_safe();
+    for name in parts.headers.keys() {
+        let name = name.as_str();
+        let is_precondition = name == "if" || name.starts_with("if-");
+        if !(is_precondition || is_write && [CONTEXT, WRITE_ID].contains(&name)) {
+            continue;
+        }
+        let Some(route) = route() else { break };
+        return Err(match (name, route) {
+            (CONTEXT | WRITE_ID, Route::Items) => continue,
+            (CONTEXT | WRITE_ID, Route::Batch) => {
+                bad_input(format!("the header {name} does not apply to a batch; set it as a field of each operation"))
+            }
+            (CONTEXT, _) => bad_input("only a write to /v1/kv takes a context; leave out Quorate-Context".to_owned()),
+            (WRITE_ID, _) if parts.method != Method::DELETE => continue,
+            (WRITE_ID, _) => bad_input("deleting cells takes several writes; leave out Quorate-Write-Id".to_owned()),
+            _ => ApiError::failed(
+                FailureCode::Unsupported,
+                format!(
+                    "conditional requests are not supported, so nothing was done; remove the header {}; a write with \
+                     Quorate-Context replaces only the versions that were read",
+                    truncate(name)
+                ),
+            ),
+        });
+    }
+    Ok(())
 }
 
 /// The context that a write hands in; empty for none. Only its text is judged here: its MAC is the shard's to check.

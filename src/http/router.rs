@@ -15,6 +15,7 @@ use axum::routing::any;
 
 use crate::error::{ApiError, ErrorCode};
 use crate::limits::HEADER_BYTES_MAX;
+use crate::parameters::check_unsupported_headers;
 use crate::routes::status::StatusJson;
 use crate::routes::{Route, batch, keys, kv, range, record, row, set};
 use crate::state::AppState;
@@ -51,7 +52,10 @@ async fn admit<D: Backend>(State(state): State<Arc<AppState<D>>>, request: Reque
     let (parts, body) = request.into_parts();
     let (path, started) = (parts.uri.path().to_owned(), Instant::now());
     let mut response = match check_header_size(&parts).and_then(|()| state.auth.check_origin(&parts)) {
-        Ok(()) => next.run(Request::from_parts(parts, body)).await,
+        Ok(()) => match check_unsupported_headers(&parts) {
+            Ok(()) => next.run(Request::from_parts(parts, body)).await,
+            Err(error) => error.into_response(None),
+        },
         Err(error) => {
             let mut response = error.into_response(None);
             // Whoever is not let in has no business on this connection.

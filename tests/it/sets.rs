@@ -127,3 +127,25 @@ fn empty_page_is_not_the_end() {
         assert!(cluster.quorate().args(command).run().expect_code(0).text().contains("last"), "{command:?}");
     }
 }
+
+#[test]
+fn delete_reports_what_it_deleted_and_needs_all_for_a_set() {
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
+    for line in ["values add ann ada", "values add ann bob", "values add anna eve"] {
+        run(line).expect_code(0);
+    }
+    let nothing = run("delete ann").expect_code(4).expect_stderr(&["not deleted", "--all"]);
+    assert!(nothing.text().starts_with("default/ann had no value"), "{nothing}");
+    run("put ann plain").expect_code(0);
+    let one = run("delete ann").expect_code(0).expect_stderr(&["not deleted", "--all"]);
+    assert!(one.text().starts_with("deleted default/ann on "), "{one}");
+    assert_eq!(run("values list ann").text(), "ada\nbob\n");
+
+    run("put ann plain").expect_code(0);
+    run("delete ann --all --sort vada").expect_code(2);
+    assert_eq!(run("delete ann --all").expect_code(0).text(), "deleted 3 items of default/ann\n");
+    run("range ann").expect_code(4);
+    assert_eq!(run("delete ann --json").expect_code(0).json()["existed"], false);
+    assert_eq!(run("values list anna").text(), "eve\n");
+}

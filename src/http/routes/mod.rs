@@ -88,6 +88,11 @@ impl Route {
         path.split_once("/{").map_or(path, |(name, _)| name)
     }
 
+    /// Returns whether the route reads or writes items.
+    pub(crate) const fn is_data(self) -> bool {
+        !matches!(self, Self::Status | Self::OpenApi | Self::Health | Self::Readiness | Self::Metrics)
+    }
+
     fn has_params(self) -> bool {
         self.paths().iter().any(|path| path.contains('{'))
     }

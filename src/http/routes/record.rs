@@ -32,7 +32,6 @@ use crate::error::ApiError;
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::truncate;
 use crate::parameters::{QueryParams, RequestKind, write_id_header};
-use crate::response::CONTEXT;
 use crate::state::AppState;
 use crate::{Backend, body, path, reply};
 
@@ -91,9 +90,6 @@ async fn write_with_id<D: Backend>(
 ) -> Result<Response, ApiError> {
     let address = path::parse_address_under(path::RECORDS, parts.uri.path())?;
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Update, state.request_timeout)?;
-    if parts.headers.contains_key(CONTEXT) {
-        return Err(bad_input("a record knows by itself what a change replaces; leave out Quorate-Context"));
-    }
     let client = client_identity(parts)?;
     // In base64 a value is a third longer.
     let buffered = body::read(body, 2 * state.backend.value_bytes_max(), &state.body_budget, client).await?;

@@ -36,3 +36,32 @@ fn only_a_write_with_a_supplied_id_is_a_repeat() {
         assert_eq!(server.backend.last_attempt(), attempt);
     }
 }
+
+#[test]
+fn request_with_a_precondition_is_rejected_and_not_executed() {
+    let server = TestServer::open();
+    let others = [("GET", "/v1/kv/t/k", ""), ("DELETE", "/v1/row/t/row", ""), ("POST", "/v1/batch", "[]")];
+    for (method, target, body) in WRITES.into_iter().chain(others) {
+        for name in ["If-Match", "If-None-Match", "If-Modified-Since", "If-Unmodified-Since", "If-Range", "If"] {
+            let reply = server.send(&call(method, target).body(body).header(name, "*"));
+            reply.assert_error(400, "unsupported", &["conditional requests", &name.to_lowercase()]);
+        }
+    }
+    assert_eq!(server.backend.request_count(), 0);
+    server.send(&call("GET", "/healthz").header("If-None-Match", "*")).assert_status(200);
+}
+
+#[test]
+fn context_or_write_id_that_a_route_cannot_use_is_rejected() {
+    let server = TestServer::open();
+    for (method, target, name) in [
+        ("POST", "/v1/values/t/set", "Quorate-Context"),
+        ("PUT", "/v1/cell/t/row/f/c", "Quorate-Context"),
+        ("POST", "/v1/batch", "quorate-context"),
+        ("POST", "/v1/batch", "quorate-write-id"),
+        ("DELETE", "/v1/row/t/row", "Quorate-Write-Id"),
+    ] {
+        server.send(&call(method, target).body("[]").header(name, ID)).assert_error(400, "bad_input", &[name]);
+    }
+    assert_eq!(server.backend.request_count(), 0);
+}
