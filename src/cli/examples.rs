@@ -352,6 +352,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         &[
             ("quorate import items.jsonl", "repeat it after a failure: it goes on, and doubles nothing"),
             ("quorate import items.jsonl --table carts --existing replace", "over what is there"),
+            ("quorate import - --profile admin.toml", "an export from standard input, with its table settings"),
         ],
     ),
     (

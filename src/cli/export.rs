@@ -14,6 +14,7 @@
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -30,6 +31,7 @@ use super::address::parse_table_name;
 use super::connection::Connector;
 use super::exit_code::CommandOutcome;
 use super::jsonl::encode_lines;
+use super::jsonl::envelope::ExportWriter;
 use super::output;
 use super::progress_bar::ProgressReporter;
 use super::request::parse_timeout;
@@ -41,12 +43,15 @@ use super::request::parse_timeout;
 /// both. An item with siblings is one line for each, with the same "context". The order is the same in every export of
 /// one cluster. It is no snapshot: what is written meanwhile may be in it or not, and so may what stand-ins keep for an
 /// owner that is away: a warning says when there is any.
+///
+/// Each line has its write time in `written_at` and `write_counter`. The first line holds the table settings, and the
+/// last line a count and a checksum, which an import verifies.
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
     /// Only this table.
     #[arg(long, value_name = "TABLE", value_parser = parse_table_name)]
     table: Option<TableName>,
-    /// File to write, replaced when complete; standard output when not given.
+    /// File to write with mode 0600, replaced when complete; standard output when not given.
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Reads at once.
@@ -71,7 +76,7 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
             Some(path) => {
                 let partial = partial_path(path);
                 let write_error = || format!("cannot write {}", partial.display());
-                let mut file = BufWriter::new(File::create(&partial).with_context(write_error)?);
+                let mut file = BufWriter::new(create_private(&partial).with_context(write_error)?);
                 let stats = export(client, args.table, in_flight, &mut file).await?;
                 file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all().with_context(write_error)?;
                 fs::rename(&partial, path).with_context(|| format!("cannot write {}", path.display()))?;
@@ -98,6 +103,14 @@ async fn count_hints(client: Client) -> u64 {
     let members = view.roster.members().iter();
     let requests = members.map(|member| tokio::time::timeout(STATUS_TIMEOUT, client.status(&member.name)));
     join_all(requests).await.into_iter().flatten().flatten().map(|status| status.hints).sum()
+}
+
+/// Creates a file that only its owner can read. An existing file is removed first, because it would keep its mode.
+fn create_private(path: &Path) -> io::Result<File> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => File::options().write(true).create_new(true).mode(0o600).open(path),
+    }
 }
 
 /// Where the file is while it is not complete.
@@ -208,6 +221,9 @@ async fn export(
     in_flight: usize,
     out: &mut impl Write,
 ) -> anyhow::Result<ExportStats> {
+    let tables = client.tables().all().await.context("cannot read the table settings")?;
+    let selected = tables.iter().filter(|(name, ..)| table.as_ref().is_none_or(|table| table.as_str() == *name));
+    let mut out = ExportWriter::start(out, selected.map(|(name, _, settings)| (name, *settings)))?;
     let scan = client.scan(table.as_ref());
     let partitions = scan.partitions_left();
     let mut progress = ProgressReporter::new("exporting", "partitions", partitions as u64, 0);
@@ -222,7 +238,7 @@ async fn export(
             let Some(read) = tasks.pop_front() else { break };
             let (items, rest) = read.await??;
             for (address, read) in items {
-                out.write_all(encode_lines(&address, &read)?.as_bytes())?;
+                out.write_items(&encode_lines(&address, &read)?)?;
                 stats.items += u64::from(!read.is_absent());
                 stats.with_siblings += u64::from(read.values.len() > 1);
             }
@@ -235,7 +251,7 @@ async fn export(
     }
     listing.await??;
     progress.finish();
-    out.flush()?;
+    out.finish()?;
     Ok(stats)
 }
 

@@ -1,11 +1,11 @@
 //! `quorate import`: stores the items of a file of JSON lines.
 //!
 //! ```text
-//!   pass 1: digest of the file, and how many lines it has
+//!   pass 1: digest and line count; an export's checksum is verified, and its table settings are restored
 //!   pass 2: lines -> units (a line, or the siblings of one item) -> at most --in-flight tasks -> counts, progress file
 //! ```
 //!
-//! The name of each write is a hash of the file's digest, a number of the run, and its line number. So when an import
+//! The write ID of a line is the ID of the run plus the line number. So when an import
 //! goes on, whether it was killed or the cluster failed, writes that did happen are known again by their names and
 //! nothing is doubled. An import that was finished and is begun again is another run: it stores what is missing.
 //!
@@ -14,28 +14,31 @@
 //! lost, but makes a sibling.
 
 mod progress;
+mod settings;
 mod source;
 mod store;
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::fs::File;
-use std::io::BufReader;
+use std::io::{BufReader, Seek as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
 use progress::{ImportCheckpoint, LineTracker};
-use quorate_client::{Client, ClientError};
-use quorate_protocol::types::{Address, TableName};
-use source::{FileDigest, ImportEntry, ImportItem, ImportReader};
-use store::{ExistingPolicy, WriteCounts, store};
+use quorate_client::{Client, ClientError, wall_clock_now};
+use quorate_model::item_store::Attempt;
+use quorate_protocol::types::{Address, TableName, WriteId};
+use source::{ImportEntry, ImportItem, ImportReader};
+use store::{ExistingPolicy, WriteCounts, WriteOptions, store};
 use tokio::task::JoinSet;
 
 use super::address::parse_table_name;
 use super::connection::Connector;
 use super::exit_code::CommandOutcome;
+use super::jsonl::envelope;
 use super::output;
 use super::progress_bar::ProgressReporter;
 use super::request::parse_timeout;
@@ -52,9 +55,12 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// as "2026-11-25T09:00:00Z"; null for never, and without it the value lives as its table says. Repeat the same command
 /// after a failure: it goes on where it was, and doubles nothing; after an import that was complete it begins another
 /// one. Exit code 1 when any line failed.
+///
+/// An export is verified against its count and checksum before anything is stored. Its write times (`written_at`) are
+/// preserved. Its table settings are restored, which needs an administrator's profile unless the tables have them.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
-    /// File of JSON lines.
+    /// File of JSON lines, or - for standard input. A pipe is first copied to a temporary file in TMPDIR.
     #[arg(value_name = "FILE.jsonl")]
     file: PathBuf,
     /// Table of the lines that name none.
@@ -67,6 +73,12 @@ pub(crate) struct ImportArgs {
     /// an object.
     #[arg(long)]
     objects: bool,
+    /// Import only the items of an export, and leave the table settings as they are.
+    #[arg(long)]
+    skip_settings: bool,
+    /// File that records the progress. Default: next to the input, or in the current directory for a pipe.
+    #[arg(long, value_name = "FILE")]
+    progress: Option<PathBuf>,
     /// Items at once.
     #[arg(long, default_value = "64", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096))]
     in_flight: u16,
@@ -111,50 +123,51 @@ impl ImportStats {
 /// A file that cannot be read, no cluster; lines that fail are reported one by one instead.
 pub(crate) fn run(args: &ImportArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let path = &args.file;
+    let role = connector.options(None)?.credentials.identity().role.clone();
+    let not_imported = || format!("nothing was imported from {}", path.display());
     let read_error = || format!("cannot read {}", path.display());
-    // Two passes and a resumed run need a file that can be read again.
-    anyhow::ensure!(
-        !path.is_dir() && path != Path::new("-"),
-        "{} is not a file; name a file of JSON lines",
-        path.display()
-    );
-    let digest = FileDigest::compute(File::open(path).with_context(read_error)?).with_context(read_error)?;
-    let checkpoint_path = ImportCheckpoint::path_for(path);
-    let before = ImportCheckpoint::load(&checkpoint_path)?;
-    let checkpoint = match before {
-        Some(checkpoint) if checkpoint.digest == digest.hash => checkpoint,
-        Some(_) => {
-            output::print_stderr(&format!(
-                "{} has changed since {} was written; beginning at line 1",
-                path.display(),
-                checkpoint_path.display()
-            ));
-            new_checkpoint(digest)?
-        }
-        None => new_checkpoint(digest)?,
+    let mut reader = BufReader::new(source::open(path).with_context(read_error)?);
+    let summary = envelope::verify(&mut reader).with_context(not_imported)?;
+    reader.rewind().with_context(read_error)?;
+    let checkpoint_path = match &args.progress {
+        Some(path) => path.clone(),
+        None if source::is_stream(path) => ImportCheckpoint::path_for(format!("{:032x}", summary.digest).as_ref()),
+        None => ImportCheckpoint::path_for(path),
     };
-    // Before the first write leaves: whoever goes on after a kill needs the run's number.
-    checkpoint.save(&checkpoint_path)?;
-    let reader = BufReader::new(File::open(path).with_context(read_error)?);
-    let source = ImportReader::new(reader, checkpoint.write_id_seed(), args.table.clone(), checkpoint.line);
     connector.with_client(Some(args.timeout), async |client| {
-        let progress_bar = ProgressReporter::new("importing", "lines", digest.lines, checkpoint.line);
-        let mut import = Importer::new(args, client, checkpoint_path, checkpoint, progress_bar);
-        import.run(source).await
+        if !args.skip_settings && !summary.tables.is_empty() {
+            settings::restore(client, &role, &summary.tables).await.with_context(not_imported)?;
+        }
+        let (checkpoint, attempt) = resume_or_start(&checkpoint_path, summary.digest)?;
+        let source = ImportReader::new(reader, checkpoint.run_id, args.table.clone(), checkpoint.line);
+        let progress_bar = ProgressReporter::new("importing", "lines", summary.lines, checkpoint.line);
+        Importer::new(args, client, attempt, checkpoint_path, checkpoint, progress_bar).run(source).await
     })
 }
 
-/// A run of its own.
-fn new_checkpoint(digest: FileDigest) -> anyhow::Result<ImportCheckpoint> {
-    let mut run = [0; 8];
-    getrandom::fill(&mut run).map_err(|error| anyhow::anyhow!("no random number for the import: {error}"))?;
-    Ok(ImportCheckpoint::new(digest.hash, u64::from_be_bytes(run)))
+/// Loads the checkpoint of an interrupted run with the same input, or saves that of a new run.
+fn resume_or_start(path: &Path, digest: u128) -> anyhow::Result<(ImportCheckpoint, Attempt)> {
+    match ImportCheckpoint::load(path)? {
+        Some(checkpoint) if checkpoint.digest == digest => return Ok((checkpoint, Attempt::Repeat)),
+        Some(_) => output::print_stderr(&format!(
+            "the input has changed since {} was written; beginning at line 1",
+            path.display()
+        )),
+        None => {}
+    }
+    let random = getrandom::u64().map_err(|error| anyhow::anyhow!("no random number for the import: {error}"))?;
+    // The top bit stays clear, so that adding a line number does not carry into the rest of the ID.
+    let checkpoint = ImportCheckpoint::new(digest, WriteId::generate(wall_clock_now(), random >> 1));
+    // Saved before the first write, because a resumed run has to use the same write IDs.
+    checkpoint.save(path)?;
+    Ok((checkpoint, Attempt::First))
 }
 
 /// An import under way.
 struct Importer<'a> {
     args: &'a ImportArgs,
     client: &'a Client,
+    options: WriteOptions,
     checkpoint_path: PathBuf,
     tracker: LineTracker,
     last_checkpoint: Instant,
@@ -179,6 +192,7 @@ impl<'a> Importer<'a> {
     fn new(
         args: &'a ImportArgs,
         client: &'a Client,
+        attempt: Attempt,
         checkpoint_path: PathBuf,
         checkpoint: ImportCheckpoint,
         progress_bar: ProgressReporter,
@@ -187,6 +201,7 @@ impl<'a> Importer<'a> {
         Self {
             args,
             client,
+            options: WriteOptions { existing: args.existing, objects: args.objects, attempt },
             checkpoint_path,
             // What an earlier run has reported is still wrong.
             stats: ImportStats { invalid: checkpoint.invalid, ..ImportStats::default() },
@@ -243,12 +258,12 @@ impl<'a> Importer<'a> {
     }
 
     fn spawn(&mut self, item: ImportItem) {
-        let (client, existing, objects) = (self.client.clone(), self.args.existing, self.args.objects);
+        let (client, options) = (self.client.clone(), self.options);
         let (address, lines, bytes) = (item.address().clone(), item.lines(), item.bytes());
         self.in_flight.insert(address.clone());
         self.bytes_in_flight += bytes;
         self.tasks.spawn(async move {
-            let result = store(&client, existing, objects, item).await;
+            let result = store(&client, options, item).await;
             TaskResult { address, lines, bytes, result }
         });
     }

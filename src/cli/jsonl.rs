@@ -9,9 +9,12 @@
 //!
 //! `table` and `sort` may be left out, and each of `key`, `sort` and `value` has a twin in base64 for what is not
 //! UTF-8. An item with siblings is one line for each, next to each other, with the same `context`; that is how an
-//! import knows to put them back side by side. `dot` and `written_at` are for people, and ignored on the way in.
+//! import knows to put them back side by side. `dot` is only informative. An import preserves the write time, which
+//! consists of `written_at` and `write_counter`. The counter orders the writes of one millisecond, and defaults to 0.
 //! `expires_at` is when the value is over; with null it never is, whatever the table says to which it is imported. Only
 //! a line that leaves it out, as people write them, has that table's time.
+
+pub(super) mod envelope;
 
 use std::borrow::Cow;
 use std::time::UNIX_EPOCH;
@@ -21,7 +24,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use quorate_client::Versions;
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
-use quorate_protocol::types::{Address, TableName, WallTime};
+use quorate_protocol::types::{Address, Hlc, TableName, WallTime};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::address::from_base64;
@@ -51,6 +54,8 @@ struct RawLine<'a> {
     dot: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     written_at: TextField<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    write_counter: Option<u16>,
     #[serde(default, skip_serializing_if = "RawExpiry::is_unspecified", deserialize_with = "deserialize_expiry")]
     expires_at: RawExpiry,
 }
@@ -98,6 +103,7 @@ pub(super) struct ItemLine {
     /// What siblings have in common.
     pub(super) context: Option<String>,
     pub(super) expiry: ImportExpiry,
+    pub(super) write_time: Option<Hlc>,
 }
 
 impl ItemLine {
@@ -119,9 +125,14 @@ impl ItemLine {
         let expiry = match raw.expires_at {
             RawExpiry::Unspecified => ImportExpiry::TableDefault,
             RawExpiry::Never => ImportExpiry::Never,
-            RawExpiry::At(text) => ImportExpiry::At(parse_time(&text)?),
+            RawExpiry::At(text) => ImportExpiry::At(parse_time("expires_at", &text)?),
         };
-        Ok(Self { address, value, context: raw.context.map(Cow::into_owned), expiry })
+        let write_time = match (raw.written_at, raw.write_counter) {
+            (Some(text), counter) => Some(parse_write_time(&text, counter.unwrap_or(0))?),
+            (None, Some(_)) => return Err("\"write_counter\" needs \"written_at\"".to_owned()),
+            (None, None) => None,
+        };
+        Ok(Self { address, value, context: raw.context.map(Cow::into_owned), expiry, write_time })
     }
 
     /// Whether the two are siblings of one item.
@@ -130,9 +141,16 @@ impl ItemLine {
     }
 }
 
+fn parse_write_time(text: &str, counter: u16) -> Result<Hlc, String> {
+    match Hlc::from_bits(Hlc::at(parse_time("written_at", text)?).to_bits() | u64::from(counter)) {
+        Hlc::ZERO => Err("\"written_at\" must be after 1970-01-01T00:00:00Z; correct it or omit it".to_owned()),
+        time => Ok(time),
+    }
+}
+
 /// A time as `export` writes it.
-fn parse_time(text: &str) -> Result<WallTime, String> {
-    let parse_error = || format!("\"expires_at\" is no time: {text:?}; write it as 2026-11-25T09:00:00Z");
+fn parse_time(name: &str, text: &str) -> Result<WallTime, String> {
+    let parse_error = || format!("\"{name}\" is no time: {text:?}; write it as 2026-11-25T09:00:00Z");
     let at = humantime::parse_rfc3339(text).map_err(|_| parse_error())?;
     let since = at.duration_since(UNIX_EPOCH).map_err(|_| parse_error())?;
     u64::try_from(since.as_millis()).map(WallTime::from_millis).map_err(|_| parse_error())
@@ -152,10 +170,12 @@ fn decode_field(name: &str, text: TextField<'_>, base64: TextField<'_>) -> Resul
 pub(super) fn encode_lines(address: &Address, read: &Versions) -> Result<String, serde_json::Error> {
     let mut out = String::new();
     let has_siblings = read.values.len() > 1;
-    // An import stamps them anew, one after the other, and records, cells and objects go by the latest.
     let mut values: Vec<_> = read.values.iter().collect();
     values.sort_by_key(|value| (value.hlc, value.dot));
+    let mut write_time = Hlc::ZERO;
     for value in values {
+        // The data models break ties by dot, and an import assigns new dots. Distinct times keep the order.
+        write_time = value.hlc.max(write_time.tick(WallTime::default()));
         let mut raw = RawLine { table: Some(address.table().as_str().into()), ..RawLine::default() };
         (raw.key, raw.key_base64) = encode_field(address.key());
         if !address.sort().is_empty() {
@@ -166,8 +186,10 @@ pub(super) fn encode_lines(address: &Address, read: &Versions) -> Result<String,
         if has_siblings {
             raw.context = Some(read.context.to_string().into());
             raw.dot = Some(value.dot.to_string().into());
-            raw.written_at = Some(output::format_time(value.written_at).into());
         }
+        raw.written_at = Some(output::format_time(write_time.wall_time()).into());
+        let [.., high, low] = write_time.to_bits().to_be_bytes();
+        raw.write_counter = Some(u16::from_be_bytes([high, low])).filter(|counter| *counter > 0);
         out.push_str(&serde_json::to_string(&raw)?);
         out.push('\n');
     }

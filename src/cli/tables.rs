@@ -211,19 +211,25 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
         ),
         // It may have been written to without any.
         None if settings.conflicts == ConflictPolicy::LastWriterWins => {
-            let size = tables.measure(name).await.context("its values could not be counted; nothing was changed")?;
-            if !size.with_siblings.is_empty() {
-                bail!(
-                    "{} items of the table {} have several values, of which lww keeps the latest; nothing was changed: \
-                     `quorate table create` without --conflicts, then `quorate table set`, which asks",
-                    size.with_siblings.len(),
-                    name.as_str()
-                );
-            }
+            ensure_no_siblings(&tables, name).await?;
         }
         None => {}
     }
     print_change(name, &settings, &tables.change(name, current, Some(settings)).await?)
+}
+
+/// Fails if the table has siblings, which the last-writer-wins policy would hide.
+pub(super) async fn ensure_no_siblings(tables: &TableAdmin, name: &TableName) -> anyhow::Result<()> {
+    let size = tables.measure(name).await.context("its values could not be counted; nothing was changed")?;
+    if !size.with_siblings.is_empty() {
+        bail!(
+            "{} items of the table {} have several values, of which lww keeps the latest; nothing was changed: \
+             `quorate table create` without --conflicts, then `quorate table set`, which asks",
+            size.with_siblings.len(),
+            name.as_str()
+        );
+    }
+    Ok(())
 }
 
 async fn set(
@@ -356,7 +362,7 @@ fn print_change(
 }
 
 /// Who goes on as before for a while.
-fn unreached_note(changed: &TableChangeResult) -> String {
+pub(super) fn unreached_note(changed: &TableChangeResult) -> String {
     match changed.lagging.as_slice() {
         [] => String::new(),
         names => format!("{} does not answer, and hears of it when it does\n", names.join(" and ")),
@@ -364,7 +370,7 @@ fn unreached_note(changed: &TableChangeResult) -> String {
 }
 
 /// Settings in words.
-fn describe_settings(settings: &TableSettings) -> String {
+pub(super) fn describe_settings(settings: &TableSettings) -> String {
     let mut text = match settings.conflicts {
         ConflictPolicy::Siblings => "it keeps siblings".to_owned(),
         ConflictPolicy::LastWriterWins => "the last write wins".to_owned(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
-use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Expiry, ExpiryError, Hlc, Strictness, WallTime, WriteId};
 use quorate_protocol::version::{Version, checksum};
 use quorate_protocol::wire::{Body, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, WriteMode};
 
@@ -72,13 +72,13 @@ impl<'a> Get<'a> {
 
 /// Takes versions that are checked, or have no values to be checked.
 pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
-    let value = |Version { dot, hlc, write_id, value, expires_at, .. }| Value {
-        bytes: value,
-        dot,
-        write_id,
-        written_at: hlc.wall_time(),
-        hlc,
-        expires_at: expires_at.time(),
+    let value = |version: Version| Value {
+        dot: version.dot,
+        write_id: version.write_id,
+        written_at: version.write_time().wall_time(),
+        hlc: version.write_time(),
+        expires_at: version.expires_at.time(),
+        bytes: version.value,
     };
     Versions { context: Context::from_token(reply.token), values: reply.versions.into_iter().map(value).collect() }
 }
@@ -110,6 +110,7 @@ pub struct Put<'a> {
     attempt: Attempt,
     by_model: bool,
     ttl: Ttl,
+    preserved_time: Option<Hlc>,
     timeout: Duration,
 }
 
@@ -152,6 +153,7 @@ impl<'a> Put<'a> {
             attempt: Attempt::First,
             by_model: false,
             ttl: Ttl::TableDefault,
+            preserved_time: None,
             timeout: shared.timeouts.request,
         }
     }
@@ -232,6 +234,14 @@ impl<'a> Put<'a> {
         self
     }
 
+    /// Keeps the write time of a value that is restored ([`Value::hlc`]). Records, cells and objects are ordered by it.
+    ///
+    /// The time must not be zero or in the future. It has no effect on which versions the write replaces.
+    pub const fn preserve_time(mut self, time: Hlc) -> Self {
+        self.preserved_time = Some(time);
+        self
+    }
+
     /// The value lives until it is replaced or deleted, also where its table gives values a time.
     pub const fn no_expiry(mut self) -> Self {
         self.ttl = Ttl::Forever;
@@ -263,7 +273,7 @@ impl<'a> Put<'a> {
             token: self.token,
             value: self.value,
             expires_at,
-            preserved_time: None,
+            preserved_time: self.preserved_time,
         })
     }
 }

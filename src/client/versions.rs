@@ -78,7 +78,7 @@ pub struct Value {
     pub dot: Dot,
     /// The write's name with its writer.
     pub write_id: WriteId,
-    /// When its coordinator's clock said it was written. For people; causality never rests on it.
+    /// The write time, which an import preserves. Causality never depends on it.
     pub written_at: WallTime,
     /// The same to the last bit, by which data models tell the later of two writes.
     pub hlc: Hlc,

@@ -95,7 +95,7 @@ impl VersionJson {
         Self {
             value: STANDARD.encode(&version.value),
             dot: version.dot.to_string(),
-            written_at: json::format_time(version.hlc.wall_time()),
+            written_at: json::format_time(version.write_time().wall_time()),
             expires_at: version.expires_at.time().map(json::format_time),
         }
     }

@@ -28,10 +28,10 @@ impl<'a> From<(WriteStamp, &'a Bytes)> for StampedValue<'a> {
     }
 }
 
-/// When a write was coordinated, and its name: no two writes have the same, and nobody's client made it up.
+/// The write time and the dot of a write. No two writes of an item have the same stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteStamp {
-    /// By its coordinator's clock, above everything that the coordinator knew of the item.
+    /// The coordinator's timestamp, or the original one if the write was imported.
     pub hlc: Hlc,
     /// Its name in the cluster.
     pub dot: Dot,
@@ -40,8 +40,8 @@ pub struct WriteStamp {
 impl WriteStamp {
     /// Of the write that left this version.
     #[must_use]
-    pub const fn from_version(version: &Version) -> Self {
-        Self { hlc: version.hlc, dot: version.dot }
+    pub fn from_version(version: &Version) -> Self {
+        Self { hlc: version.write_time(), dot: version.dot }
     }
 
     /// The stamp of a write that had seen others, the latest of which was `seen`. It is above that one, even where a

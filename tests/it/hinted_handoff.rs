@@ -117,7 +117,7 @@ fn export_goes_on_without_a_node_and_warns_of_what_stand_ins_keep() {
     wait_for("somebody has stood in", || {
         write(&cluster.http(0), 0..50, &mut BTreeMap::new());
         let output = cluster.quorate().args(["export"]).run().expect_code(0);
-        let is_complete = output.text().lines().count() == 50;
+        let is_complete = output.item_lines().len() == 50;
         if is_complete && output.stderr.contains("warning: stand-ins kept") { Ok(()) } else { Err(output.stderr) }
     });
 }

@@ -1,6 +1,7 @@
 //! Real data in and out: the packages of this Debian machine, compared as sets with what they were.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -39,7 +40,7 @@ fn packages(cluster: &TestCluster) -> PathBuf {
 fn items(lines: &[u8]) -> BTreeMap<ItemAddress, Vec<String>> {
     let mut items: BTreeMap<ItemAddress, Vec<String>> = BTreeMap::new();
     let text = std::str::from_utf8(lines).expect("JSON is UTF-8");
-    for line in text.lines() {
+    for line in text.lines().filter(|line| !line.starts_with("{\"export")) {
         let json: Json = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
         let field = |name: &str| {
             let encoded = json[format!("{name}_base64")].as_str().map(|text| format!("base64 {text}"));
@@ -177,4 +178,61 @@ fn killed_import_is_resumed_and_nothing_is_doubled() {
     let one = found.keys().next().expect("hundreds");
     let target = format!("{}/{}", item_path(&one[0], &one[1]), item_path("", &one[2]).trim_start_matches("/v1/kv//"));
     assert_eq!(cluster.http(2).get(&target).expect(200).header("quorate-versions"), Some("1"));
+}
+
+#[test]
+fn restore_keeps_write_times_and_table_settings() {
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    cluster.write_profile("admin.toml", "ops");
+    let admin = |line: &str| cluster.command("admin.toml").args(line.split(' ')).run();
+    let run = |line: &str| admin(line).expect_code(0);
+    run("table create default --ttl 1h");
+    run("table create empty --conflicts lww --versions 3");
+    // The old cell and the old attribute take their time from their write, whereas the new ones carry their own.
+    run("cells put row f:price=old");
+    run("cells put row f:price=new --versions 3");
+    run("record set ann city=old");
+    run("record set other city=new");
+    run("record set other zip=1");
+    cluster.http(0).put("/v1/kv/default/ann?beside=true", None, &run("get other").stdout).expect(200);
+    let read = || {
+        let item = cluster.http(1).request("GET", "/v1/kv/default/other", &[("accept", "application/json")], &[]);
+        let written_at = item.expect(200).json()["versions"][0]["written_at"].clone();
+        (["cells get row", "record get ann", "table list"].map(|line| run(line).text()), written_at)
+    };
+    let before = read();
+    std::fs::write(cluster.path("all.jsonl.part"), "left by an earlier export").expect("a temporary file");
+    run("export --output all.jsonl");
+    run("table drop default --yes");
+    run("table drop empty --yes");
+    let import_as_client = cluster.quorate().args(["import", "all.jsonl"]).run();
+    run("import all.jsonl");
+    assert_eq!(read(), before);
+    import_as_client.expect_code(1).expect_stderr(&["nothing was imported", "administrator"]);
+    let mode = cluster.path("all.jsonl").metadata().expect("the export").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+
+    run("table set empty --versions 2");
+    admin("import all.jsonl").expect_code(1).expect_stderr(&["table empty", "differ", "--skip-settings"]);
+    run("import all.jsonl --skip-settings");
+}
+
+#[test]
+fn piped_export_is_imported_only_if_it_is_intact() {
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let import = |path: &str, input: &str| cluster.quorate().args(["import", path]).stdin(input.as_bytes()).run();
+    // Owners that accept writes independently can leave more siblings than a single owner allows.
+    let sibling = |n| format!(r#"{{"key":"k","value":"v{n}","context":"c","written_at":"2020-01-01T00:00:00Z"}}"#);
+    let siblings: Vec<String> = (0..70).map(sibling).collect();
+    import("/dev/stdin", &siblings.join("\n")).expect_code(0).expect_stderr(&["70 stored, 0 skipped"]);
+    let export = cluster.quorate().arg("export").run().expect_code(0).text();
+    cluster.quorate().args(["delete", "k"]).run().expect_code(0);
+
+    let truncated: String = export.split_inclusive('\n').take(30).collect();
+    for (input, reason) in [(&*truncated, "truncated"), (&export.replace("v69", "v96"), "checksum"), ("", "empty")] {
+        import("-", input).expect_code(1).expect_stderr(&["nothing was imported", reason]);
+    }
+    assert!(exported(&cluster).is_empty());
+    import("-", &export).expect_code(0);
+    assert_same_items(&exported(&cluster), &items(export.as_bytes()));
 }

@@ -205,14 +205,14 @@ fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
 
 /// Until when the items of a table live, in seconds from now, by key.
 fn remaining_ttls(cluster: &TestCluster, table: &str) -> Vec<(String, Option<u64>)> {
-    let lines = cluster.quorate().args(["export", "--table", table]).run().expect_code(0).text();
-    let of = |line: &str| {
+    let lines = cluster.quorate().args(["export", "--table", table]).run().expect_code(0).item_lines();
+    let of = |line: &String| {
         let line: Json = serde_json::from_str(line).expect("JSON");
         let end = line["expires_at"].as_str().map(|end| humantime::parse_rfc3339(end).expect("a time"));
         let left = end.map(|end| end.duration_since(SystemTime::now()).expect("a later time").as_secs());
         (line["key"].as_str().expect("a key of text").to_owned(), left)
     };
-    lines.lines().map(of).collect()
+    lines.iter().map(of).collect()
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn value_is_shown_until_its_end_and_leaves_every_disk_after_it() {
         run(&["range", key]).expect_code(4);
     }
     assert_eq!(run(&["keys"]).expect_code(0).text().trim(), "stays");
-    assert_eq!(run(&["export"]).expect_code(0).text().lines().count(), 1);
+    assert_eq!(run(&["export"]).expect_code(0).item_lines().len(), 1);
     // This program's clock is an hour behind the end that it would give.
     let rejected = run(&["put", "late", "x", "--ttl", "1h"]).expect_code(1);
     assert!(rejected.to_string().contains("correct the writer's clock"), "{rejected}");

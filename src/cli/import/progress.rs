@@ -6,8 +6,7 @@
 //!
 //! `run` is a number that each import draws, and that goes into the names of its writes. It is on the disk before the
 //! first of them leaves: a run that goes on repeats its names, and writes that did happen are known by them; another
-//! run of the same file has other names, and stores what was deleted since. Files of earlier versions have no such
-//! number.
+//! run of the same file has other names, and stores what was deleted since.
 //!
 //! `line` is the highest line up to which every line is finished; later ones may be finished too, and are recognised by
 //! their write ids. The file is replaced as a whole, so a reader finds the old state or the new one.
@@ -19,8 +18,8 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use quorate_protocol::types::WriteId;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_128;
 
 /// What is appended to the imported file's name.
 const SUFFIX: &str = ".quorate-progress";
@@ -30,8 +29,8 @@ const SUFFIX: &str = ".quorate-progress";
 pub(super) struct ImportCheckpoint {
     /// Of the imported file.
     pub(super) digest: u128,
-    /// Drawn by the run; `None` for one that an earlier version of the program began.
-    pub(super) run_id: Option<u64>,
+    /// The time-ordered ID from which the run numbers its writes.
+    pub(super) run_id: WriteId,
     /// All lines up to this one are finished.
     pub(super) line: u64,
     /// Lines up to it that were no items.
@@ -42,26 +41,15 @@ pub(super) struct ImportCheckpoint {
 #[serde(deny_unknown_fields)]
 struct CheckpointFile {
     digest: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    run: Option<String>,
+    run: String,
     line: u64,
     bad: u64,
 }
 
 impl ImportCheckpoint {
     /// The beginning of a run with this number.
-    pub(super) const fn new(digest: u128, run: u64) -> Self {
-        Self { digest, run_id: Some(run), line: 0, invalid: 0 }
-    }
-
-    /// What the names of the run's writes are made from, beside their lines.
-    pub(super) fn write_id_seed(&self) -> u128 {
-        let Some(run) = self.run_id else { return self.digest };
-        let mut bytes = [0; 16 + 8];
-        let (front, back) = bytes.split_at_mut(16);
-        front.copy_from_slice(&self.digest.to_be_bytes());
-        back.copy_from_slice(&run.to_be_bytes());
-        xxh3_128(&bytes)
+    pub(super) const fn new(digest: u128, run_id: WriteId) -> Self {
+        Self { digest, run_id, line: 0, invalid: 0 }
     }
 
     /// Where the progress of importing this file is kept.
@@ -82,15 +70,15 @@ impl ImportCheckpoint {
         };
         let raw: CheckpointFile = serde_json::from_slice(&text).with_context(parse_error)?;
         let digest = u128::from_str_radix(&raw.digest, 16).with_context(parse_error)?;
-        let run = raw.run.map(|run| u64::from_str_radix(&run, 16)).transpose().with_context(parse_error)?;
+        let run = raw.run.parse().with_context(parse_error)?;
         Ok(Some(Self { digest, run_id: run, line: raw.line, invalid: raw.bad }))
     }
 
     /// Replaces the file.
     pub(super) fn save(&self, path: &Path) -> anyhow::Result<()> {
         let write_error =
-            || format!("cannot write the progress to {}; give its directory room, or write access", path.display());
-        let run = self.run_id.map(|run| format!("{run:016x}"));
+            || format!("cannot write the progress to {}; choose another file with --progress", path.display());
+        let run = self.run_id.to_string();
         let raw = CheckpointFile { digest: format!("{:032x}", self.digest), run, line: self.line, bad: self.invalid };
         let mut temp_path = path.as_os_str().to_owned();
         temp_path.push(".new");

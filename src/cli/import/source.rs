@@ -1,59 +1,49 @@
-//! The file of an import: its digest, its lines, and the names of the writes that they become.
+//! The input of an import: its lines, grouped into items, and their write IDs.
 
-use std::io::{self, BufRead, Read};
+use std::fs::File;
+use std::io::{self, BufRead, Read, Seek as _};
 use std::ops::RangeInclusive;
+use std::path::Path;
 
+use anyhow::Context as _;
 use bytes::Bytes;
-use quorate_protocol::types::limits::{VALUE_BYTES_MAX, VERSIONS_MAX};
-use quorate_protocol::types::{Address, TableName, WriteId};
-use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
+use quorate_protocol::types::limits::MERGED_VERSIONS_MAX;
+use quorate_protocol::types::{Address, Hlc, TableName, WriteId};
 
+use crate::cli::jsonl::envelope::{LINE_BYTES_MAX, is_envelope_line};
 use crate::cli::jsonl::{ImportExpiry, ItemLine};
 
-/// Longest line, bytes: a value at its limit, each byte of it written as \u0000.
-pub(super) const LINE_BYTES_MAX: usize = VALUE_BYTES_MAX * 6 + 64 * 1024;
-/// Bytes read at once while digesting.
-const CHUNK_BYTES: usize = 256 * 1024;
-
-/// What is known of a file after the first pass.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct FileDigest {
-    pub(super) hash: u128,
-    pub(super) lines: u64,
+/// Returns whether `path` names standard input, a pipe or another stream that can be read only once.
+pub(super) fn is_stream(path: &Path) -> bool {
+    let is_descriptor = ["/dev/stdin", "/dev/fd", "/proc"].iter().any(|prefix| path.starts_with(prefix));
+    path == Path::new("-") || is_descriptor || !path.is_file()
 }
 
-impl FileDigest {
-    pub(super) fn compute(mut file: impl Read) -> io::Result<Self> {
-        let mut hash = Xxh3Default::new();
-        let mut chunk = vec![0; CHUNK_BYTES];
-        let (mut lines, mut last) = (0_u64, b'\n');
-        loop {
-            let count = file.read(&mut chunk)?;
-            let read = chunk.get(..count).unwrap_or_default();
-            let Some(end) = read.last() else { break };
-            hash.update(read);
-            lines += read.split(|byte| *byte == b'\n').count() as u64 - 1;
-            last = *end;
-        }
-        // The last line may lack its newline.
-        Ok(Self { hash: hash.digest128(), lines: lines + u64::from(last != b'\n') })
+/// Opens the input. A stream is copied to an unnamed temporary file, so that it can be verified before the first write.
+pub(super) fn open(path: &Path) -> anyhow::Result<File> {
+    anyhow::ensure!(!path.is_dir(), "it is a directory; name a file of JSON lines");
+    if !is_stream(path) {
+        return Ok(File::open(path)?);
     }
+    let mut stream: Box<dyn Read> =
+        if path == Path::new("-") { Box::new(io::stdin().lock()) } else { Box::new(File::open(path)?) };
+    let copy = tempfile::tempfile().and_then(|mut file| {
+        io::copy(&mut stream, &mut file)?;
+        file.rewind().map(|()| file)
+    });
+    let directory = std::env::temp_dir();
+    copy.with_context(|| format!("failed to copy it to {} (TMPDIR selects another directory)", directory.display()))
 }
 
-/// The name of the write that a line becomes: the same whenever its run goes on
-/// (`ImportCheckpoint::write_id_seed`).
-pub(super) fn write_id(write_id_seed: u128, line: u64) -> WriteId {
-    let mut bytes = [0; 16 + 8];
-    let (front, back) = bytes.split_at_mut(16);
-    front.copy_from_slice(&write_id_seed.to_be_bytes());
-    back.copy_from_slice(&line.to_be_bytes());
-    WriteId::new(xxh3_128(&bytes))
+/// Returns the write ID of a line, which stays the same when the run is resumed.
+pub(super) const fn write_id(run_id: WriteId, line: u64) -> WriteId {
+    WriteId::new(run_id.as_u128().wrapping_add(line as u128))
 }
 
 /// What comes next in a file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ImportEntry {
-    /// Nothing stands in the line.
+    /// An empty line, or the header or trailer of an export.
     Blank(u64),
     /// The line is no item.
     Invalid { line: u64, reason: String },
@@ -76,11 +66,12 @@ pub(super) struct ImportVersion {
     pub(super) write_id: WriteId,
     pub(super) value: Bytes,
     pub(super) expiry: ImportExpiry,
+    pub(super) write_time: Option<Hlc>,
 }
 
 impl ImportVersion {
-    fn new(write_id_seed: u128, number: u64, line: ItemLine) -> Self {
-        Self { write_id: write_id(write_id_seed, number), value: line.value, expiry: line.expiry }
+    fn new(run_id: WriteId, number: u64, line: ItemLine) -> Self {
+        Self { write_id: write_id(run_id, number), value: line.value, expiry: line.expiry, write_time: line.write_time }
     }
 }
 
@@ -104,7 +95,7 @@ impl ImportItem {
 /// Reads a file line by line.
 pub(super) struct ImportReader<R> {
     reader: R,
-    write_id_seed: u128,
+    run_id: WriteId,
     table: TableName,
     /// Lines that are finished already.
     skip: u64,
@@ -122,8 +113,8 @@ enum ParsedLine {
 
 impl<R: BufRead> ImportReader<R> {
     /// A source that begins after the first `skip` lines.
-    pub(super) const fn new(reader: R, write_id_seed: u128, table: TableName, skip: u64) -> Self {
-        Self { reader, write_id_seed, table, skip, line: 0, peeked: None }
+    pub(super) const fn new(reader: R, run_id: WriteId, table: TableName, skip: u64) -> Self {
+        Self { reader, run_id, table, skip, line: 0, peeked: None }
     }
 
     /// The next entry; `None` at the end of the file.
@@ -138,11 +129,11 @@ impl<R: BufRead> ImportReader<R> {
             Some(ParsedLine::Invalid { line, reason }) => return Ok(Some(ImportEntry::Invalid { line, reason })),
             Some(ParsedLine::Item(line, item)) => (line, item),
         };
-        let mut versions = vec![ImportVersion::new(self.write_id_seed, first_line, first.clone())];
-        while versions.len() < VERSIONS_MAX && first.context.is_some() {
+        let mut versions = vec![ImportVersion::new(self.run_id, first_line, first.clone())];
+        while versions.len() < MERGED_VERSIONS_MAX && first.context.is_some() {
             match self.parse()? {
                 Some(ParsedLine::Item(line, item)) if item.is_sibling_of(&first) => {
-                    versions.push(ImportVersion::new(self.write_id_seed, line, item));
+                    versions.push(ImportVersion::new(self.run_id, line, item));
                 }
                 other => {
                     self.peeked = other;
@@ -174,11 +165,10 @@ impl<R: BufRead> ImportReader<R> {
                 let reason = format!("the line has more than {LINE_BYTES_MAX} bytes, more than any value needs");
                 return Ok(Some(ParsedLine::Invalid { line, reason }));
             }
-            let text = text.trim_ascii();
-            if text.is_empty() {
+            if is_envelope_line(&text) || text.trim_ascii().is_empty() {
                 return Ok(Some(ParsedLine::Blank(line)));
             }
-            return Ok(Some(match ItemLine::parse(text, &self.table) {
+            return Ok(Some(match ItemLine::parse(text.trim_ascii(), &self.table) {
                 Ok(item) => ParsedLine::Item(line, item),
                 Err(reason) => ParsedLine::Invalid { line, reason },
             }));

@@ -37,6 +37,9 @@ fn bad_lines_say_what_is_wrong() {
         (r#"{"key":"k","value":7}"#, "expected a string"),
         (r#"{"key":"k","value":"v","expires_at":7}"#, "expected a string"),
         (r#"{"key":"k","value":"v","expires_at":"never"}"#, "no time"),
+        (r#"{"key":"k","value":"v","written_at":"today"}"#, r#""written_at" is no time"#),
+        (r#"{"key":"k","value":"v","written_at":"1970-01-01T00:00:00Z"}"#, "must be after"),
+        (r#"{"key":"k","value":"v","write_counter":1}"#, r#"needs "written_at""#),
         (r#"{"key":"k","value":"v"} {}"#, "trailing"),
         (&format!(r#"{{"key":"{long}","value":"v"}}"#), "the limit is 1024"),
     ] {
@@ -61,6 +64,7 @@ fn what_is_written_is_read_back() {
     let read = Versions { context, values: vec![value(b"text\n", 1), value(b"\xfe", 2)] };
     let text = encode_lines(&address, &read).unwrap();
     let lines: Vec<ItemLine> = text.lines().map(|line| parse(line).unwrap()).collect();
+    assert!(lines[0].write_time < lines[1].write_time, "siblings with equal times keep the order of their dots");
     assert!(lines[0].is_sibling_of(&lines[1]));
     assert!(lines.iter().all(|line| line.address == address));
     assert_eq!((&lines[0].value[..], &lines[1].value[..]), (&b"text\n"[..], &b"\xfe"[..]));
@@ -74,7 +78,8 @@ fn what_is_written_is_read_back() {
     let plain = &Address::new("t".into(), "k".into(), "".into()).unwrap();
     let single = Versions { values: vec![value(b"v", 1)], ..read.clone() };
     let text = encode_lines(plain, &single).unwrap();
-    assert_eq!(text, "{\"table\":\"t\",\"key\":\"k\",\"value\":\"v\",\"expires_at\":null}\n");
+    let times = r#""written_at":"1970-01-01T00:00:00.000Z","write_counter":1,"expires_at":null"#;
+    assert_eq!(text, format!("{{\"table\":\"t\",\"key\":\"k\",\"value\":\"v\",{times}}}\n"));
     let by_hand = text.replace(",\"expires_at\":null", "");
     assert_eq!(
         [parse(&text).unwrap().expiry, parse(&by_hand).unwrap().expiry],
@@ -98,4 +103,5 @@ fn siblings_are_written_from_the_oldest_to_the_latest() {
         Versions { values: [("new", 1, 8), ("old", 2, 7)].map(value).into(), context: Context::from_token("t".into()) };
     let lines = encode_lines(&Address::new("t".into(), "k".into(), Bytes::new()).unwrap(), &read).unwrap();
     assert_eq!(lines.lines().map(|line| parse(line).unwrap().value).collect::<Vec<_>>(), ["old", "new"]);
+    assert!(lines.lines().map(|line| parse(line).unwrap().write_time.unwrap().to_bits()).eq([7, 8]));
 }

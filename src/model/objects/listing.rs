@@ -107,7 +107,11 @@ impl<I: ItemStore> ObjectStore<I> {
                     next = Some(prefix_end(group));
                     break;
                 }
-                page.objects.push(ObjectInfo::new(&name, Manifest::decode(&version.value)?, version.hlc.wall_time()));
+                page.objects.push(ObjectInfo::new(
+                    &name,
+                    Manifest::decode(&version.value)?,
+                    version.write_time().wall_time(),
+                ));
             }
         }
         Ok(page)

@@ -191,7 +191,7 @@ impl<I: ItemStore> ObjectStore<I> {
         for version in &found.versions {
             let manifest = Manifest::decode(&version.value)?;
             if manifest.upload() == Some(upload) && manifest.etag == etag {
-                return Ok(ObjectInfo::new(name, manifest, version.hlc.wall_time()));
+                return Ok(ObjectInfo::new(name, manifest, version.write_time().wall_time()));
             }
         }
         Err(ObjectError::NoSuchUpload)

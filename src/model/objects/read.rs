@@ -91,7 +91,7 @@ impl<I: ItemStore> ObjectStore<I> {
                     ObjectData::Extents { upload: *upload, extents: decode_extents(&list.value, manifest.size)? }
                 }
             };
-            let info = ObjectInfo::new(name, manifest, version.hlc.wall_time());
+            let info = ObjectInfo::new(name, manifest, version.write_time().wall_time());
             return Ok(Object { objects: self.clone(), bucket: bucket.clone(), name: name.clone(), info, data });
         }
     }

@@ -50,7 +50,7 @@ pub(super) type StoreError<I> = ObjectError<<I as ItemStore>::Error>;
 
 /// The version that is shown of several: the last one written.
 pub(super) fn newest(versions: &[Version]) -> Option<&Version> {
-    versions.iter().max_by_key(|version| (version.hlc, version.dot))
+    versions.iter().max_by_key(|version| (version.write_time(), version.dot))
 }
 
 fn bucket_address(name: &str) -> Address {

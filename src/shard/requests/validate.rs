@@ -4,7 +4,7 @@
 //! in `write::validate_put`.
 
 use quorate_protocol::types::Address;
-use quorate_protocol::types::limits::{ITEM_BYTES_MAX, VECTOR_ENTRIES_WRITABLE, VERSIONS_MAX};
+use quorate_protocol::types::limits::{ITEM_BYTES_MAX, REPLICAS_MAX, VECTOR_ENTRIES_WRITABLE, VERSIONS_MAX};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, Header, PutRequest};
 
@@ -80,9 +80,11 @@ pub(super) fn validate_item_limits(
     }
     let surviving = item.versions().iter().filter(|version| !context.covers(version.dot));
     let (count, bytes) = surviving.fold((0, 0), |(count, bytes), version| (count + 1, bytes + version.value.len()));
-    if count >= VERSIONS_MAX {
+    // An import has to restore all siblings that the owners have accepted independently of each other.
+    let limit = if request.preserved_time.is_some() { VERSIONS_MAX * REPLICAS_MAX } else { VERSIONS_MAX };
+    if count >= limit {
         let message = format!(
-            "the item has {count} concurrent versions; the limit is {VERSIONS_MAX}: read it, merge them, and write the \
+            "the item has {count} concurrent versions; the limit is {limit}: read it, merge them, and write the \
              result with the context of that read"
         );
         return Err(Failure::new(FailureCode::TooLarge, message));

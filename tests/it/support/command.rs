@@ -143,6 +143,11 @@ impl CommandOutput {
         String::from_utf8_lossy(&self.stdout).into_owned()
     }
 
+    /// Returns the lines of an export without its header and trailer.
+    pub(crate) fn item_lines(&self) -> Vec<String> {
+        self.text().lines().filter(|line| !line.starts_with("{\"export")).map(str::to_owned).collect()
+    }
+
     /// Standard output as JSON.
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.stdout).unwrap_or_else(|error| panic!("no JSON ({error}):\n{self}"))

@@ -1,0 +1,53 @@
+//! Restores the table settings of an export.
+
+use anyhow::{Context as _, bail, ensure};
+use quorate_client::Client;
+use quorate_pki::Role;
+use quorate_protocol::ring::TableSettings;
+use quorate_protocol::types::{ConflictPolicy, TableName};
+
+use crate::cli::output;
+use crate::cli::tables::{describe_settings, ensure_no_siblings, unreached_note};
+
+const REMEDY: &str = "or pass --skip-settings to import only the items";
+
+/// Gives the exported settings to the tables that have none. All tables are checked before the first is changed.
+///
+/// Existing settings are never overwritten, because a change of the conflict policy can drop values.
+pub(super) async fn restore(
+    client: &Client,
+    role: &Role,
+    exported: &[(TableName, TableSettings)],
+) -> anyhow::Result<()> {
+    let tables = client.tables();
+    let current = tables.all().await.context("cannot read the table settings")?;
+    let mut missing = Vec::new();
+    for (table, settings) in exported {
+        let (name, description) = (table.as_str(), describe_settings(settings));
+        match current.entry(name).and_then(|entry| entry.settings) {
+            Some(existing) if existing == *settings => continue,
+            Some(existing) => bail!(
+                "the settings of table {name} ({}) differ from those in the export ({description}); change them with \
+                 `quorate table set`, {REMEDY}",
+                describe_settings(&existing)
+            ),
+            None => {}
+        }
+        ensure!(
+            matches!(role, Role::Admin(_)),
+            "only an administrator can restore the settings of table {name} ({description}); use an administrator's \
+             --profile, {REMEDY}"
+        );
+        if settings.conflicts == ConflictPolicy::LastWriterWins {
+            ensure_no_siblings(&tables, table).await?;
+        }
+        missing.push((table, settings, description));
+    }
+    for (table, settings, description) in missing {
+        let name = table.as_str();
+        let changed = tables.change(table, current.entry(name), Some(*settings)).await;
+        let changed = changed.with_context(|| format!("failed to restore the settings of table {name}"))?;
+        output::print_stderr(format!("created table {name}: {description}\n{}", unreached_note(&changed)).trim_end());
+    }
+    Ok(())
+}

@@ -1,0 +1,195 @@
+//! The header and the trailer of an export, which surround its item lines.
+//!
+//! ```json
+//! {"export":{"format":1,"tables":{"sessions":{"conflicts":"lww","ttl_ms":3600000,"versions":null}}}}
+//! {"table":"sessions","key":"5f1c","value":"alice","written_at":"2026-11-25T08:00:00.000Z","expires_at":null}
+//! {"export_end":{"lines":1,"xxh128":"5c0e.."}}
+//! ```
+//!
+//! The trailer has the number of item lines and the XXH3-128 of all bytes before it. Input with a header must end with a
+//! matching trailer. Input with neither is a plain list of items.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, Read as _, Write};
+
+use anyhow::{Context as _, anyhow, ensure};
+use quorate_protocol::ring::TableSettings;
+use quorate_protocol::types::TableName;
+use quorate_protocol::types::limits::VALUE_BYTES_MAX;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3Default;
+
+use crate::cli::cluster::ConflictPolicyArg;
+
+/// The longest line in bytes: the largest value, with each byte written as `\u0000`.
+pub(in crate::cli) const LINE_BYTES_MAX: usize = VALUE_BYTES_MAX * 6 + 64 * 1024;
+
+const FORMAT: u32 = 1;
+
+const REMEDY: &str =
+    "use an intact export, or remove the lines that start with {\"export to import the items unchecked";
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+enum EnvelopeLine {
+    #[serde(rename = "export")]
+    Header { format: u32, tables: BTreeMap<String, RawSettings> },
+    #[serde(rename = "export_end")]
+    Trailer { lines: u64, xxh128: String },
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawSettings {
+    conflicts: String,
+    ttl_ms: Option<u64>,
+    versions: Option<u16>,
+}
+
+/// Returns whether `line` starts like a header or a trailer.
+pub(in crate::cli) fn is_envelope_line(line: &[u8]) -> bool {
+    line.starts_with(b"{\"export")
+}
+
+/// A writer that adds the header and the trailer to item lines.
+pub(in crate::cli) struct ExportWriter<W> {
+    out: W,
+    hash: Box<Xxh3Default>,
+    lines: u64,
+}
+
+impl<W: Write> ExportWriter<W> {
+    /// Writes the header with the settings of `tables`.
+    pub(in crate::cli) fn start<'a>(
+        out: W,
+        tables: impl IntoIterator<Item = (&'a str, TableSettings)>,
+    ) -> io::Result<Self> {
+        let tables = tables.into_iter().map(|(name, TableSettings { conflicts, ttl_ms, versions })| {
+            (name.to_owned(), RawSettings { conflicts: conflicts.as_str().to_owned(), ttl_ms, versions })
+        });
+        let header = EnvelopeLine::Header { format: FORMAT, tables: tables.collect() };
+        let mut writer = Self { out, hash: Box::default(), lines: 0 };
+        writer.write(&(serde_json::to_string(&header)? + "\n"))?;
+        Ok(writer)
+    }
+
+    /// Writes item lines, each of which must end with a newline.
+    pub(in crate::cli) fn write_items(&mut self, lines: &str) -> io::Result<()> {
+        self.lines += lines.lines().count() as u64;
+        self.write(lines)
+    }
+
+    /// Writes the trailer and flushes the output.
+    pub(in crate::cli) fn finish(mut self) -> io::Result<()> {
+        let trailer = EnvelopeLine::Trailer { lines: self.lines, xxh128: format_checksum(&self.hash) };
+        self.write(&(serde_json::to_string(&trailer)? + "\n"))?;
+        self.out.flush()
+    }
+
+    fn write(&mut self, text: &str) -> io::Result<()> {
+        self.hash.update(text.as_bytes());
+        self.out.write_all(text.as_bytes())
+    }
+}
+
+/// The result of the first pass over the input of an import.
+#[derive(Debug)]
+pub(in crate::cli) struct InputSummary {
+    /// The hash of the whole input, which identifies it when an import is resumed.
+    pub(in crate::cli) digest: u128,
+    /// The number of lines, without the header and the trailer.
+    pub(in crate::cli) lines: u64,
+    /// The table settings in the header.
+    pub(in crate::cli) tables: Vec<(TableName, TableSettings)>,
+}
+
+/// Reads all of `input`. Fails if it is empty, or an export that was truncated or changed.
+pub(in crate::cli) fn verify(mut input: impl BufRead) -> anyhow::Result<InputSummary> {
+    let (mut hash, mut chunk) = (Xxh3Default::new(), Vec::new());
+    let (mut header, mut has_trailer, mut lines, mut is_line_start) = (None, false, 0, true);
+    while (&mut input).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut chunk)? > 0 {
+        ensure!(!has_trailer, "there is data after the end of the export; import each export by itself");
+        if is_line_start && is_envelope_line(&chunk) {
+            let line = serde_json::from_slice(&chunk);
+            match line.map_err(|error| anyhow!("invalid export header or trailer ({error}); {REMEDY}"))? {
+                EnvelopeLine::Header { format, tables } => {
+                    ensure!(header.is_none() && lines == 0, "an export header is not on the first line; {REMEDY}");
+                    ensure!(
+                        format == FORMAT,
+                        "export format {format} is not supported, only {FORMAT}; upgrade quorate"
+                    );
+                    header = Some(tables.into_iter().map(parse_table).collect::<anyhow::Result<Vec<_>>>()?);
+                }
+                EnvelopeLine::Trailer { lines: expected, xxh128 } => {
+                    ensure!(header.is_some(), "the export has no header; {REMEDY}");
+                    ensure!(lines == expected, "the export has {lines} item lines instead of {expected}; {REMEDY}");
+                    ensure!(xxh128 == format_checksum(&hash), "the export does not match its checksum; {REMEDY}");
+                    has_trailer = true;
+                }
+            }
+        } else {
+            lines += u64::from(is_line_start);
+        }
+        hash.update(&chunk);
+        is_line_start = chunk.ends_with(b"\n");
+        chunk.clear();
+    }
+    ensure!(header.is_some() || lines > 0, "the input is empty; check the command that produced it");
+    ensure!(header.is_none() || has_trailer, "the export is truncated after {lines} item lines; {REMEDY}");
+    Ok(InputSummary { digest: hash.digest128(), lines, tables: header.unwrap_or_default() })
+}
+
+fn parse_table((name, raw): (String, RawSettings)) -> anyhow::Result<(TableName, TableSettings)> {
+    let ConflictPolicyArg(conflicts) =
+        raw.conflicts.parse().map_err(|error| anyhow!("invalid conflict policy of table {name:?}: {error}"))?;
+    let name = TableName::new(name.into()).context("invalid table in the export header")?;
+    Ok((name, TableSettings { conflicts, ttl_ms: raw.ttl_ms, versions: raw.versions }))
+}
+
+fn format_checksum(hash: &Xxh3Default) -> String {
+    format!("{:032x}", hash.digest128())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::types::ConflictPolicy;
+
+    use super::*;
+
+    const SETTINGS: TableSettings =
+        TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(5), versions: Some(3) };
+
+    fn export() -> Vec<u8> {
+        let mut out = Vec::new();
+        let mut writer = ExportWriter::start(&mut out, [("t", SETTINGS)]).unwrap();
+        writer.write_items("{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":\"2\"}\n").unwrap();
+        writer.finish().unwrap();
+        out
+    }
+
+    #[test]
+    fn intact_export_yields_its_settings_and_line_count() {
+        let summary = verify(export().as_slice()).unwrap();
+        assert_eq!((summary.lines, summary.tables), (2, vec![(TableName::new("t".into()).unwrap(), SETTINGS)]));
+    }
+
+    /// A cut within the first word leaves a line that the import reports as invalid.
+    #[test]
+    fn any_truncation_or_flipped_bit_is_detected() {
+        let export = export();
+        for at in 0..export.len() - 1 {
+            assert!((1..8).contains(&at) || verify(&export[..at]).is_err(), "cut at {at}");
+            let mut changed = export.clone();
+            changed[at] ^= 1;
+            assert!(verify(changed.as_slice()).is_err(), "bit flipped at {at}");
+        }
+        verify(export.repeat(2).as_slice()).unwrap_err();
+    }
+
+    #[test]
+    fn plain_lines_are_counted_with_or_without_a_final_newline() {
+        for (text, lines) in [("a", 1), ("a\n", 1), ("a\nb", 2), ("a\n\nb\n", 3)] {
+            assert_eq!(verify(text.as_bytes()).unwrap().lines, lines, "{text:?}");
+        }
+    }
+}
