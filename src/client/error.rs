@@ -65,7 +65,7 @@ pub enum ClientError {
     /// The cursor of another range. Nothing was sent. Whose fault: the caller's.
     #[error(transparent)]
     Cursor(#[from] CursorError),
-    /// An item is no record, or a record would be too large. Nothing was written.
+    /// A record cannot be read or updated.
     #[error(transparent)]
     Record(#[from] RecordError),
     /// Something cannot be a cell's. Nothing was sent. Whose fault: the caller's.

@@ -66,29 +66,8 @@ impl ItemStore for ClientItemStore {
         retrying.run(spec).await
     }
 
-    /// Writes an item, and writes it again until the time is over, as long as that may help: what a model has read and
-    /// put together for it would be lost.
     async fn put(&self, request: PutRequest) -> Result<PutReply, ClientError> {
-        let deadline = Instant::now() + self.next_timeout();
-        let mut rounds = 0;
-        loop {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let attempt = if rounds == 0 { Attempt::First } else { Attempt::Repeat };
-            let error = match write(&self.shared, &request, self.by_model, attempt, remaining).await {
-                Ok(written) => return Ok(written),
-                Err(error) => error,
-            };
-            rounds += 1;
-            let retry_after_ms = match &error {
-                ClientError::Rejected { failure, .. } if failure.code.is_retryable() => failure.retry_after_ms,
-                _ => return Err(error),
-            };
-            let wait = retry_delay(rounds, Duration::from_millis(retry_after_ms.into()));
-            if Instant::now() + wait >= deadline {
-                return Err(error);
-            }
-            sleep(wait).await;
-        }
+        self.put_attempt(request, Attempt::First).await
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, ClientError> {
@@ -104,7 +83,7 @@ impl ItemStore for ClientItemStore {
     }
 
     fn is_too_many_siblings(error: &ClientError) -> bool {
-        error.code() == Some(FailureCode::TooLarge)
+        error.code() == Some(FailureCode::TooManySiblings)
     }
 
     fn replicas(&self) -> u8 {
@@ -125,6 +104,35 @@ impl ItemStore for ClientItemStore {
 impl TimedItemStore for ClientItemStore {
     fn with_timeout(&self, timeout: Duration) -> Self {
         Self { request_timeout: timeout.min(self.request_timeout), ..self.clone() }
+    }
+
+    /// Writes an item, and writes it again until the time is over, as long as that may help: what a model has read and
+    /// put together for it would be lost.
+    async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, ClientError> {
+        let deadline = Instant::now() + self.next_timeout();
+        let mut rounds = 0;
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let attempt = if rounds == 0 { attempt } else { Attempt::Repeat };
+            let error = match write(&self.shared, &request, self.by_model, attempt, remaining).await {
+                Ok(written) => return Ok(written),
+                Err(error) => error,
+            };
+            rounds += 1;
+            let retry_after_ms = match &error {
+                ClientError::Rejected { failure, .. } if failure.code.is_retryable() => failure.retry_after_ms,
+                _ => return Err(error),
+            };
+            let wait = retry_delay(rounds, Duration::from_millis(retry_after_ms.into()));
+            if Instant::now() + wait >= deadline {
+                return Err(error);
+            }
+            sleep(wait).await;
+        }
+    }
+
+    fn failure_code(error: &ClientError) -> Option<FailureCode> {
+        error.code()
     }
 
     fn is_unavailable(error: &ClientError) -> bool {

@@ -451,13 +451,13 @@ impl FakeCluster {
         let items = node.items.lock().unwrap();
         let Some(item) = items.get(&item_key(address)) else {
             let token = version::CausalContext::default().to_token(address, &self.keys);
-            return GetReply { token, versions: Vec::new() };
+            return GetReply { token, versions: Vec::new(), horizon: Hlc::ZERO };
         };
         let mut visible = item.visible(wall_clock_now());
         if *behavior == Behavior::CorruptsValues {
             visible.live.iter_mut().for_each(|version| version.checksum ^= 1);
         }
-        GetReply { token: visible.context.to_token(address, &self.keys), versions: visible.live }
+        GetReply { token: visible.context.to_token(address, &self.keys), versions: visible.live, horizon: Hlc::ZERO }
     }
 
     fn apply(&self, node: &FakeNode, put: &PutRequest) -> PutReply {

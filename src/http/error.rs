@@ -93,7 +93,7 @@ impl ErrorCode {
     pub(crate) const fn status(self) -> StatusCode {
         match self {
             Self::Failed(FailureCode::BadInput | FailureCode::Unsupported) => StatusCode::BAD_REQUEST,
-            Self::Failed(FailureCode::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Failed(FailureCode::TooLarge | FailureCode::TooManySiblings) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Failed(FailureCode::NotAllowed) => StatusCode::FORBIDDEN,
             Self::Failed(FailureCode::Overloaded) => StatusCode::TOO_MANY_REQUESTS,
             Self::Failed(FailureCode::TimedOut) => StatusCode::GATEWAY_TIMEOUT,

@@ -116,12 +116,8 @@ impl<D: Backend> ItemStore for HttpItemStore<D> {
     }
 
     async fn put(&self, request: PutRequest) -> Result<PutReply, ApiError> {
-        let limit = self.state.backend.value_bytes_max();
-        if request.value.len() > limit {
-            return Err(body::too_large(&format!("{} bytes", request.value.len()), limit));
-        }
         let attempt = if self.supplied_id == Some(request.write_id) { Attempt::Repeat } else { Attempt::First };
-        put(&self.state, &self.client, &request, attempt, self.next_timeout()).await
+        self.put_attempt(request, attempt).await
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, ApiError> {
@@ -134,7 +130,7 @@ impl<D: Backend> ItemStore for HttpItemStore<D> {
     }
 
     fn is_too_many_siblings(error: &ApiError) -> bool {
-        error.code == ErrorCode::Failed(FailureCode::TooLarge)
+        error.code == ErrorCode::Failed(FailureCode::TooManySiblings)
     }
 
     fn replicas(&self) -> u8 {
@@ -154,6 +150,18 @@ impl<D: Backend> ItemStore for HttpItemStore<D> {
 impl<D: Backend> TimedItemStore for HttpItemStore<D> {
     fn with_timeout(&self, timeout: Duration) -> Self {
         Self { request_timeout: timeout.min(self.request_timeout), ..self.clone() }
+    }
+
+    async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, ApiError> {
+        let limit = self.state.backend.value_bytes_max();
+        if request.value.len() > limit {
+            return Err(body::too_large(&format!("{} bytes", request.value.len()), limit));
+        }
+        put(&self.state, &self.client, &request, attempt, self.next_timeout()).await
+    }
+
+    fn failure_code(error: &ApiError) -> Option<FailureCode> {
+        if let ErrorCode::Failed(code) = error.code { Some(code) } else { None }
     }
 
     fn is_unavailable(error: &ApiError) -> bool {

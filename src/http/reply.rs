@@ -110,7 +110,7 @@ pub(crate) fn response_bytes(reply: &GetReply, as_json: bool) -> usize {
 /// The answer to a read that found something. The caller has verified the versions, and took memory for
 /// [`response_bytes`] of them: it is given back when the socket has taken the answer.
 pub(crate) fn read_response(reply: GetReply, as_json: bool, charge: MemoryCharge) -> Response {
-    let GetReply { token, versions } = reply;
+    let GetReply { token, versions, .. } = reply;
     let count = versions.len();
     let expires_at = versions.first().filter(|_| count == 1).and_then(|only| only.expires_at.time());
     let (status, content_type, body) = match (<[Version; 1]>::try_from(versions), as_json) {

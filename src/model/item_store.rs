@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::types::{Address, Expiry, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, WriteMode};
+use quorate_protocol::wire::{
+    FailureCode, GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, WriteMode,
+};
 
 /// The position of a request among the attempts of its write (see `quorate_protocol::version::Receipts`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,6 +72,16 @@ pub trait TimedItemStore: ItemStore {
     /// The same items, with so much time at most for each request.
     #[must_use]
     fn with_timeout(&self, timeout: Duration) -> Self;
+
+    /// Writes an item like [`ItemStore::put`], but starts with the given attempt.
+    fn put_attempt(
+        &self,
+        request: PutRequest,
+        attempt: Attempt,
+    ) -> impl Future<Output = Result<PutReply, Self::Error>> + Send;
+
+    /// Returns the code with which a node rejected the request.
+    fn failure_code(error: &Self::Error) -> Option<FailureCode>;
 
     /// Whether an error says that nobody could tell what there is.
     fn is_unavailable(error: &Self::Error) -> bool;

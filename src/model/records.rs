@@ -6,7 +6,8 @@
 //! of what is in a value.
 //!
 //! ```text
-//!   value       1 u8 | flags u8: 1 whole by this write, 2 by another | seen u64 | [stamp] | count u16 | attribute*
+//!   value       1 u8 | flags u8: 1 whole by this write, 2 by another | seen u64 | [stamp] | count u32 | attribute*
+//!               | count u32 | stamp*: the history, by rising actor
 //!   attribute   name len u8 | name | flags u8: 1 removed, 2 by another write | [stamp] | [value len u32 | value]
 //!   stamp       HLC u64 | actor u64 | counter u64                                    attributes by rising name
 //! ```
@@ -15,25 +16,39 @@
 //! brought the change, and the write that carries it itself needs none: so no client's clock is ever in a record.
 //! `seen` is the latest stamp that the writer saw; its own counts as later, whatever the clocks said.
 //!
-//! A write of the record as a whole ends every attribute that is older. A removed attribute is remembered, because an
-//! older value of it may come from a replica that was away; writing the record as a whole forgets it.
+//! A write of the record as a whole ends every attribute that is older.
+//!
+//! # Removals
+//!
+//! A sibling can still hold an attribute that was removed. Two things keep it from coming back:
+//!
+//! - A *removal marker* has the stamp of the removal, and wins over every earlier change of the attribute.
+//! - The *history* is a version vector of the writes whose attributes the writer has read. An attribute that a version's
+//!   history covers and that the version lacks was removed, as in an observed-remove set (Bieniusa et al., 2012).
+//!
+//! The history does not grow with the number of removals, so only the newest [`REMOVAL_MARKERS_MAX`] markers are kept.
+//! Without its marker, a removal no longer wins over a concurrent change that it has not seen. Markers and history
+//! entries are dropped once they are below the purge horizon, when all siblings of that age have been merged.
 //!
 //! *Caveats.* A removal is one of what its writer was shown: an attribute that somebody sets at the same moment, and
 //! that was not there before, stays. A record that is deleted while somebody changes it stays as that one wrote it. In
 //! a last-writer-wins table one of two changes at the same moment is lost, for that is what was asked for.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes};
 use quorate_protocol::types::{ActorId, Hlc, WallTime};
-use quorate_protocol::version::Dot;
+use quorate_protocol::version::{Dot, VectorEntry, VersionVector};
 use serde_json::{Map, Value};
 
 use crate::json;
 use crate::timestamp::{StampedValue, WriteStamp};
 
-/// Attributes of a record, removed ones that it remembers included.
+/// The number of attributes beyond which an update cannot grow a record. Concurrent updates together may exceed it.
 pub const ATTRIBUTES_MAX: usize = 1_024;
+/// The number of earlier removal markers that an update keeps: about 5 KiB with short names, and at most 35 KiB.
+pub const REMOVAL_MARKERS_MAX: usize = 128;
 /// Bytes of an attribute's name.
 pub const NAME_BYTES_MAX: usize = u8::MAX as usize;
 
@@ -46,18 +61,22 @@ const REPLACED_EARLIER: u8 = 2;
 const REMOVED: u8 = 1;
 const STAMPED: u8 = 2;
 
-/// Why a record cannot be read or written. Nothing was written.
+/// An error in reading or updating a record. Nothing was written, unless the variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// Whose fault: the caller's.
     #[error("the name of an attribute has {0} bytes; use 1 to {NAME_BYTES_MAX}")]
     InvalidName(usize),
-    /// Whose fault: the caller's, or many changes by many over time.
+    /// The update adds too many attributes.
     #[error(
-        "the record would have {0} attributes, with the removed ones that it remembers; the limit is {ATTRIBUTES_MAX}: \
-         write it as a whole, which forgets the removed ones, or split it over several sort keys"
+        "the record would have {0} attributes; the limit is {ATTRIBUTES_MAX}: remove some, or split the record over \
+         several sort keys"
     )]
     TooManyAttributes(usize),
+    /// The timeout elapsed while other clients kept updating the record. As after any timeout, the update may still be
+    /// applied, and it is safe to send it again.
+    #[error("timed out after {0} ms behind other updates of the record; try again, or use a longer timeout")]
+    Contended(u128),
     /// Whose fault: of whoever wrote something else there.
     #[error(
         "the item is no record: its version {0} was written as a plain value; read it by an ordinary get, and write \
@@ -72,6 +91,8 @@ pub struct Attributes {
     /// The latest write of the record as a whole.
     replaced_at: Option<WriteStamp>,
     by_name: BTreeMap<String, AttributeState>,
+    /// The writes whose attributes were read. An entry's timestamp is that of the last update that found one of them.
+    history: VersionVector,
     /// When the last of the versions is over.
     expiry: WallTime,
 }
@@ -137,10 +158,12 @@ impl RecordUpdate {
             kept.clear();
         }
         kept.retain(|name, _| !changed.contains_key(name));
-        let count = changed.len() + kept.len();
-        if count > ATTRIBUTES_MAX {
-            return Err(RecordError::TooManyAttributes(count));
+        let values = changed.values().copied().chain(kept.values().map(|state| &state.value));
+        let live = values.flatten().count();
+        if live > ATTRIBUTES_MAX && live > current.iter().count() {
+            return Err(RecordError::TooManyAttributes(live));
         }
+        drop_oldest_markers(&mut kept);
         let mut out = Vec::new();
         out.put_u8(FORMAT);
         let replaced_at = current.replaced_at.filter(|_| !self.replace);
@@ -149,7 +172,7 @@ impl RecordUpdate {
         if let Some(stamp) = replaced_at {
             put_stamp(&mut out, stamp);
         }
-        out.put_u16(u16::try_from(count).expect("1,024 at most"));
+        out.put_u32(u32::try_from(changed.len() + kept.len()).unwrap_or(u32::MAX));
         let changed = changed.into_iter().map(|(name, value)| (name, (None, value)));
         let kept = kept.into_iter().map(|(name, state)| (name, (Some(&state.stamp), &state.value)));
         for (name, (stamp, value)) in changed.chain(kept).collect::<BTreeMap<_, _>>() {
@@ -164,7 +187,21 @@ impl RecordUpdate {
                 out.put_slice(value);
             }
         }
+        out.put_u32(u32::try_from(current.history.len()).unwrap_or(u32::MAX));
+        for entry in current.history.entries() {
+            put_stamp(&mut out, WriteStamp { hlc: entry.stamp, dot: entry.dot });
+        }
         Ok(out.into())
+    }
+}
+
+/// Keeps only the newest [`REMOVAL_MARKERS_MAX`] removal markers.
+fn drop_oldest_markers(attributes: &mut BTreeMap<&String, &AttributeState>) {
+    let markers = attributes.iter().filter(|(_, state)| state.value.is_none());
+    let mut markers: Vec<_> = markers.map(|(name, state)| (Reverse(state.stamp), *name)).collect();
+    markers.sort_unstable();
+    for (_, name) in markers.into_iter().skip(REMOVAL_MARKERS_MAX) {
+        attributes.remove(name);
     }
 }
 
@@ -174,26 +211,46 @@ impl Attributes {
     /// # Errors
     /// [`RecordError::NotARecord`].
     pub fn read<'a>(versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Result<Self, RecordError> {
-        versions.into_iter().map(Into::into).try_fold(
-            Self::default(),
-            |all, StampedValue { stamp, expires_at, value }| {
-                let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
-                Ok(all.merge(Self { expiry: expires_at.unwrap_or(NEVER), ..one }))
-            },
-        )
+        let decode = |StampedValue { stamp, expires_at, value }| {
+            let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
+            Ok(Self { expiry: expires_at.unwrap_or(NEVER), ..one })
+        };
+        let versions: Vec<Self> = versions.into_iter().map(Into::into).map(decode).collect::<Result<_, _>>()?;
+        let mut all = versions.iter().fold(Self::default(), Self::merge);
+        for (name, state) in &mut all.by_name {
+            if versions.iter().any(|version| version.has_removed(name, state)) {
+                state.value = None;
+            }
+        }
+        // A read that returns a write also returns the actor's earlier writes, or versions that replaced them.
+        for state in versions.iter().flat_map(|version| version.by_name.values()).filter(|it| it.value.is_some()) {
+            all.history.add(state.stamp.dot, VectorEntry::UNREPLACED);
+        }
+        Ok(all)
+    }
+
+    /// Returns whether the writer of this version knew `state` and left the attribute out.
+    fn has_removed(&self, name: &str, state: &AttributeState) -> bool {
+        self.history.covers(state.stamp.dot) && self.by_name.get(name).is_none_or(|own| own.value.is_none())
+    }
+
+    /// Drops the removal markers and history entries below `horizon`, which must come from the same read.
+    fn purge(&mut self, horizon: Hlc) {
+        self.by_name.retain(|_, state| state.value.is_some() || state.stamp.hlc >= horizon);
+        self.history.prune(horizon);
     }
 
     /// What two versions of a record are together: commutative, associative, idempotent.
-    #[must_use]
-    pub fn merge(mut self, other: Self) -> Self {
+    fn merge(mut self, other: &Self) -> Self {
+        self.history.join(&other.history);
         self.replaced_at = self.replaced_at.max(other.replaced_at);
         self.expiry = self.expiry.max(other.expiry);
-        for (name, state) in other.by_name {
-            match self.by_name.get_mut(&name) {
-                Some(own) if *own >= state => {}
-                Some(own) => *own = state,
+        for (name, state) in &other.by_name {
+            match self.by_name.get_mut(name) {
+                Some(own) if *own >= *state => {}
+                Some(own) => own.clone_from(state),
                 None => {
-                    self.by_name.insert(name, state);
+                    self.by_name.insert(name.clone(), state.clone());
                 }
             }
         }
@@ -251,10 +308,7 @@ impl Attributes {
             REPLACED_EARLIER => Some(take_stamp(buf)?),
             _ => return None,
         };
-        let count = usize::from(buf.try_get_u16().ok()?);
-        if count > ATTRIBUTES_MAX {
-            return None;
-        }
+        let count = buf.try_get_u32().ok()?;
         let mut by_name = BTreeMap::new();
         for _ in 0..count {
             let len = usize::from(buf.try_get_u8().ok()?);
@@ -273,7 +327,12 @@ impl Attributes {
             }
             by_name.insert(name, AttributeState { stamp, value });
         }
-        buf.is_empty().then_some(Self { replaced_at, by_name, expiry: NEVER })
+        let entries = (0..buf.try_get_u32().ok()?).map(|_| {
+            let WriteStamp { hlc, dot } = take_stamp(buf)?;
+            Some(VectorEntry { dot, stamp: if hlc == VectorEntry::UNREPLACED { write_stamp.hlc } else { hlc } })
+        });
+        let history = VersionVector::from_sorted(entries.collect::<Option<_>>()?)?;
+        buf.is_empty().then_some(Self { replaced_at, by_name, history, expiry: NEVER })
     }
 }
 

@@ -118,7 +118,7 @@ fn values_and_names_over_their_limits_are_refused() {
     for version in 0..64 {
         http.put(&sibling_path, None, version.to_string().as_bytes()).expect(200);
     }
-    let response = http.put(&sibling_path, None, b"64").expect_error(413, "too_large", &["64", "context"]);
+    let response = http.put(&sibling_path, None, b"64").expect_error(413, "too_many_siblings", &["64", "context"]);
     assert_eq!(response.json()["error"]["retryable"], false, "{response}");
     let all = http.get(&item_path("t", "many")).expect(300);
     assert_eq!(all.header("quorate-versions"), Some("64"));

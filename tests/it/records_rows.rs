@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::{CellSelection, Client, ColumnFamily};
 use quorate_protocol::types::Address;
@@ -301,4 +302,31 @@ fn door_shows_the_rows_and_records_that_others_write() {
     http(0, "PATCH", "/v1/record/default/ann", r#"{"bread": "2", "milk": "1 l"}"#);
     cluster.quorate().args(["record", "unset", "ann", "milk"]).run().expect_code(0);
     assert_eq!(http(1, "GET", "/v1/record/default/ann", ""), serde_json::json!({"attributes": {"bread": "2"}}));
+}
+
+/// All writers of an item read it before any of them writes, so each would add a sibling.
+#[test]
+fn more_concurrent_writers_than_the_sibling_limit_all_succeed() {
+    const WRITERS: usize = 200;
+    const TIMEOUT: Duration = Duration::from_secs(60);
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let runtime = runtime();
+    let client = cluster.client(&runtime);
+    let set = client.values("t".into(), "set".into()).expect("a valid key");
+    let row = client.row("t".into(), "row".into()).expect("a valid key");
+    let family = ColumnFamily::new("f", 1).expect("a valid family");
+    runtime.block_on(async {
+        let update = |number: usize| client.record(cart(0)).set(number.to_string(), "1").timeout(TIMEOUT).send();
+        let results = [
+            join_all((0..WRITERS).map(update)).await,
+            join_all((0..WRITERS).map(|_| set.add("bob").timeout(TIMEOUT).send())).await,
+            join_all((0..WRITERS).map(|_| set.remove("bob").timeout(TIMEOUT).send())).await,
+            join_all((0..WRITERS).map(|_| row.put(&family, "c", "1").timeout(TIMEOUT).send())).await,
+        ];
+        let errors = results.map(|results| results.into_iter().find_map(Result::err));
+        assert!(errors.iter().all(Option::is_none), "{errors:#?}");
+        let record = client.record(cart(0)).timeout(TIMEOUT).get().await.expect("a quorum").expect("a record");
+        assert_eq!(record.iter().count(), WRITERS);
+        assert!(set.first_match().await.expect("a quorum").is_none());
+    });
 }

@@ -138,7 +138,7 @@ fn merge(address: &Address, record: &Bytes) -> RoundTrip {
 
 fn get(address: &Address, version: &Version, token: &Bytes) -> RoundTrip {
     let request = GetRequest { address: address.clone(), r: 0, strictness: Strictness::Sloppy };
-    let reply = GetReply { token: token.clone(), versions: vec![version.clone()] };
+    let reply = GetReply { token: token.clone(), versions: vec![version.clone()], horizon: Hlc::ZERO };
     RoundTrip { request: (Kind::Get, request.to_body()), response: (Kind::GetReply, reply.to_body()) }
 }
 

@@ -27,11 +27,11 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::Route;
-use super::kv::{client_identity, get, write_id_or_new};
+use super::kv::{attempt_of, client_identity, get, write_id_or_new};
 use crate::error::ApiError;
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::truncate;
-use crate::parameters::{QueryParams, RequestKind, write_id_header};
+use crate::parameters::{QueryParams, RequestKind};
 use crate::state::AppState;
 use crate::{Backend, body, path, reply};
 
@@ -96,9 +96,8 @@ async fn write_with_id<D: Backend>(
     let changes = parse_changes(&buffered.value, parts.method == Method::PUT)?;
     let options = QuorumOptions { r: 0, w: parameters.quorum, strictness: parameters.strictness };
     let (ttl, timeout) = (parameters.ttl, parameters.timeout);
-    let store =
-        HttpItemStore::with_total_timeout(state, client, timeout).with_supplied_id(write_id_header(&parts.headers)?);
-    let reply = changes.write(&store, (address, write_id), options, ttl, timeout).await?;
+    let store = HttpItemStore::with_total_timeout(state, client, timeout);
+    let reply = changes.write(&store, (address, write_id), attempt_of(&parts.headers), options, ttl, timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
@@ -127,6 +126,7 @@ impl From<RecordError> for ApiError {
             RecordError::InvalidName(0) => FailureCode::BadInput,
             RecordError::InvalidName(_) | RecordError::TooManyAttributes(_) => FailureCode::TooLarge,
             RecordError::NotARecord(_) => FailureCode::Conflict,
+            RecordError::Contended(_) => FailureCode::TimedOut,
         };
         Self::failed(code, error.to_string())
     }

@@ -155,7 +155,7 @@ impl FakeBackend {
                 let item = state.items.get(&request.address).cloned().unwrap_or_default();
                 let visible = item.visible(wall_clock());
                 let token = visible.context.to_token(&request.address, &view.token_keys);
-                GetReply { token, versions: visible.live }.encode(&mut out);
+                GetReply { token, versions: visible.live, horizon: Hlc::ZERO }.encode(&mut out);
                 Kind::GetReply
             }
             Kind::Put => {

@@ -19,7 +19,7 @@ fn any_attributes() -> impl Strategy<Value = Attributes> {
     let all = (prop::option::of(stamps()), prop::collection::btree_map("[abcd]", state, 0..4), expiry);
     // What is older than the record as a whole is in no record that was read.
     all.prop_map(|(replaced_at, by_name, expiry)| {
-        Attributes { replaced_at, by_name, expiry }.merge(Attributes::default())
+        Attributes { replaced_at, by_name, expiry, ..Attributes::default() }.merge(&Attributes::default())
     })
 }
 
@@ -73,9 +73,9 @@ proptest! {
     fn merge_is_commutative_associative_and_idempotent(
         a in any_attributes(), b in any_attributes(), c in any_attributes(),
     ) {
-        prop_assert_eq!(a.clone().merge(b.clone()), b.clone().merge(a.clone()));
-        prop_assert_eq!(a.clone().merge(b.clone()).merge(c.clone()), a.clone().merge(b.clone().merge(c)));
-        prop_assert_eq!(a.clone().merge(a.clone()), a);
+        prop_assert_eq!(a.clone().merge(&b), b.clone().merge(&a));
+        prop_assert_eq!(a.clone().merge(&b).merge(&c), a.clone().merge(&b.clone().merge(&c)));
+        prop_assert_eq!(a.clone().merge(&a), a);
     }
 
     /// Writers who have read what is there, or something older, write over what they have read and nothing else.
@@ -157,7 +157,7 @@ fn record_is_over_with_the_last_of_its_versions() {
 }
 
 #[test]
-fn too_many_attributes_are_refused_and_a_whole_write_makes_room() {
+fn too_many_attributes_are_refused_and_a_removal_makes_room() {
     let mut many = RecordUpdate::default();
     (0..ATTRIBUTES_MAX).for_each(|number| many.set(format!("{number}"), ""));
     let full = many.apply_to(&Attributes::default()).unwrap();
@@ -165,8 +165,7 @@ fn too_many_attributes_are_refused_and_a_whole_write_makes_room() {
     let mut swap = set("one more", "");
     assert_eq!(swap.apply_to(&full), Err(RecordError::TooManyAttributes(ATTRIBUTES_MAX + 1)));
     swap.remove("0");
-    let error = swap.apply_to(&full).unwrap_err().to_string();
-    assert!(error.contains("1025 attributes") && error.contains("write it as a whole"), "{error}");
+    swap.apply_to(&full).unwrap();
     swap.replace = true;
     let small = Attributes::read([(stamp(2, 2), &swap.apply_to(&full).unwrap())]).unwrap();
     assert_eq!(small.iter().collect::<Vec<_>>(), [("one more", &Bytes::new())]);
@@ -185,4 +184,53 @@ fn removal_is_known_to_who_could_not_read() {
     assert_eq!(both.to_json(), *serde_json::json!({"b": "new"}).as_object().unwrap());
     let error = Attributes::read([(old.0, &Bytes::from_static(b"plain"))]).unwrap_err().to_string();
     assert!(error.contains("the item is no record"), "{error}");
+}
+
+/// Applies `update` to the merge of `versions`, and returns the version that it leaves as write number `counter`.
+fn write(update: &RecordUpdate, versions: &[TrackedVersion], counter: u64) -> TrackedVersion {
+    (stamp(counter, counter), update.apply_to(&read(versions)).unwrap(), BTreeSet::new())
+}
+
+/// Returns an update that adds attribute `number` and removes the previous one.
+fn churn(number: u64) -> RecordUpdate {
+    let mut update = set(&format!("sku{number}"), "1");
+    update.remove(format!("sku{}", number - 1));
+    update
+}
+
+/// The horizon stands still, and a sibling from before the first removal arrives at the end.
+#[test]
+fn churn_keeps_a_record_small_and_its_removals_permanent() {
+    let mut current = [write(&churn(1), &[], 1)];
+    let mut late = write(&set("unseen", "1"), &current, 2);
+    late.0.dot = Dot::new(ActorId::new(8), 1);
+    for number in 2..=1_100 {
+        current = [write(&churn(number), &current, number)];
+        assert!(current[0].1.len() < 5_000);
+    }
+    let merged = read(&[current[0].clone(), late]);
+    assert_eq!(to_map(&merged).into_keys().collect::<Vec<_>>(), ["sku1100", "unseen"]);
+}
+
+#[test]
+fn only_markers_and_history_below_the_horizon_are_purged() {
+    let mut first = write(&churn(1), &[], 1);
+    first.0.dot = Dot::new(ActorId::new(8), 1);
+    let second = write(&churn(2), &[first], 2);
+    let mut record = read(&[write(&churn(3), &[second], 3)]);
+    for (horizon, sizes) in [(2, (3, 2)), (3, (2, 1)), (9, (1, 1))] {
+        record.purge(stamp(horizon, 0).hlc);
+        assert_eq!((record.by_name.len(), record.history.len()), sizes, "horizon {horizon}");
+    }
+    assert!(record.get("sku3").is_some());
+}
+
+#[test]
+fn record_that_siblings_have_overfilled_can_still_be_updated() {
+    let mut many = RecordUpdate::default();
+    (0..ATTRIBUTES_MAX).for_each(|number| many.set(format!("{number}"), ""));
+    let siblings = [write(&many, &[], 1), write(&set("extra", "old"), &[], 2)];
+    let merged = read(&[write(&set("extra", "new"), &siblings, 3)]);
+    assert_eq!(merged.get("extra").unwrap(), "new");
+    assert_eq!(set("more", "").apply_to(&merged), Err(RecordError::TooManyAttributes(ATTRIBUTES_MAX + 2)));
 }

@@ -3,14 +3,20 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WriteId};
-use quorate_protocol::wire::{PutReply, WriteMode};
+use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WriteId, backoff};
+use quorate_protocol::wire::{FailureCode, PutReply, WriteMode};
+use tokio::time::{Instant, sleep};
 
 use super::{Attributes, RecordError, RecordUpdate};
-use crate::item_store::{QuorumOptions, TimedItemStore};
+use crate::item_store::{Attempt, QuorumOptions, TimedItemStore};
 
 /// How long a change waits at most to be shown what it changes, before it is written beside that.
 const SLOPPY_READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The upper bound of the first random delay before an update starts over: about one write.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
+/// The upper bound of later delays, which leaves several rounds within the default timeout.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(320);
 
 /// Of the time that a change has, the part for reading the record. A strict one cannot do without.
 fn read_timeout(timeout: Duration, strictness: Strictness) -> Duration {
@@ -23,27 +29,72 @@ fn read_timeout(timeout: Duration, strictness: Strictness) -> Duration {
 impl RecordUpdate {
     /// Carries the changes out, within `timeout`. The record lives for `ttl` from its writing on, or as its table says.
     /// A change that was not acknowledged may still surface; to make it anew does no harm.
+    ///
+    /// If concurrent updates have filled the item with siblings, the update starts over and merges them. `attempt` is
+    /// `Repeat` if the user supplied `write_id`.
     pub async fn write<I: TimedItemStore<Error: From<RecordError> + From<ExpiryError>>>(
         &self,
         items: &I,
-        (record, write_id): (Address, WriteId),
+        (record, mut write_id): (Address, WriteId),
+        mut attempt: Attempt,
         quorum: QuorumOptions,
         ttl: Option<Duration>,
         timeout: Duration,
     ) -> Result<PutReply, I::Error> {
-        let (value, want, token) = if self.replace {
-            (self.apply_to(&Attributes::default())?, WriteMode::Replace, Bytes::new())
-        } else {
-            match items.with_timeout(read_timeout(timeout, quorum.strictness)).get(quorum.get(record.clone())).await {
-                Ok(read) => (self.apply_to(&Attributes::read(&read.versions)?)?, WriteMode::Put, read.token),
-                // Its owners are away: stand-ins take the change, and it is merged with the rest when all are back.
-                Err(error) if I::is_unavailable(&error) && quorum.strictness == Strictness::Sloppy => {
-                    (self.encode_blind()?, WriteMode::Put, Bytes::new())
-                }
-                Err(error) => return Err(error),
+        let deadline = Instant::now() + timeout;
+        let is_own_id = attempt == Attempt::First;
+        let mut rounds = 0;
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let (value, mode, token) = self.prepare(items, &record, quorum, remaining).await?;
+            let expires_at = ttl.map_or(Ok(Expiry::NEVER), |ttl| Expiry::after(ttl, items.now()))?;
+            let request = quorum.put((record.clone(), write_id), mode, (value, expires_at), token);
+            let error = match items.put_attempt(request, attempt).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            let needs_new_id = match I::failure_code(&error) {
+                // Another attempt may still be under way, and only a receipt for the same ID stops it.
+                Some(FailureCode::TooManySiblings) => false,
+                // The item now rejects delayed attempts with this ID. If one was applied, the new write supersedes it.
+                Some(FailureCode::OutcomeUnknown) if is_own_id => true,
+                Some(FailureCode::Conflict) if is_own_id && attempt == Attempt::Repeat => true,
+                _ => return Err(error),
+            };
+            let [jitter, ..] = items.random_id().to_le_bytes();
+            let delay = backoff(RETRY_DELAY_MIN, rounds, RETRY_DELAY_MAX) * u32::from(jitter) / 256;
+            if Instant::now() + delay >= deadline {
+                return Err(RecordError::Contended(timeout.as_millis()).into());
             }
-        };
-        let expires_at = ttl.map_or(Ok(Expiry::NEVER), |ttl| Expiry::after(ttl, items.now()))?;
-        items.put(quorum.put((record, write_id), want, (value, expires_at), token)).await
+            sleep(delay).await;
+            rounds += 1;
+            (write_id, attempt) =
+                if needs_new_id { (items.new_write_id(), Attempt::First) } else { (write_id, Attempt::Repeat) };
+        }
+    }
+
+    /// Reads the record if necessary, and returns the value, mode and context token of the write.
+    async fn prepare<I: TimedItemStore<Error: From<RecordError>>>(
+        &self,
+        items: &I,
+        record: &Address,
+        quorum: QuorumOptions,
+        timeout: Duration,
+    ) -> Result<(Bytes, WriteMode, Bytes), I::Error> {
+        if self.replace {
+            return Ok((self.apply_to(&Attributes::default())?, WriteMode::Replace, Bytes::new()));
+        }
+        match items.with_timeout(read_timeout(timeout, quorum.strictness)).get(quorum.get(record.clone())).await {
+            Ok(read) => {
+                let mut current = Attributes::read(&read.versions)?;
+                current.purge(read.horizon);
+                Ok((self.apply_to(&current)?, WriteMode::Put, read.token))
+            }
+            // The owners are unreachable. Fallback nodes store the change as a sibling, which a later read merges.
+            Err(error) if I::is_unavailable(&error) && quorum.strictness == Strictness::Sloppy => {
+                Ok((self.encode_blind()?, WriteMode::Put, Bytes::new()))
+            }
+            Err(error) => Err(error),
+        }
     }
 }

@@ -219,7 +219,7 @@ fn client_requests() {
 
 #[test]
 fn client_replies() {
-    let got = GetReply { token: token(), versions: item().visible(WallTime::default()).live };
+    let got = GetReply { token: token(), versions: item().visible(WallTime::default()).live, horizon: Hlc::ZERO };
     let put = PutReply { dot: dot(1, 2), write_id: WriteId::new(3), versions: 1, token: token(), stored: stored() };
     let page = ScanReply { more: true, keys: vec![Bytes::from_static(b"k"); 4] };
     let inspect_reply = |found| InspectReply { result: found, unverified: true, hinted: false };
@@ -275,7 +275,7 @@ fn replication() {
 #[test]
 fn ranges() {
     let range = RangeRequest { until: Bytes::from_static(b"z"), reverse: true, ..RangeRequest::from(address()) };
-    let got = GetReply { token: token(), versions: item().versions().to_vec() };
+    let got = GetReply { token: token(), versions: item().versions().to_vec(), horizon: Hlc::ZERO };
     let (mut encoded, mut page) = (EncodedItems::default(), Vec::new());
     encoded.push(b"a", Some(&got));
     encoded.push(b"b", None);

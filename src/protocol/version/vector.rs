@@ -93,7 +93,7 @@ impl VersionVector {
     }
 
     /// Removes the entries whose timestamps are below `horizon`.
-    pub(super) fn prune(&mut self, horizon: Hlc) {
+    pub fn prune(&mut self, horizon: Hlc) {
         self.entries.retain(|entry| entry.stamp >= horizon);
     }
 

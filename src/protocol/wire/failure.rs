@@ -39,11 +39,14 @@ pub enum FailureCode {
     /// The item no longer remembers whether this write was executed, so it was not executed again. An earlier attempt
     /// may have been applied. Read the item, and write it with a new ID if necessary.
     OutcomeUnknown,
+    /// The item's siblings are too many or too large for another one. This attempt was not applied. Read the item, and
+    /// write with the context of that read.
+    TooManySiblings,
 }
 
 impl FailureCode {
     /// All of them, so that a number can be shown before there is one.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::BadInput,
         Self::TooLarge,
         Self::NotAllowed,
@@ -58,6 +61,7 @@ impl FailureCode {
         Self::Conflict,
         Self::DiskFull,
         Self::OutcomeUnknown,
+        Self::TooManySiblings,
     ];
 
     /// The code as people and scripts see it.
@@ -78,6 +82,7 @@ impl FailureCode {
             Self::Conflict => "conflict",
             Self::DiskFull => "disk_full",
             Self::OutcomeUnknown => "outcome_unknown",
+            Self::TooManySiblings => "too_many_siblings",
         }
     }
 
@@ -95,6 +100,7 @@ impl FailureCode {
             | Self::DiskFull => true,
             Self::BadInput
             | Self::TooLarge
+            | Self::TooManySiblings
             | Self::NotAllowed
             | Self::Unsupported
             | Self::Conflict

@@ -434,7 +434,8 @@ mod tests {
                 let (mut encoded, mut shown) = (EncodedItems::default(), EncodedItems::default());
                 encoded.push_single(b"sort", &SingleValue::parse(&item.to_record()).unwrap(), &signer);
                 let seen = item.visible(WallTime::from_millis(5));
-                let reply = GetReply { token: signer.token(&seen.context, b"sort"), versions: seen.live };
+                let reply =
+                    GetReply { token: signer.token(&seen.context, b"sort"), versions: seen.live, horizon: Hlc::ZERO };
                 shown.push(b"sort", Some(&reply));
                 assert_eq!((encoded.count, encoded.bytes), (shown.count, shown.bytes), "{vector:?}");
             }

@@ -3,8 +3,9 @@
 //! ```text
 //!   address    table len u8 | table | key len u16 | key | sort len u16 | sort
 //!   Get        address | r u8 | strictness u8
-//!   GetReply   token len u32 | token | count u16 | (dot u128 | hlc u64 | write id u128 | checksum u64
-//!                                                 | len u32 | value)* | (expiry u64)*, or nothing when none has one
+//!   GetReply   token len u32 | token | horizon u64
+//!              | count u16 | (dot u128 | hlc u64 | write id u128 | checksum u64 | len u32 | value)*
+//!              | (expiry u64)*, or nothing when none has one
 //!              | (preserved time u64, 0 for none)*, only if a version has one; the expiries are then always present
 //!   Put        address | write id u128 | want u8 | w u8 | strictness u8 | token len u32 | token
 //!              | checksum u64 | len u32 | value | expiry u64, or nothing when it has none
@@ -44,6 +45,8 @@ pub struct GetReply {
     pub token: Bytes,
     /// The concurrent live versions by rising dot.
     pub versions: Vec<Version>,
+    /// The purge horizon, if the read is known to include every write below it. Otherwise zero, as in a range.
+    pub horizon: Hlc,
 }
 
 /// What a put is meant to do.
@@ -242,6 +245,7 @@ fn put_version(out: &mut impl Sink, version: &Version, value: &[u8]) {
 impl Body for GetReply {
     fn encode(&self, out: &mut impl Sink) {
         put_bytes_u32(out, &self.token);
+        out.put_u64(self.horizon.to_bits());
         out.put_u16(u16::try_from(self.versions.len()).expect("an item's versions are bounded by 4,096"));
         for version in &self.versions {
             put_version(out, version, &version.value);
@@ -268,6 +272,7 @@ impl GetReply {
         let length =
             u32::try_from(signer.encode_single(out, single, sort)).expect("a token is bounded by an item's vector");
         out[length_at..length_at + 4].copy_from_slice(&length.to_be_bytes());
+        out.put_u64(Hlc::ZERO.to_bits());
         out.put_u16(1);
         put_version(out, &single.version, single.value);
     }
@@ -276,6 +281,7 @@ impl GetReply {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let token = reader.bytes_u32("context")?;
+        let horizon = Hlc::from_bits(reader.u64("horizon")?);
         let count = reader.count(VERSION_FIXED_BYTES, "versions")?;
         let mut versions = Vec::with_capacity(count);
         for _ in 0..count {
@@ -303,7 +309,7 @@ impl GetReply {
             }
         }
         reader.finish()?;
-        Ok(Self { token, versions })
+        Ok(Self { token, versions, horizon })
     }
 }
 

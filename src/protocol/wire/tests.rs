@@ -86,7 +86,11 @@ fn any_get_reply() -> impl Strategy<Value = GetReply> {
         checksum,
         value,
     });
-    (any_bytes(0..100), prop::collection::vec(version, 0..5)).prop_map(|(token, versions)| GetReply { token, versions })
+    (any_bytes(0..100), prop::collection::vec(version, 0..5)).prop_map(|(token, versions)| GetReply {
+        token,
+        versions,
+        horizon: Hlc::from_bits(7),
+    })
 }
 
 fn any_put_reply() -> impl Strategy<Value = PutReply> {

@@ -117,7 +117,7 @@ impl ItemStore for NodeItemStore {
     }
 
     fn is_too_many_siblings(failure: &Failure) -> bool {
-        failure.code == FailureCode::TooLarge
+        failure.code == FailureCode::TooManySiblings
     }
 
     fn replicas(&self) -> u8 {

@@ -57,7 +57,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         ObjectError::Replaced | ObjectError::Incomplete { .. } => Code::ServiceUnavailable,
         ObjectError::Record(_) => Code::InternalError,
         ObjectError::Store(failure) => match failure.code {
-            FailureCode::Overloaded => Code::SlowDown,
+            FailureCode::Overloaded | FailureCode::TooManySiblings => Code::SlowDown,
             FailureCode::BadInput | FailureCode::Conflict => Code::InvalidRequest,
             FailureCode::TooLarge => Code::EntityTooLarge,
             FailureCode::NotAllowed => Code::AccessDenied,

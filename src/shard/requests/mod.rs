@@ -162,7 +162,7 @@ use self::lww::{clock_skew_error, needs_clock};
 use self::operation::{
     ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PutState, ReadPurpose,
 };
-use self::overwrite::{is_pre_read_stale, set_pre_read_deadline};
+use self::overwrite::{extend_context_if_full, is_pre_read_stale, set_pre_read_deadline};
 use self::read::{NextStep, ReadCoordinator};
 use self::replicate::Replicator;
 use self::timers::TimerKind;
@@ -394,7 +394,8 @@ impl RequestCoordinator {
         // Repeat the pre-read if its replies may predate another attempt of this write (see `overwrite`). The same goes for
         // a new purge epoch, whose cut can raise a delayed attempt's timestamp above those of later writes.
         let is_cut_raised = policy == ConflictPolicy::LastWriterWins && put.pre_read_epoch != cx.env.purge.epoch;
-        if (is_cut_raised || is_pre_read_stale(put, &item, policy)) && !cx.env.has_bug(InjectedBug::ConsultOnce) {
+        let is_stale = is_cut_raised || is_pre_read_stale(put, &item, policy);
+        if extend_context_if_full(put, &item, policy) || is_stale && !cx.env.has_bug(InjectedBug::ConsultOnce) {
             put.pre_read_vectors.clear();
             put.remote_item = Some(item);
             // Use a new operation ID so that a late reply to the first pre-read cannot be mistaken for a reply to the

@@ -53,12 +53,13 @@ use core::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::coordinator::Slot;
 use quorate_protocol::types::Strictness;
-use quorate_protocol::version::{ConflictPolicy, Siblings};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Frame, Header, Kind, PreReadRequest, ReadRequest, WriteMode};
 
 use super::operation::{ClientRequest, Operation, PutState, ReadPurpose, ReadState};
 use super::replicate::Replicator;
 use super::timers::TimerKind;
+use super::validate::validate_item_limits;
 use crate::env::remaining_ms;
 use crate::local::ShardContext;
 
@@ -128,6 +129,19 @@ pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: Conflic
         ConflictPolicy::LastWriterWins => !vector.descends(&item.context()),
         ConflictPolicy::Siblings => put.request.mode.reads_first() && !vector.descends(&put.context.vector),
     })
+}
+
+/// Makes a put without a context replace all of `item`, if the writes that raced with it leave no room for a sibling.
+///
+/// The effect is that of a put that arrived later. If this returns `true`, the caller must repeat the pre-read, because
+/// the additional versions may have followed another attempt of this write.
+pub(super) fn extend_context_if_full(put: &mut PutState, item: &Siblings, policy: ConflictPolicy) -> bool {
+    let is_full =
+        put.request.mode.reads_first() && validate_item_limits(item, &put.context, &put.request, policy).is_err();
+    if is_full {
+        put.context = CausalContext::of(item);
+    }
+    is_full
 }
 
 /// Returns the result of a read as an item that has all of its values.

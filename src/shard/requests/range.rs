@@ -37,7 +37,7 @@ use quorate_protocol::replica::{
     ItemKey, KeyRange, RANGE_ROWS_MAX, RangePage, RangeRow, ReadError, ReadId, decode_verified_row, sort_key_suffix,
 };
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{Address, Instant, PartitionId, SortKey, WallTime};
+use quorate_protocol::types::{Address, Hlc, Instant, PartitionId, SortKey, WallTime};
 use quorate_protocol::version::{Siblings, SingleValue, TokenSigner};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -464,7 +464,11 @@ impl RangeCoordinator {
                 if query.request.without_values {
                     visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
                 }
-                GetReply { token: signer.token(&visible.context, &last_sort_key), versions: visible.live }
+                GetReply {
+                    token: signer.token(&visible.context, &last_sort_key),
+                    versions: visible.live,
+                    horizon: Hlc::ZERO,
+                }
             });
             if reply.as_ref().is_some_and(|reply| reply.versions.is_empty()) {
                 continue;

@@ -5,21 +5,26 @@
 
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::coordinator::{AckedCopy, CopyHolder, PutResponse, Slot};
+use quorate_protocol::types::Hlc;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, StoredCopies, StoredCopy};
 
 use super::operation::{ClientRequest, CoordinatorRole, Operation};
+use super::write::has_all_history;
 use crate::local::{ShardContext, ShardEvent};
 
 /// Sends the live versions that a get has read, with a context token, and returns the number of those versions.
 ///
 /// Returns `None` and sends nothing if the operation has no read state.
 pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -> Option<usize> {
-    let merged = operation.read.as_ref()?.quorum.merged();
+    let quorum = &operation.read.as_ref()?.quorum;
+    let merged = quorum.merged();
     let visible = merged.visible(cx.now.wall_time).with_policy(cx.env.view.policy(operation.address.table()));
     let versions = visible.live.len();
     let token = visible.context.to_token(&operation.address, &cx.env.view.token_keys);
-    let reply = GetReply { token, versions: visible.live };
+    let has_local_copy = quorum.is_counted(operation.local_slot) && quorum.copy_of(operation.local_slot).is_some();
+    let horizon = if has_local_copy && has_all_history(cx, operation) { cx.env.purge.horizon } else { Hlc::ZERO };
+    let reply = GetReply { token, versions: visible.live, horizon };
     let header = cx.env.response_header(Kind::GetReply, operation.correlation);
     let bytes = Frame::encode(header, &reply);
     cx.env.reply(operation.source, bytes);

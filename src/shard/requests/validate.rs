@@ -87,7 +87,7 @@ pub(super) fn validate_item_limits(
             "the item has {count} concurrent versions; the limit is {limit}: read it, merge them, and write the \
              result with the context of that read"
         );
-        return Err(Failure::new(FailureCode::TooLarge, message));
+        return Err(Failure::new(FailureCode::TooManySiblings, message));
     }
     let bytes = bytes + request.value.len();
     if bytes > ITEM_BYTES_MAX {
@@ -96,7 +96,7 @@ pub(super) fn validate_item_limits(
              write the result with the context of that read",
             count + 1
         );
-        return Err(Failure::new(FailureCode::TooLarge, message));
+        return Err(Failure::new(FailureCode::TooManySiblings, message));
     }
     Ok(())
 }

@@ -175,7 +175,7 @@ fn above_cut(cx: &ShardContext<'_>, time: WallTime) -> WallTime {
 }
 
 /// Returns whether the coordinator's copy includes every write below the purge horizon that has not been replaced.
-fn has_all_history(cx: &ShardContext<'_>, operation: &Operation) -> bool {
+pub(super) fn has_all_history(cx: &ShardContext<'_>, operation: &Operation) -> bool {
     let partition = operation.partition;
     operation.role == CoordinatorRole::Owner && !cx.is_unverified(partition) && !cx.env.is_catching_up(partition)
 }

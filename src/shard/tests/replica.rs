@@ -27,7 +27,7 @@ fn sixty_fifth_version_is_refused_with_the_way_out() {
         cluster.put(n % 3, &put_request(&k, n as u128 + 1, &n.to_string(), &no_context())).unwrap_put();
     }
     let failure = cluster.put(0, &put_request(&k, 1000, "one more", &no_context())).unwrap_failure();
-    assert_eq!(failure.code, FailureCode::TooLarge);
+    assert_eq!(failure.code, FailureCode::TooManySiblings);
     assert!(failure.message.contains("64") && failure.message.contains("with the context"), "{failure}");
     let seen = cluster.get(0, &k, 2).unwrap_get();
     assert_eq!(seen.versions.len(), VERSIONS_MAX, "nothing stored is lost");

@@ -193,7 +193,9 @@ fn handle_failure(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u6
         sim.report_violation(Checker::Termination, message);
     }
     match failure.code {
-        FailureCode::TooLarge | FailureCode::Conflict => abandon_operation(sim, object_workload, id, &failure.message),
+        FailureCode::TooLarge | FailureCode::TooManySiblings | FailureCode::Conflict => {
+            abandon_operation(sim, object_workload, id, &failure.message)
+        }
         _ => retry(sim, object_workload, id, &failure.message),
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::VERSIONS_MAX;
-use quorate_protocol::types::{ActorId, Address, WallTime};
+use quorate_protocol::types::{ActorId, Address, Hlc, WallTime};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, TokenKey, TokenKeys, Version};
 use quorate_protocol::wire::{
     GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, StoredCopies, WriteMode,
@@ -105,7 +105,7 @@ impl MemoryStore {
 
 fn get_reply(address: &Address, item: &Siblings) -> GetReply {
     let visible = item.visible(quorate_protocol::types::WallTime::default());
-    GetReply { token: visible.context.to_token(address, &KEYS), versions: visible.live }
+    GetReply { token: visible.context.to_token(address, &KEYS), versions: visible.live, horizon: Hlc::ZERO }
 }
 
 impl ItemStore for MemoryStore {
