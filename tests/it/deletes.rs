@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_protocol::replica::KeyKind;
+use quorate_protocol::replica::{KeyKind, LOG_BYTES_MAX};
 use serde_json::{Value as Json, json};
 
 use crate::clock_skew::set_clock;
@@ -82,12 +82,17 @@ fn forwarded_put_that_resumes_late_does_not_undo_a_newer_put() {
     cluster.http(forwarder).put(&format!("{STRICT_ITEM}&timeout_ms=10000"), None, b"v1").expect(200);
     let http = cluster.http(second);
     http.put(STRICT_ITEM, None, b"v2").expect(200);
-    for batch in 0..12 {
+    // A write takes 48 bytes of the change log, and each turn trims only a few entries.
+    for batch in 0..=LOG_BYTES_MAX / 48 / 100 {
         let put = |n| {
-            let sort = format!("{:01000}", batch * 100 + n);
-            json!({"put": {"table": "default", "key": "k", "sort": sort, "value": "", "beside": true, "quorum": "strict"}})
+            let sort = format!("{:064}", batch * 100 + n);
+            let item = json!({"table": "default", "key": "k", "sort": sort, "value": "", "quorum": "strict"});
+            json!({ "put": item })
         };
         http.request("POST", "/v1/batch", &[], (0..100).map(put).collect::<Json>().to_string().as_bytes()).expect(200);
+    }
+    for _ in 0..4 {
+        http.put(&format!("{NEIGHBOR}?quorum=strict"), None, b"").expect(200);
     }
     cluster.nodes[first].signal(Signal::CONT);
 
@@ -158,9 +163,11 @@ fn purging_resumes_after_an_outage_of_all_owners() {
     for node in owners {
         stop(&mut cluster, node);
     }
-    for item in [NEIGHBOR, NEIGHBOR, NEIGHBOR, ITEM] {
-        cluster.http(fallback).put(&format!("{item}?w=1"), None, b"value").expect(200);
+    let (http, mut context) = (cluster.http(fallback), None);
+    for _ in 0..3 {
+        context = Some(http.put(&format!("{NEIGHBOR}?w=1"), context.as_deref(), b"").expect(200).context());
     }
+    http.put(&format!("{ITEM}?w=1"), None, b"value").expect(200);
     for node in owners {
         cluster.start_node(node);
     }
