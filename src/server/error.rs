@@ -38,7 +38,7 @@ pub enum NodeError {
     /// The node cannot serve what the cluster gave it.
     #[error("this node cannot take its place in the cluster: {0}")]
     JoinFailed(String),
-    /// The data directory has missed too many purge epochs. Its items are unchanged, and a restart fails in the same way.
+    /// The data directory has missed too many purge epochs. Its items are unchanged, and a restart fails again.
     #[error(
         "the data directory {} is too old to rejoin the cluster: it is in purge epoch {epoch} and the cluster in \
          {cluster_epoch}, so it could bring deleted values back; {remedy}", path.display()

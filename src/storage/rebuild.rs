@@ -32,7 +32,7 @@
 //! is what can be walked, forwards from a key until it breaks and backwards from another; and the gap that is left
 //! between the two is halved, probed in its middle, and halved again, a bounded number of times.
 //!
-//! **Only items are kept** of a partition with gaps. Its change log and Merkle tree describe writes that may be gone, so
+//! **Only items are kept** of a partition with gaps. Its change log and Merkle tree describe writes that are gone, so
 //! it starts as a new replica with some items, which the exchanges complete. The expiry and purge indexes are derived
 //! from the items again, because a tombstone without an index row would never be purged.
 //!

@@ -184,15 +184,16 @@ fn write_without_n1(cluster: &mut TestCluster, keys: std::ops::Range<usize>, ack
     keys.for_each(|key| write_one(&cluster.http(2), key, 2, acked));
 }
 
-/// Writes until n3 has told the others that it went on.
+/// Writes until n3 has renewed its disk epoch and n2 has stored that, which it does with its own next renewal.
 fn advance_disk_epoch_of_n3(cluster: &TestCluster, mut write: impl FnMut()) {
-    let epoch_updates = || cluster.http(2).metric("quorate_life_renewals_total");
-    let before = epoch_updates();
-    wait_for("n3 has told the others that it went on", || {
-        write();
-        let now = epoch_updates();
-        if now >= before + 2.0 { Ok(()) } else { Err(format!("{now} renewals, {before} before the copy")) }
-    });
+    for node in [2, 1] {
+        let renewals = || cluster.http(node).metric("quorate_life_renewals_total");
+        let before = renewals();
+        wait_for("the node renews its disk epoch", || {
+            write();
+            if renewals() > before { Ok(()) } else { Err(format!("n{} has {before} renewals", node + 1)) }
+        });
+    }
 }
 
 /// Takes the files of a directory away and puts those of another in their place. The directory itself stays, as after a

@@ -11,10 +11,10 @@
 //!   replaced never returns (I8). Its chunks stay an hour longer, for readers under way. As long as it is shown,
 //!   the write that was to replace it may still surface, and the note stays.
 //! - **Abandoned.** A writer is gone, and nobody knows whether its manifest was written. It may lie as a hint on some
-//!   node, and would replace a good object by one without chunks. So first the upload's record is deleted. Its tombstone
-//!   is purged only after every member has delivered its older hints, finished its older requests and repaired its
-//!   partitions (`src/docs/deletes.md`). So a record of which there is *no trace* proves that nothing is on its way,
-//!   and then a read of *all* owners tells whether the manifest is there.
+//!   node, and would replace a good object by one without chunks. So first the upload's record is deleted. Its
+//!   tombstone is purged only after every member has delivered its older hints, finished its older requests and
+//!   repaired its partitions (`src/docs/deletes.md`). So a record of which there is *no trace* proves that nothing is
+//!   on its way, and then a read of *all* owners tells whether the manifest is there.
 //!
 //! A writer that was only slow finds its record gone after its manifest is written, and does not acknowledge it. It
 //! reads the record after the manifest, and the sweeper the manifest after the record: one of them sees the other.

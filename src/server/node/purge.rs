@@ -20,7 +20,7 @@ use crate::state::NodeShared;
 const PURGE_RECORD: &str = "purge-epoch";
 
 impl ControlPlane {
-    /// Creates the tracker. Must precede the start of the shards, so that they have its state before their first request.
+    /// Creates the tracker. Must precede the start of the shards, which need its state for their first request.
     pub(super) async fn start_purge(&mut self, origin: DiskOrigin, roster: &Roster) -> Result<(), NodeError> {
         let store = self.store.as_ref().expect("the store is open before the shards start");
         let stored = store.meta().record(PURGE_RECORD)?;

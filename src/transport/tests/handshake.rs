@@ -27,7 +27,7 @@ async fn both_ends_learn_who_the_other_is() {
         let session = fixture.connect(role, &server).await.unwrap();
         assert_eq!(session.peer().node(), Some(SERVER));
         assert_eq!(session.peer().hello(), &hello(Some(SERVER)));
-        assert_eq!(session.peer().version(), 1);
+        assert_eq!(session.peer().version(), 2);
     }
     assert_eq!(server.stats.snapshot().sessions, 3);
 }

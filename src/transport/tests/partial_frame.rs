@@ -45,7 +45,7 @@ async fn frame_without_room_is_refused_and_the_session_goes_on() {
     let reply = read_reply(&mut second, &mut decoder).await;
     let failure: Failure = decode_control(&reply.body, "error").unwrap();
     assert_eq!((reply.header.correlation, failure.code), (2, FailureCode::Overloaded));
-    assert!(failure.retry_after_ms > 0 && failure.message.contains("no room for a frame of 102432 bytes"), "{failure}");
+    assert!(failure.retry_after_ms > 0 && failure.message.contains("no room for a frame of 102436 bytes"), "{failure}");
     // The rest of it is passed over, and what comes behind it is served.
     second.send.write_chunk(rejected.slice(HEADER_BYTES + 9 * KIB..)).await.unwrap();
     second.send.write_chunk(frame(Kind::Get, 3, "small")).await.unwrap();

@@ -140,7 +140,7 @@ async fn malformed_frames_end_their_own_session_only() {
         (Bytes::from_static(b"\xff\xff\xff\xffnonsense"), false, "a frame of 4294967295 bytes was announced"),
         (oversized.to_vec().into(), false, "announced; the limit here is 8519680"),
         (Bytes::from_static(&[0, 0, 0, 1, 0]), false, "the frame's length cannot be 1"),
-        (version.into(), false, "the frame speaks protocol version 9; this node speaks 1"),
+        (version.into(), false, "the frame speaks protocol version 9; this node speaks 2"),
         (full.slice(..90), true, "malformed frame: the frame is cut short in its body"),
         (frame(Kind::Hello, 0, &b""[..]), false, "a second hello came"),
     ];
