@@ -123,6 +123,8 @@ pub struct LoadOptions {
     pub sloppy: u32,
     /// Chance that a write has a caller's ID and is sent once more long after its reply, in a million.
     pub late_retries: u32,
+    /// Whether the first attempt of such a write leaves no receipt, so that only the change logs remember it.
+    pub retries_need_log: bool,
     /// Chance that a session uses a write id again for another value, in a million. No client should.
     pub reused_ids: u32,
     /// Chance that a value is over some time, in a million.
@@ -601,6 +603,7 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         large,
         sloppy: rng.pick(&[0, 300_000, 1_000_000]),
         late_retries,
+        retries_need_log: false,
         reused_ids,
         // These came later: a stream of their own leaves the draws of all else what they were.
         expiring: SimRng::new(seed, "expiring").pick(&[0, 0, 0, 100_000, 500_000]),

@@ -74,7 +74,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.network.stream_full, options.network.garbage, options.network.loss) = (0, 0, 50_000);
             (options.log_bytes_max, options.nemesis.clock_skew_ms_max) = (LOG_BYTES_MAX, 50);
             (options.load.keys, options.load.blind_writers, options.load.late_retries) = (10, 4, 500_000);
-            (options.load.overwrite, options.load.sloppy) = (1_000_000, 0);
+            (options.load.overwrite, options.load.sloppy, options.load.retries_need_log) = (1_000_000, 0, true);
         }
         // Tables that change all the time, under writes that do not know of each other.
         InjectedBug::JoinByNewPolicy => {
@@ -99,7 +99,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.nodes, options.initial_nodes, options.shards) = (6, 6, vec![1; 6]);
             (options.log_bytes_max, options.nemesis.clock_skew_ms_max) = (LOG_BYTES_MAX, 50);
             (options.load.keys, options.load.blind_writers, options.load.think_us_max) = (3, 20, 500_000);
-            options.load.batch_max = 1;
+            (options.load.batch_max, options.load.overwrite, options.load.late_retries) = (1, 500_000, 0);
         }
         // Forwarded attempts that arrive after a later attempt has been acknowledged and has left the change logs.
         InjectedBug::OmitReceipts | InjectedBug::AcceptFirstAttemptReply => {
@@ -193,10 +193,6 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.r, options.w, options.absent_ms) = (1, 1, 0);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (2_000, 10_000);
             (options.load.keys, options.load.sloppy, options.load.think_us_max) = (200, 0, 300_000);
-        }
-        InjectedBug::JoinerJudges | InjectedBug::SkipRecheck => {
-            with_rebalancing(options, &[Fault::Change, Fault::LoseDisk, Fault::Partition]);
-            (options.nemesis.interval_ms, options.load.keys, options.absent_ms) = (500, 10, 0);
         }
         InjectedBug::ForgetHolding => {
             with_rebalancing(options, &[Fault::Change, Fault::Crash, Fault::Partition]);

@@ -257,7 +257,7 @@ pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     if sim.options.bug == Some(SimBug::CountHintsAsOwners) {
         strictness = Strictness::Sloppy;
     }
-    let is_repeat = attempt > 1 || operation.has_supplied_id;
+    let is_repeat = attempt > 1 || operation.has_supplied_id && !sim.options.load.retries_need_log;
     let (op_kind, session) = (operation.kind.clone(), operation.session);
     let (kind, body) = encode_request(sim, &op_kind, attempt, strictness);
     let header = Header::new(kind, id, budget, sim.nodes[0].view.layout.id());

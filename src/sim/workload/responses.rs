@@ -188,7 +188,9 @@ fn handle_failure(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u6
         failure.code,
         FailureCode::BadInput | FailureCode::NotAllowed | FailureCode::Uninitialised | FailureCode::Unsupported
     );
-    if is_unexpected || failure.code == FailureCode::Stale {
+    // A node with a replaced disk can be so far behind that the frame fence rejects what it forwards.
+    let is_intact = sim.nodes.get(usize::from(node - 1)).is_some_and(|node| !node.is_damaged());
+    if is_unexpected || failure.code == FailureCode::Stale && is_intact {
         let message = format!("operation {id} was refused though nothing is wrong with it: {}", failure.message);
         sim.report_violation(Checker::Termination, message);
     }
