@@ -1,6 +1,6 @@
 //! A black-box checker of client histories, shared by the simulator and the chaos tests.
 //!
-//! The checker sees only what clients sent and what they were told. It knows nothing of dots, replicas, retries or
+//! The checker sees only what clients sent and what they were told. It knows nothing of dots, replicas or
 //! faults, so none of those can excuse a result. For strict requests, it checks two rules:
 //!
 //! 1. **A replaced value does not return.** If A was acknowledged before B began, and B is a put or delete without a
@@ -12,6 +12,9 @@
 //!
 //! A context *covers* the writes that its reply showed or wrote, and the writes that those replaced. A write that is
 //! never acknowledged may take effect at any later time, or never. The same goes for any sloppy write.
+//!
+//! If the reply to a write says that it was retried, a read that began before that reply may have shown an earlier
+//! attempt, and its context need not cover the acknowledged one. The README states this limit.
 //!
 //! # Usage
 //!
@@ -58,7 +61,11 @@ pub enum Quorum {
 
 /// The writes that one reply showed or wrote. The default is the empty context.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Context(Vec<usize>);
+pub struct Context {
+    writes: Vec<usize>,
+    /// The time at which the read began, or `NEVER` for the reply to a write.
+    read_at: u64,
+}
 
 /// A put or a delete, as its client sent it.
 #[derive(Debug, Clone)]
@@ -128,6 +135,8 @@ struct Entry {
     write: Write,
     /// The time of the acknowledgment of a strict write, or else `NEVER`.
     acked: u64,
+    /// Whether the acknowledgment was that of a repeated attempt.
+    retried: bool,
     /// The first acknowledged write that had to replace this one.
     replaced_by: Option<AckedWrite>,
 }
@@ -139,7 +148,7 @@ impl Entry {
 
     /// Returns the indexes of the writes in this write's context, which are all lower than its own.
     fn context(&self) -> &[usize] {
-        self.write.context.as_ref().map_or(&[], |context| &context.0)
+        self.write.context.as_ref().map_or(&[], |context| &context.writes)
     }
 
     fn is_expired(&self, wall_clock: u64) -> bool {
@@ -172,7 +181,7 @@ impl ItemHistory {
         if let Some(value) = write.value {
             assert!(self.index_by_value.insert(value, index).is_none(), "value {value} is written twice");
         }
-        self.entries.push(Entry { write, acked: NEVER, replaced_by: None });
+        self.entries.push(Entry { write, acked: NEVER, retried: false, replaced_by: None });
         WriteHandle(index)
     }
 
@@ -183,7 +192,12 @@ impl ItemHistory {
             entry.acked = entry.acked.min(now);
             self.mark_replaced(index);
         }
-        Context(vec![index])
+        Context { writes: vec![index], read_at: NEVER }
+    }
+
+    /// Records that the acknowledgment of a write belongs to a repeated attempt.
+    pub fn mark_retried(&mut self, WriteHandle(index): WriteHandle) {
+        self.entries[index].retried = true;
     }
 
     /// Checks the reply to a read, and returns its context.
@@ -210,7 +224,7 @@ impl ItemHistory {
         {
             return Err(Anomaly::Lost(lost.summary()));
         }
-        Ok(Context(shown))
+        Ok(Context { writes: shown, read_at: read.began })
     }
 
     fn replaces_current(&self, entry: &Entry) -> bool {
@@ -220,21 +234,22 @@ impl ItemHistory {
     /// Marks the writes that the acknowledged write `by` must have replaced.
     fn mark_replaced(&mut self, by: usize) {
         let summary = self.entries[by].summary();
-        let mut covered = vec![false; by + 1];
-        covered[by] = true;
+        // For each covered write, the latest time at which it was read.
+        let mut covered = vec![None; by + 1];
+        covered[by] = Some(NEVER);
         let mut overwritten_before = 0;
         for index in (0..=by).rev() {
             let entry = &self.entries[index];
-            if !covered[index] && entry.acked >= overwritten_before {
+            let Some(read_at) = (entry.acked < overwritten_before).then_some(NEVER).or(covered[index]) else {
                 continue;
-            }
+            };
             for &seen in entry.context() {
-                covered[seen] = true;
+                covered[seen] = covered[seen].max(entry.write.context.as_ref().map(|context| context.read_at));
             }
             if self.replaces_current(entry) && entry.write.quorum == Quorum::Strict {
                 overwritten_before = overwritten_before.max(entry.write.began);
             }
-            if entry.acked < summary.began {
+            if entry.acked < summary.began && (!entry.retried || entry.acked < read_at) {
                 self.entries[index].replaced_by.get_or_insert(summary);
             }
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::purge::{PurgeBug, PurgeEpoch};
 use quorate_protocol::replica::{Batch, KeyKind};
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
 use quorate_protocol::types::{Durability, Instant};
@@ -56,7 +56,8 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let unverified = node.is_unverified() && !trust;
     let generation = node.disk.open();
     // A cluster is founded with its first layout in force. Whoever loses its disk later has to ask.
-    if sim.now == 0 {
+    let acts_as_founder = sim.options.bug == Some(SimBug::Purge(PurgeBug::SkipAdmission));
+    if sim.now == 0 || acts_as_founder {
         node.disk.bootstrap(&node.view.layout, node.view.me);
     }
     let clocks = node.clocks(sim.now);

@@ -113,6 +113,9 @@ pub(crate) fn check_reply(sim: &mut SimCluster, id: u64, frame: &Frame) {
             if let Some(handle) = sim.client_history.writes.remove(&id)
                 && let Some(item) = sim.client_history.items.get_mut(&sim.oracle.items[*item].address)
             {
+                if frame.header.is_repeat() {
+                    item.history.mark_retried(handle);
+                }
                 let context = item.history.acknowledge(handle, sim.now / 1_000);
                 item.contexts.insert((operation.session, reply.token), context);
             }

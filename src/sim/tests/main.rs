@@ -32,6 +32,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (102, "the checker of sibling counts did not know that stale reads make siblings"),
     (954, "the oracle took a dot beside a delete for one that the delete replaced"),
     (143, "a hint was weighed without what its coordinator had read of other hints"),
+    (1_379, "a read showed the first attempt of a write that was later acknowledged under another dot"),
     (4_576, "the checker of gossip did not allow for the news with which everybody starts"),
     (11_074, "the same, in another run of less than a second"),
     (6_000_064, "a retry was taken for a write that the log knew and a damaged copy had taken along"),
