@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::merkle::{FANOUT, ListedItem, MerkleTree, item_hash, leaf_of, running_hash};
-use crate::types::{Expiry, Instant, PartitionId};
+use crate::types::{Instant, PartitionId};
 
 type Map = BTreeMap<Bytes, u64>;
 
@@ -27,15 +27,7 @@ fn hash(key: &Bytes, value: u64) -> u64 {
 fn tree(map: &Map) -> MerkleTree {
     let mut tree = MerkleTree::new();
     tree.start_page([]).unwrap();
-    let page = map
-        .iter()
-        .map(|(key, value)| ListedItem {
-            key: key.clone(),
-            hash: hash(key, *value),
-            reapable: false,
-            expires_at: Expiry::NEVER,
-        })
-        .collect();
+    let page = map.iter().map(|(key, value)| ListedItem { key: key.clone(), hash: hash(key, *value) }).collect();
     tree.finish_page(page, false, 0);
     tree
 }
@@ -109,7 +101,7 @@ proptest! {
         let expected: Vec<Bytes> = all.into_iter().filter(|key| ours.get(*key) != theirs.get(*key)).cloned().collect();
         synced.sort();
         prop_assert_eq!(
-            outcome, ExchangeOutcome::Completed { synced: expected.len() as u64, unreadable: 0, obsolete: 0 }
+            outcome, ExchangeOutcome::Completed { synced: expected.len() as u64, unreadable: 0 }
         );
         prop_assert_eq!(synced, expected);
         prop_assert_eq!(a, b);
@@ -133,7 +125,7 @@ fn only_the_page_that_differs_is_listed() {
             None => drop(theirs.remove(&wide(70_000))),
         }
         let (outcome, synced, listed) = run(&mut ours, &mut theirs, 1_024);
-        assert_eq!(outcome, ExchangeOutcome::Completed { synced: 1, unreadable: 0, obsolete: 0 });
+        assert_eq!(outcome, ExchangeOutcome::Completed { synced: 1, unreadable: 0 });
         assert_eq!(synced, [wide(70_000)]);
         assert!(listed <= 1_024, "{listed} items were listed for one that is {what}");
     }
@@ -150,10 +142,7 @@ fn equal_roots_end_the_exchange_with_one_question() {
     let mut exchange = Exchange::new();
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(vec![])));
     exchange.handle_sums(&tree(&map), &[]);
-    assert_eq!(
-        exchange.next_step(),
-        Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 }))
-    );
+    assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable: 0 })));
 }
 
 #[test]
@@ -169,14 +158,11 @@ fn write_in_flight_is_no_difference() {
     assert_eq!(exchange.next_step(), Some(ExchangeStep::Compare(inner.clone())));
     // It arrived meanwhile.
     exchange.handle_sums(&tree(&ours), tree(&ours).leaves(usize::from(inner[0])));
-    assert_eq!(
-        exchange.next_step(),
-        Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable: 0, obsolete: 0 }))
-    );
+    assert_eq!(exchange.next_step(), Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable: 0 })));
 }
 
 /// A tree says what should be on a disk and a list what is there: a record that was lost without a word is in the one
-/// and not in the other. Taken for equal, the two replicas would join their clocks over it. A write that comes between
+/// and not in the other. Taken for equal, the two replicas would count as repaired. A write that comes between
 /// the sums and the lists looks the same but for this: it changes the sums.
 #[test]
 fn leaf_that_stays_different_while_its_items_are_equal_is_damage() {
@@ -191,11 +177,7 @@ fn leaf_that_stays_different_while_its_items_are_equal_is_damage() {
         exchange.handle_items(ExchangeSide::Local, vec![(key(1), 1)], false);
         exchange.handle_match();
         let last = std::iter::from_fn(|| exchange.next_step()).last();
-        assert_eq!(
-            last,
-            Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable, obsolete: 0 })),
-            "{sums:?}"
-        );
+        assert_eq!(last, Some(ExchangeStep::Done(ExchangeOutcome::Completed { synced: 0, unreadable })), "{sums:?}");
     }
 }
 

@@ -6,7 +6,6 @@ use bytes::{BufMut, Bytes};
 use proptest::prelude::*;
 
 use super::*;
-use crate::types::Expiry;
 
 const BITS: u32 = 3;
 
@@ -20,10 +19,7 @@ fn key(hash: u64, name: u8) -> Bytes {
 fn rescan(items: &BTreeMap<Bytes, u64>) -> MerkleTree {
     let mut tree = MerkleTree::new();
     tree.start_page([]).unwrap();
-    let page = items
-        .iter()
-        .map(|(key, hash)| ListedItem { key: key.clone(), hash: *hash, reapable: false, expires_at: Expiry::NEVER })
-        .collect();
+    let page = items.iter().map(|(key, hash)| ListedItem { key: key.clone(), hash: *hash }).collect();
     tree.finish_page(page, false, BITS);
     tree
 }
@@ -105,7 +101,7 @@ proptest! {
             let above = |key: &&Bytes| cursor.as_ref().is_none_or(|cursor| *key > cursor);
             let page: Vec<ListedItem> = items.keys().filter(above).take(limit)
                 .map(|key| (key.clone(), items[key]))
-                .map(|(key, hash)| ListedItem { key, hash, reapable: false, expires_at: Expiry::NEVER }).collect();
+                .map(|(key, hash)| ListedItem { key, hash }).collect();
             let more = items.keys().filter(above).count() > limit;
             let (during, after) = rest.next().unwrap_or_default();
             write(&mut tree, &mut items, during);
@@ -138,11 +134,7 @@ fn tree_that_is_not_ready_is_not_stored() {
     assert_eq!(MerkleTree::new().to_record(metadata), None);
     let mut half = MerkleTree::new();
     half.start_page([]);
-    half.finish_page(
-        vec![ListedItem { key: key(1, 1), hash: 5, reapable: false, expires_at: Expiry::NEVER }],
-        true,
-        BITS,
-    );
+    half.finish_page(vec![ListedItem { key: key(1, 1), hash: 5 }], true, BITS);
     assert_eq!(half.to_record(metadata), None);
 }
 

@@ -66,8 +66,8 @@ pub enum CatchUpStatus {
 pub enum Action {
     /// Write this holding down, and call [`Ownership::adopt`] when that is fsynced. Then tell it to all its owners.
     Adopt(ReplicaConfig),
-    /// Complete an exchange with this node, begun from now on and with the same name on both sides; take its clock and
-    /// change log, fsync, and call [`Ownership::handle_compared`].
+    /// Complete an exchange with this node, begun from now on and with the same name on both sides; fsync,
+    /// and call [`Ownership::handle_compared`].
     Compare(NodeId),
     /// Tell these nodes.
     Announce(CatchUpStatus, Vec<NodeId>),

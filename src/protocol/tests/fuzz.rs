@@ -15,15 +15,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata};
-use quorate_protocol::replica::{ItemKey, PartitionClock};
+use quorate_protocol::purge::{PurgeBlocker, PurgeGossip, PurgeState};
+use quorate_protocol::replica::{ChangeLog, DueIndex, ItemKey};
 use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, RingParameters, Roster};
 use quorate_protocol::types::{
     ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Histogram, Hlc, NodeId, PartitionId, Seconds,
     Strictness, WallTime, WriteId,
 };
 use quorate_protocol::version::{
-    CausalContext, ConflictPolicy, Dot, ItemHeader, RequestFingerprint, Siblings, TokenKey, TokenKeys, Version,
-    checksum,
+    CausalContext, ConflictPolicy, Dot, ItemHeader, Receipt, RequestFingerprint, Siblings, TokenKey, TokenKeys,
+    Version, checksum,
 };
 use quorate_protocol::wire::{
     AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, DiskEpoch, EncodedItems, EncodedPage,
@@ -31,8 +32,8 @@ use quorate_protocol::wire::{
     Hello, InspectReply, InspectRequest, InspectResult, KeysReply, KeysRequest, Kind, MergeReplies, MergeRequest,
     NodeState, NodeStatsReply, NodeStatus, OperationCounts, PageStatus, PreReadReply, PreReadRequest, PutReply,
     PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply, RangeRequest, ReadReply, ReadRequest, ReadResult,
-    RetriedWrite, ScanReply, ScanRequest, ShardStatsReply, StoredCopies, StoredCopy, TableRecord, ViewReply, WriteMode,
-    buckets_of, decode_control, decode_with_layout, encode_control, encode_with_layout,
+    ScanReply, ScanRequest, ShardStatsReply, StoredCopies, StoredCopy, TableRecord, ViewReply, WriteMode, buckets_of,
+    decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -124,7 +125,9 @@ fn item() -> Siblings {
             checksum,
             value,
         };
+        let receipt = Receipt { write_id, fingerprint: version.fingerprint(), dot, stamp: Hlc::ZERO };
         item.put(&seen, version, ConflictPolicy::Siblings);
+        item.add_receipt(receipt, ConflictPolicy::Siblings);
     }
     item
 }
@@ -251,12 +254,10 @@ fn replication() {
     let partial = ReadReply { result: ReadResult::Partial(item().to_record()), unverified: false };
     let pre_read = PreReadRequest { write_id: WriteId::new(7), read: some.clone() };
     let header = Header::new(Kind::PreReadReply, 1, 0, LayoutId::default());
-    let uses = [(dot(1, 4), RequestFingerprint::new(7, 1)), (dot(3, 9), RequestFingerprint::UNKNOWN)];
+    let uses = [(dot(1, 4), RequestFingerprint::new(7, 1)), (dot(3, 9), RequestFingerprint::new(0, 0))];
     let pre_read_reply = PreReadReply::encode_frame(header, &uses, &found).slice(HEADER_BYTES..).to_vec();
     let corpus = [body!(merge), body!(read), body!(some), body!(found), body!(item_header), body!(partial), vec![1]];
-    let repeat = RetriedWrite::of(&item().versions()[0]).encode_frame(header, &address(), &item());
-    fuzz(&[&corpus[..], &[body!(pre_read), pre_read_reply, repeat[HEADER_BYTES..].to_vec()]].concat(), |bytes| {
-        drop(RetriedWrite::decode(bytes.clone()));
+    fuzz(&[&corpus[..], &[body!(pre_read), pre_read_reply]].concat(), |bytes| {
         if let Ok(merge) = MergeRequest::decode(bytes.clone()) {
             drop(quorate_protocol::replica::decode_verified(&merge.address, &merge.record));
         }
@@ -299,26 +300,16 @@ fn ranges() {
 #[test]
 fn exchanges() {
     let partition = PartitionId::new(3);
-    let compare = CompareRequest { partition, clock: 7, root: 9, inner: vec![1, 63] };
-    let compared = CompareReply {
-        ready: true,
-        unverified: true,
-        epoch: 4,
-        clock: Bytes::from_static(b"clock"),
-        sums: vec![5; 64],
-    };
+    let compare = CompareRequest { partition, root: 9, inner: vec![1, 63] };
+    let compared = CompareReply { ready: true, unverified: true, incarnation: 4, sums: vec![5; 64] };
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone();
     let keys = KeysRequest { partition, leaf: 4_095, after: key.clone(), until: key.clone(), hash: 8 };
     let listed = KeysReply { status: PageStatus::More, items: vec![(key.clone(), 3), (key, 4)] };
     let metadata = TreeMetadata { partition: 3, partition_bits: 6, sequence: 5, verified_ms: 9 };
     let mut tree = MerkleTree::new();
     tree.start_page([]);
-    let items = (1..9).map(|at: u8| ListedItem {
-        key: Bytes::from(vec![1, at, at, 3, 4, 5, 6, 7, 8]),
-        hash: u64::from(at),
-        reapable: false,
-        expires_at: Expiry::NEVER,
-    });
+    let items =
+        (1..9).map(|at: u8| ListedItem { key: Bytes::from(vec![1, at, at, 3, 4, 5, 6, 7, 8]), hash: u64::from(at) });
     tree.finish_page(items.collect(), false, 6);
     let stored = tree.to_record(metadata).unwrap().to_vec();
     fuzz(&[body!(compare), body!(compared), body!(keys), body!(listed), stored], |bytes| {
@@ -334,12 +325,9 @@ fn exchanges() {
 
 #[test]
 fn records_tokens_and_keys() {
-    let mut clock = PartitionClock::default();
-    for n in [1, 2, 5, 9] {
-        clock.add(dot(3, n));
-    }
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().to_vec();
-    fuzz(&[item().to_record().to_vec(), token().to_vec(), key, clock.to_record(4).to_vec()], |bytes| {
+    let (row, log_entry) = (DueIndex::Purge.row_key(9, &key).to_vec(), vec![4; 57]);
+    fuzz(&[item().to_record().to_vec(), token().to_vec(), key, row, log_entry], |bytes| {
         if let Ok(item) = Siblings::decode(bytes) {
             assert_eq!(item.to_record(), bytes, "an accepted record is canonical");
         }
@@ -348,7 +336,8 @@ fn records_tokens_and_keys() {
             drop(ItemHeader::decode(&item_header));
         }
         drop(CausalContext::from_token(bytes, &address(), &keys()));
-        drop(PartitionClock::from_record(bytes));
+        drop(DueIndex::parse_row(bytes));
+        drop(ChangeLog::load(&[(1, bytes.clone())], BYTES_MAX));
         if let Some(key) = ItemKey::from_bytes(bytes.clone()) {
             assert!(key.parts().is_some());
         }
@@ -385,7 +374,16 @@ fn control() {
     let shard = ShardStatsReply { gets: verb.clone(), puts: verb, ..ShardStatsReply::default() };
     let epochs = vec![DiskEpoch { process: 7, counter: 3 }; 3];
     let absent = AbsentMember { node: NodeId::new(4), timed_out: true, epochs: epochs.clone() };
+    let report = Err(PurgeBlocker::Exchange(PartitionId::new(3), NodeId::new(4)));
+    let gossip = PurgeGossip {
+        state: PurgeState::default(),
+        quiet_cuts: vec![Hlc::MAX; 3],
+        admitted: true,
+        verified: true,
+        report,
+    };
     let corpus = [
+        encode_control(&gossip).to_vec(),
         encode_control(&NodeStatsReply { shards: vec![shard; 2] }).to_vec(),
         encode_control(&hello).to_vec(),
         encode_control(&spec).to_vec(),
@@ -405,6 +403,7 @@ fn control() {
         drop(decode_control::<NodeStatsReply>(bytes, "counts"));
         drop(decode_control::<EpochCheckReply>(bytes, "vouched"));
         drop(decode_control::<EpochCheck>(bytes, "vouch"));
+        drop(decode_control::<PurgeGossip>(bytes, "purge gossip"));
         drop(Layout::from_record(bytes));
         // A layout that is not shown is planned: hostile parameters must not cost the node its life.
         if let Ok((view, record)) = decode_with_layout::<ViewReply>(bytes, "view") {

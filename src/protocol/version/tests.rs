@@ -9,6 +9,7 @@ use super::*;
 use crate::types::{ActorId, Address, Expiry, Hlc, WallTime, WriteId};
 
 mod policy_change;
+mod purge;
 
 const REPLICAS: usize = 3;
 
@@ -229,7 +230,7 @@ proptest! {
     fn record_decoder_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300), valid_start in any::<bool>()) {
         let mut bytes = bytes;
         if valid_start {
-            let mut front = vec![1, 0, 0, 0, u8::try_from(bytes.len() / 2).unwrap(), 0, 0, 0, 0, 0, 0, 0, 0];
+            let mut front = vec![2, 0, 0, 0, u8::try_from(bytes.len() / 2).unwrap(), 0, 0, 0, 0, 0, 0, 0, 0];
             front.append(&mut bytes);
             bytes = front;
         }
@@ -252,7 +253,7 @@ fn dot(actor: u64, counter: u64) -> Dot {
 }
 
 fn item(vector: &[(u64, u64)], versions: Vec<Version>) -> Siblings {
-    let entries = vector.iter().map(|&(a, n)| (ActorId::new(a), n)).collect();
+    let entries = vector.iter().map(|&(a, n)| VectorEntry { dot: dot(a, n), stamp: Hlc::from_bits(2) }).collect();
     Siblings::from_parts(VersionVector::from_sorted(entries).unwrap(), versions).unwrap()
 }
 
@@ -275,7 +276,7 @@ fn collapse_in_the_join_would_not_be_associative() {
     let collapse = |mut item: Siblings| {
         if item.versions().len() > 1 && item.versions()[0].write_id == item.versions()[1].write_id {
             let mut vector = item.vector().clone();
-            vector.add(item.versions()[1].dot);
+            vector.add(item.versions()[1].dot, Hlc::from_bits(2));
             item = Siblings::from_parts(vector, vec![item.versions()[0].clone()]).unwrap();
         }
         item
@@ -356,8 +357,8 @@ mod token {
 
     fn context() -> CausalContext {
         let mut vector = VersionVector::new();
-        vector.add(dot(9, 4));
-        vector.add(dot(3, 2));
+        vector.add(dot(9, 4), Hlc::from_bits(2));
+        vector.add(dot(3, 2), Hlc::from_bits(2));
         CausalContext { vector, own: Some(dot(5, 6)), hlc: Hlc::from_bits(77) }
     }
 
@@ -439,30 +440,13 @@ fn golden_record_pins_the_format() {
     let tomb = Version { tombstone: true, value: Bytes::new(), ..version(dot(2, 3), 5) };
     let record = item(&[(1, 4)], vec![version(dot(2, 1), 7), tomb]).to_record();
     let hex = record.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
-    let vector = "0001000000000000000100000000000000040002";
+    let vector = "00010000000000000001000000000000000400000000000000020002";
     let live = "0000000000000002000000000000000100000000000000070000000000000002000000000000000100\
                 0000000000000000000000120000000000000000";
     let dead = "0000000000000002000000000000000300000000000000050000000000000002000000000000000301\
                 0000000000000000000000000000000000000000";
     let value = "303030303030303030303030303030323a31";
-    assert_eq!(hex, format!("010000008e{CHECKSUM}{vector}{live}{dead}{value}"));
-}
-
-/// An owner that has missed the write after a value makes a tombstone of the value when its time is over.
-#[test]
-fn end_of_a_value_comes_right_behind_it_where_the_last_write_wins() {
-    let address = Address::new("t".into(), "k".into(), "".into()).unwrap();
-    let dot = |actor| Dot::new(ActorId::new(actor), 1);
-    let value = Version { expires_at: Expiry::from_millis(9).unwrap(), ..version(dot(5), 100) };
-    for other in [version(dot(6), 100), version(dot(1), 101)] {
-        for actor in [2, 9] {
-            let end = value.ended(dot(actor), &address);
-            assert_eq!(end.ends(), Some(value.dot));
-            assert!(value.precedence() < end.precedence() && end.precedence() < other.precedence());
-            assert!(end.precedence() > version(dot(4), 100).precedence(), "what had lost to it stays so");
-        }
-    }
-    assert_eq!(version(dot(5), 100).ends(), None);
+    assert_eq!(hex, format!("0200000096{CHECKSUM}{vector}{live}{dead}{value}"));
 }
 
 #[test]
@@ -480,44 +464,12 @@ fn record_says_until_when_it_shows_something() {
     ] {
         let item = item(&[(1, 4)], versions);
         let record = item.to_record();
-        assert_eq!((first_expiry(&record), item.first_expiry().as_millis()), (item.first_expiry(), first));
+        assert_eq!(item.due_times().expiry.map_or(0, WallTime::as_millis), first);
         for now in [1, 39, 40, 49, 50, 51] {
             assert_eq!(has_no_live_value(&record, at(now)), item.visible(at(now)).live.is_empty(), "{item:?} at {now}");
         }
         for cut in 0..record.len() {
             assert!(!has_no_live_value(&record[..cut], at(1)) || cut >= record.len() - item.value_bytes());
-            std::hint::black_box(first_expiry(&record[..cut]));
         }
     }
-}
-
-#[test]
-fn reapable_is_what_has_no_value_or_a_long_past() {
-    use crate::types::limits::VECTOR_ENTRIES_KEPT;
-    let tomb = |at: u64| Version { tombstone: true, value: Bytes::new(), ..version(dot(at, 9), 5) };
-    let kept: Vec<(u64, u64)> = (10..).zip(1..).take(VECTOR_ENTRIES_KEPT).collect();
-    let long: Vec<(u64, u64)> = (10..).zip(1..).take(VECTOR_ENTRIES_KEPT + 1).collect();
-    for (item, reapable) in [
-        (item(&kept, vec![tomb(1), tomb(2)]), true),
-        (item(&kept, vec![tomb(1), version(dot(2, 9), 7)]), false),
-        (item(&long, vec![version(dot(2, 9), 7)]), true),
-        (item(&[(1, 4)], vec![]), true),
-    ] {
-        let record = item.to_record();
-        assert_eq!(is_reapable(&record), reapable, "{item:?}");
-        assert_eq!(item.is_deleted() || item.vector().len() > VECTOR_ENTRIES_KEPT, reapable, "{item:?}");
-        for cut in 0..record.len() {
-            std::hint::black_box(is_reapable(&record[..cut]));
-        }
-    }
-}
-
-#[test]
-fn what_is_retired_enters_the_past() {
-    let tomb = Version { tombstone: true, value: Bytes::new(), ..version(dot(2, 3), 5) };
-    let mut state = item(&[(1, 4)], vec![version(dot(2, 1), 7), tomb, version(dot(3, 1), 8)]);
-    let retired = state.retire(|of| of.actor() == ActorId::new(2));
-    assert_eq!(retired, RetireCounts { versions: 2, values: 1, remaining: 1 });
-    assert_eq!(state, item(&[(1, 4), (2, 3)], vec![version(dot(3, 1), 8)]));
-    assert_eq!(state.without_entries(&[dot(1, 4)]), item(&[(2, 3)], vec![version(dot(3, 1), 8)]));
 }

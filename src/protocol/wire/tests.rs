@@ -8,7 +8,7 @@ use crate::ring::{Layout, LayoutId, Member, RingParameters, Roster};
 use crate::types::{
     ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId,
 };
-use crate::version::{Dot, RequestFingerprint, Siblings, Version, VersionVector};
+use crate::version::{Dot, RequestFingerprint, Siblings, Version};
 
 fn any_bytes(range: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), range).prop_map(Bytes::from)
@@ -25,14 +25,6 @@ fn any_strictness() -> impl Strategy<Value = Strictness> {
 
 fn any_dot() -> impl Strategy<Value = Dot> {
     any::<(u64, u64)>().prop_map(|(actor, counter)| Dot::new(ActorId::new(actor), counter))
-}
-
-fn any_vector() -> impl Strategy<Value = VersionVector> {
-    let entries = prop::collection::btree_map(any::<u64>(), 1..u64::MAX, 0..5);
-    entries.prop_map(|entries| {
-        let entries = entries.into_iter().map(|(actor, counter)| (ActorId::new(actor), counter)).collect();
-        VersionVector::from_sorted(entries).unwrap()
-    })
 }
 
 /// None for every other one.
@@ -180,41 +172,18 @@ proptest! {
         prop_assert_eq!(MergeRequest::decode(merge.to_body()).unwrap(), merge);
     }
 
-    #[test]
-    fn questions_about_reaping_come_back_as_they_went(
-        keys in prop::collection::vec((any_bytes(0..40), any::<u64>(), any_vector()), 0..9), hints in any::<u64>(),
-        actor in any::<Option<u64>>(), answers in prop::collection::vec(0_u8..6, 0..9),
-        cut in any::<prop::sample::Index>(),
-    ) {
-        let partition = PartitionId::new(9);
-        let items = keys.iter().cloned().map(|(key, hash, vector)| Reapable { key, hash, past: vector }).collect();
-        let confirm = ConfirmRequest { partition, items };
-        prop_assert_eq!(ConfirmRequest::decode(confirm.to_body()).unwrap(), confirm.clone());
-        let items = keys.into_iter().map(|(key, hash, pruned)| Reaped { key, hash, stripped: pruned }).collect();
-        let reap = ReapRequest { partition, items };
-        prop_assert_eq!(ReapRequest::decode(reap.to_body()).unwrap(), reap);
-        let known = [
-            Confirmed::Same, Confirmed::Obsolete, Confirmed::SameUncovered, Confirmed::AbsentUncovered,
-            Confirmed::Different, Confirmed::Unsure,
-        ];
-        let answers = answers.into_iter().map(|at| known[usize::from(at)]).collect();
-        let reply = ConfirmReply { hints, actor: actor.map(ActorId::new), answers };
-        prop_assert_eq!(ConfirmReply::decode(reply.to_body()).unwrap(), reply);
-        let body = confirm.to_body();
-        prop_assert!(ConfirmRequest::decode(body.slice(..cut.index(body.len()))).is_err());
-    }
 
     #[test]
     fn words_of_exchanges_come_back_as_they_went(
-        (clock, root, leaf, hash) in any::<(u64, u64, u16, u64)>(), inner in prop::collection::vec(any::<u8>(), 0..64),
-        (after, until, record) in (any_bytes(0..99), any_bytes(0..99), any_bytes(0..99)),
+        (incarnation, root, leaf, hash) in any::<(u64, u64, u16, u64)>(), inner in prop::collection::vec(any::<u8>(), 0..64),
+        (after, until) in (any_bytes(0..99), any_bytes(0..99)),
         sums in prop::collection::vec(any::<u64>(), 0..70), more in any::<bool>(),
         items in prop::collection::vec((any_bytes(0..50), any::<u64>()), 0..9),
     ) {
         let partition = PartitionId::new(leaf);
-        let compare = CompareRequest { partition, clock, root, inner };
+        let compare = CompareRequest { partition, root, inner };
         prop_assert_eq!(CompareRequest::decode(compare.to_body()).unwrap(), compare);
-        let compared = CompareReply { ready: more, unverified: false, epoch: root, clock: record.clone(), sums };
+        let compared = CompareReply { ready: more, unverified: false, incarnation, sums };
         prop_assert_eq!(CompareReply::decode(compared.to_body()).unwrap(), compared);
         let keys = KeysRequest { partition, leaf, after, until, hash };
         prop_assert_eq!(KeysRequest::decode(keys.to_body()).unwrap(), keys);
@@ -222,8 +191,6 @@ proptest! {
             let listed = KeysReply { status: reach, items: items.clone() };
             prop_assert_eq!(KeysReply::decode(listed.to_body()).unwrap(), listed);
         }
-        let settle = SettleRequest { partition, epoch: clock, clock: record };
-        prop_assert_eq!(SettleRequest::decode(settle.to_body()).unwrap(), settle);
     }
 
     #[test]
@@ -384,29 +351,12 @@ fn frame_that_is_given_up_is_passed_over_and_the_next_one_comes_out_whole() {
 }
 
 #[test]
-fn repeat_is_a_merge_behind_the_name_of_its_write() {
-    let dot = Dot::new(ActorId::new(7), 5);
-    let (repeated, item) = (
-        RetriedWrite { write_id: WriteId::new(9), dot, fingerprint: RequestFingerprint::new(3, 1) },
-        Siblings::default(),
-    );
-    let address = Address::new("t".into(), "k".into(), Bytes::new()).unwrap();
-    let header = Header::new(Kind::Merge, 1, 0, LayoutId::default());
-    let frame = Frame::from_trusted(repeated.encode_frame(header, &address, &item));
-    assert_eq!(frame.kind(), Some(Kind::Repeat));
-    assert!(RetriedWrite::decode(frame.body.slice(..39)).is_err());
-    let merge = MergeRequest { address, record: item.to_record() };
-    assert_eq!(RetriedWrite::decode(frame.body).unwrap(), (repeated, merge));
-}
-
-#[test]
 fn clients_may_not_send_what_replicas_send_each_other() {
     for kind in Kind::ALL {
         assert_eq!(Kind::from_u8(kind.as_u8()), Some(*kind));
         let people_only = matches!(kind, Kind::Inspect);
         assert!(!(people_only && kind.is_allowed_from(SenderRole::Node)));
-        let replica_only =
-            matches!(kind, Kind::Read | Kind::PreRead | Kind::Merge | Kind::Repeat | Kind::Confirm | Kind::Reap);
+        let replica_only = matches!(kind, Kind::Read | Kind::PreRead | Kind::Merge);
         assert!(!(replica_only && kind.is_allowed_from(SenderRole::Client)));
         assert!(!(replica_only && kind.is_allowed_from(SenderRole::Admin)));
         assert!(
@@ -415,16 +365,6 @@ fn clients_may_not_send_what_replicas_send_each_other() {
         assert!(!(matches!(kind, Kind::Create | Kind::State | Kind::Rekey) && kind.is_allowed_from(SenderRole::Node)));
         assert!(!(kind.is_reply() && kind.is_allowed_from(SenderRole::Node)));
     }
-}
-
-#[test]
-fn more_items_than_a_round_has_are_refused() {
-    let item = Reapable { key: Bytes::from_static(b"k"), hash: 1, past: VersionVector::new() };
-    let request = ConfirmRequest { partition: PartitionId::new(9), items: vec![item; REAPING_ITEMS_MAX + 1] };
-    let mut body = Vec::new();
-    request.encode(&mut body);
-    let refused = ConfirmRequest::decode(body.into());
-    assert_eq!(refused, Err(WireError::Field { what: "count of items", found: 257 }));
 }
 
 #[test]

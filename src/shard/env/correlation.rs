@@ -25,7 +25,7 @@ pub(crate) enum Correlation {
     Range(u64),
     /// A scan's, by its number.
     Scan(u64),
-    /// Of an exchange or a round of reaping, or for an item to be restored, by its number.
+    /// A background request, such as that of an exchange or a repair, by its number.
     Rpc(u64),
     /// A hint's on its way home, by its number; 0 when nobody waits for the answer.
     Handoff(u64),

@@ -217,14 +217,5 @@ mod tests {
         let twice = [prior_write(1, value, &none), prior_write(3, value, &seen(1))];
         assert_eq!(classify(&twice, value, &seen(1)), WriteIdStatus::Retry(dot(3)));
         assert_eq!(classify(&twice, value, &none), WriteIdStatus::Retry(dot(1)));
-        assert_eq!(
-            classify(&[(dot(1), RequestFingerprint::UNKNOWN)], value, &none),
-            WriteIdStatus::Retry(dot(1)),
-            "a log entry without a fingerprint matches any request"
-        );
-        assert_eq!(
-            classify(&[(dot(1), RequestFingerprint::UNKNOWN)], value, &seen(1)),
-            WriteIdStatus::AlreadySeen(dot(1))
-        );
     }
 }

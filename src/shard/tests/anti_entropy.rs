@@ -4,17 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{ItemKey, PartitionClock};
+use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{Address, Durability, PartitionId};
 use quorate_protocol::version::Dot;
-use quorate_protocol::wire::{Body, Frame, Header, Kind, PutRequest, SettleRequest};
+use quorate_protocol::wire::{HEADER_BYTES, Kind, PutRequest};
 
 use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, values};
-use super::reaping::delete_request;
 use crate::Shard;
 
-/// Three nodes that all own everything, with trees and clocks that agree.
+/// Three nodes that all own everything, with trees that agree.
 pub(super) fn three_nodes(durability: Durability) -> TestCluster {
     let mut cluster = TestCluster::new(3, 3, durability);
     run_exchanges(&mut cluster);
@@ -43,10 +42,6 @@ pub(super) fn put(cluster: &mut TestCluster, at: usize, address: &Address, id: u
     cluster.put(at, &put_request(address, id, value, &Bytes::new())).unwrap_put().dot
 }
 
-pub(super) fn clock<'a>(cluster: &'a TestCluster, at: usize, address: &Address) -> &'a PartitionClock {
-    shard(cluster, at).clock(locate(cluster, address).0).unwrap()
-}
-
 pub(super) fn assert_converged(cluster: &TestCluster, addresses: &[Address]) {
     for address in addresses {
         let items: Vec<_> = (0..3).map(|at| cluster.stored_item(at, address)).collect();
@@ -54,8 +49,6 @@ pub(super) fn assert_converged(cluster: &TestCluster, addresses: &[Address]) {
         let partition = locate(cluster, address).0;
         let trees: Vec<_> = (0..3).map(|at| shard(cluster, at).tree(partition).unwrap()).collect();
         assert!(trees.windows(2).all(|pair| pair[0] == pair[1]), "the trees of {partition} differ");
-        let clocks: Vec<_> = (0..3).map(|at| clock(cluster, at, address)).collect();
-        assert!(clocks.windows(2).all(|pair| pair[0] == pair[1]), "the clocks of {partition} differ: {clocks:#?}");
     }
 }
 
@@ -101,7 +94,7 @@ fn equal_replicas_say_little_to_each_other() {
     run_exchanges(&mut cluster);
     let (sent, compared) = (bytes(&cluster) - before.0, begun(&cluster) - before.1);
     assert!(compared >= 8 * 6, "every pair was compared in 40 s, not {compared} of 48");
-    assert_eq!(sent / compared, 51, "a question of 32 + 19 bytes each");
+    assert_eq!(sent / compared, HEADER_BYTES as u64 + 11, "one small request each");
 }
 
 #[test]
@@ -172,7 +165,6 @@ fn rotten_copy_is_replaced_and_kept_aside_and_its_actor_ends() {
     let aside = ItemKey::from_bytes(key).unwrap().quarantine_key();
     assert_eq!(cluster.nodes[1].disk.items.get(&(partition, aside)), Some(&corrupt));
     assert_eq!(shard(&cluster, 1).counters().corrupt_items_repaired, 1);
-    assert!(!clock(&cluster, 1, &k).covers(Dot::new(before.actor(), before.counter() + 1)));
     let after = put(&mut cluster, 1, &k, 2, "w");
     assert_ne!(after.actor(), before.actor(), "rule 1: what it minted may be gone with the record");
     run_exchanges(&mut cluster);
@@ -220,12 +212,12 @@ fn rule_5_a_rotten_copy_stays_while_an_owner_cannot_say_what_it_has() {
     assert_converged(&cluster, &[k]);
 }
 
-/// Each waited for the other's copy, and each question for it made the other one ask again: for ever.
+/// The repair is reported as lossy if the corrupt copies may have been the only ones of an acknowledged write.
 #[test]
-fn two_rotten_copies_of_one_item_are_restored_where_a_write_has_three() {
-    for write_quorum in [2, 3] {
-        let mut cluster = TestCluster::new(5, 5, Durability::Os);
-        for at in 0..5 {
+fn two_corrupt_copies_are_repaired_from_the_remaining_owners() {
+    for (nodes, write_quorum) in [(3, 2), (5, 3)] {
+        let mut cluster = TestCluster::new(nodes.into(), nodes, Durability::Os);
+        for at in 0..usize::from(nodes) {
             cluster.crash(at);
             Arc::make_mut(&mut cluster.views[at]).write_quorum = write_quorum;
             cluster.boot(at, false);
@@ -234,12 +226,14 @@ fn two_rotten_copies_of_one_item_are_restored_where_a_write_has_three() {
         put(&mut cluster, 0, &k, 1, "v");
         corrupt_record(&mut cluster, 0, &k);
         corrupt_record(&mut cluster, 1, &k);
-        cluster.get(0, &k, 3).unwrap_get();
-        cluster.send_inspect(0, &k);
-        assert!(cluster.network.is_empty(), "a look at it has the other one asked again at once");
-        let restored = [0, 1].map(|at| shard(&cluster, at).counters().corrupt_items_repaired);
-        // Two copies may be all that a write has, and the other one may be unreadable for a moment only.
-        assert_eq!(restored, [u64::from(write_quorum == 3); 2]);
+        cluster.send_get(0, &k, 2);
+        run_exchanges(&mut cluster);
+        let counters = [0, 1].map(|at| shard(&cluster, at).counters());
+        assert_eq!(counters.map(|it| it.corrupt_items_repaired), [1, 1]);
+        assert_eq!(counters.iter().any(|it| it.lossy_repairs > 0), write_quorum == 2);
+        assert_eq!(values(&cluster.get(0, &k, nodes).unwrap_get()), ["v"]);
+        assert_converged(&cluster, &[k]);
+        cluster.purge();
     }
 }
 
@@ -267,8 +261,7 @@ fn rule_7_a_retry_of_a_write_that_went_with_a_damaged_copy_is_stored_anew() {
     assert_converged(&cluster, &[k]);
 }
 
-/// A disk has an item as it was before its last write. Its clock knows that write, so the node called it obsolete
-/// wherever it met it, and all owners dropped the acknowledged value.
+/// One disk silently reverts an item to its state before the last write.
 #[test]
 fn write_that_one_disk_has_lost_is_not_taken_from_the_others() {
     for verifies in [false, true] {
@@ -293,10 +286,9 @@ fn write_that_one_disk_has_lost_is_not_taken_from_the_others() {
     }
 }
 
-/// Two of three owners have a write, and the disk of one loses it without a word. Compared with the owner that missed
-/// it, both seemed to agree that there is nothing, and made the last holder drop it.
+/// Two of three owners have a write, and one of them silently loses it.
 #[test]
-fn write_that_one_disk_has_lost_is_not_called_obsolete_by_an_owner_that_missed_it() {
+fn last_copy_survives_when_two_owners_lack_the_record() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     cluster.drop_filter = Box::new(|packet| packet.to == 1 || packet.from == 1);
@@ -326,102 +318,6 @@ fn lookup_that_fails_is_no_rot() {
     assert_converged(&cluster, &[k]);
 }
 
-#[test]
-fn clocks_are_joined_only_when_every_item_was_confirmed() {
-    let mut cluster = three_nodes(Durability::Os);
-    let k = address("k");
-    let to_n3 = |packet: &Packet| {
-        packet.to == 2 && matches!(packet.frame.kind(), Some(Kind::Merge | Kind::ReadReply | Kind::KeysReply))
-    };
-    cluster.drop_filter = Box::new(to_n3);
-    let dot = put(&mut cluster, 0, &k, 1, "v");
-    run_exchanges(&mut cluster);
-    assert!(clock(&cluster, 0, &k).covers(dot) && clock(&cluster, 1, &k).covers(dot));
-    assert!(!clock(&cluster, 2, &k).covers(dot), "rule 8 would refuse the write for ever");
-    assert!((0..3).map(|at| shard(&cluster, at).counters().exchanges_failed).sum::<u64>() > 0);
-    heal_network(&mut cluster);
-    run_exchanges(&mut cluster);
-    assert_converged(&cluster, &[k]);
-    assert!((0..3).map(|at| shard(&cluster, at).counters().clocks_joined).sum::<u64>() == 0, "the items brought it");
-}
-
-/// Of three writes, each over the one before, n3 has the last alone: these are the dots of the first and of the last.
-fn gap_at_n3() -> (TestCluster, Address, [Dot; 2]) {
-    let mut cluster = three_nodes(Durability::Os);
-    let k = address("k");
-    drop_merges_to(&mut cluster, 2);
-    let first = cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
-    let second = cluster.put(0, &put_request(&k, 2, "w", &first.token)).unwrap_put();
-    heal_network(&mut cluster);
-    let third = cluster.put(0, &put_request(&k, 3, "x", &second.token)).unwrap_put();
-    (cluster, k, [first.dot, third.dot])
-}
-
-#[test]
-fn clocks_close_the_gaps_that_items_cannot_close() {
-    let (mut cluster, k, [first, third]) = gap_at_n3();
-    assert!(!clock(&cluster, 2, &k).covers(first), "it never saw the first, nor its name in a vector");
-    run_exchanges(&mut cluster);
-    assert!(clock(&cluster, 2, &k).covers(first) && clock(&cluster, 2, &k).covers(third));
-    assert_converged(&cluster, &[k]);
-    assert!(shard(&cluster, 2).counters().clocks_joined > 0);
-    let kept = clock(&cluster, 2, &address("k")).clone();
-    cluster.crash(2);
-    cluster.boot(2, false);
-    assert_eq!(*clock(&cluster, 2, &address("k")), kept, "it is on the disk");
-}
-
-/// The clock that another owner sends after an exchange covers what both had then. What this one has lost since is in
-/// it, and would be refused as obsolete wherever it comes from.
-#[test]
-fn rule_8_a_clock_is_not_taken_when_a_record_was_lost_since_it_was_asked_for() {
-    let (mut cluster, k, [first, _]) = gap_at_n3();
-    // Nobody gives it a clock that it has not asked for.
-    cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Settle));
-    let is_clock = |packet: &Packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Settled);
-    let mut late = None;
-    for _ in 0..1_000 {
-        cluster.advance(Duration::from_millis(50));
-        while let Some(packet) = cluster.network.pop_front() {
-            match is_clock(&packet) {
-                true => late = Some(packet),
-                false => cluster.deliver(packet),
-            }
-        }
-        if late.is_some() {
-            break;
-        }
-    }
-    cluster.drop_filter = Box::new(is_clock);
-    corrupt_record(&mut cluster, 2, &k);
-    cluster.get(2, &k, 2).unwrap_get();
-    assert_eq!(shard(&cluster, 2).counters().corrupt_items_repaired, 1);
-    heal_network(&mut cluster);
-    cluster.deliver(late.unwrap());
-    assert!(!clock(&cluster, 2, &k).covers(first), "only the clocks of before had it");
-    run_exchanges(&mut cluster);
-    assert!(clock(&cluster, 2, &k).covers(first));
-    assert_converged(&cluster, &[k]);
-}
-
-#[test]
-fn settlement_with_another_life_is_refused() {
-    let mut cluster = three_nodes(Durability::Os);
-    let k = address("k");
-    let dot = put(&mut cluster, 0, &k, 1, "v");
-    let (partition, _) = locate(&cluster, &k);
-    let mut theirs = PartitionClock::default();
-    theirs.add(Dot::new(dot.actor(), 77));
-    let request = SettleRequest { partition, epoch: 5, clock: theirs.to_record(0) };
-    let mut body = Vec::new();
-    request.encode(&mut body);
-    let header = Header::new(Kind::Settle, 9, 100, cluster.views[0].layout.id());
-    cluster.deliver(Packet { from: 0, to: 1, frame: Frame::new(header, body.into()) });
-    let answer = cluster.network.pop_back().unwrap();
-    assert_eq!((answer.from, answer.frame.kind()), (1, Some(Kind::Error)));
-    assert!(!clock(&cluster, 1, &k).covers(Dot::new(dot.actor(), 77)));
-}
-
 /// Each step of an exchange may lead to the next at once: thousands of them must not be thousands of stack frames.
 #[test]
 fn exchange_of_many_damaged_items_ends() {
@@ -441,26 +337,4 @@ fn exchange_of_many_damaged_items_ends() {
         cluster.deliver_all();
     }
     assert!(shard(&cluster, 0).counters().unreadable > 2_000);
-}
-
-/// An owner that lost its clock takes whatever comes late, also what was deleted and reaped long ago: without the
-/// others' clocks nothing tells it. So it is not believed before it has them, equal as the copies may be.
-#[test]
-fn rule_4_an_owner_that_lost_its_clock_counts_when_it_has_those_of_the_others() {
-    let mut cluster = three_nodes(Durability::Os);
-    let k = address("k");
-    put(&mut cluster, 0, &k, 1, "v");
-    let token = cluster.get(0, &k, 2).unwrap_get().token;
-    cluster.put(0, &delete_request(&k, 2, &token)).unwrap_put();
-    run_exchanges(&mut cluster);
-    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "it is reaped: only clocks know of it");
-    cluster.crash(2);
-    cluster.nodes[2].disk = TestDisk::default();
-    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Settle));
-    cluster.boot(2, true);
-    run_exchanges(&mut cluster);
-    assert!(shard(&cluster, 2).is_unverified());
-    heal_network(&mut cluster);
-    run_exchanges(&mut cluster);
-    assert!(!shard(&cluster, 2).is_unverified());
 }

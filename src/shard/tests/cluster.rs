@@ -1,4 +1,7 @@
 //! A cluster of shards with frames in a queue, ordered maps for disks, and a clock that the test turns.
+//!
+//! Every node runs a [`PurgeTracker`], whose gossip is delivered at once. The trackers are ticked only by
+//! [`TestCluster::next_epoch`], so a test stays in one purge epoch unless it asks for more.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -6,6 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::membership::ClockSkew;
+use quorate_protocol::purge::{
+    DiskOrigin, PurgeBug, PurgeConfig, PurgeOutput, PurgeState, PurgeTracker, QUIET_EPOCHS, StaleDisk,
+};
 use quorate_protocol::replica::{ItemKey, LOG_BYTES_MAX};
 use quorate_protocol::ring::{KeyHash, Member, RingParameters, Roster, partition_of};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
@@ -22,9 +28,15 @@ use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 pub(super) use super::disk::TestDisk;
-use crate::{ABSENT_AFTER, InjectedBug, Now, Output, REAP_DELAY, Shard, ShardConfig, Source, SourceId};
+use crate::{ABSENT_AFTER, InjectedBug, Now, Output, Shard, ShardConfig, Source, SourceId};
 
+#[derive(Default)]
 pub(super) struct TestNode {
+    pub(super) tracker: Option<PurgeTracker>,
+    /// Whether purge gossip to this node is lost.
+    pub(super) drops_gossip: bool,
+    /// Set when the tracker has stopped the node.
+    pub(super) stale_disk: Option<StaleDisk>,
     pub(super) shard: Option<Shard>,
     pub(super) disk: TestDisk,
     sequence: u64,
@@ -64,6 +76,8 @@ pub(crate) struct TestCluster {
     pub(super) budget_ms: u32,
     /// What processes are started with.
     pub(super) accept_loss: bool,
+    /// The bug that new purge trackers are started with.
+    pub(super) purge_bug: Option<PurgeBug>,
     durability: Durability,
     next_request: u64,
     boots: u16,
@@ -99,15 +113,16 @@ impl TestCluster {
             drop_filter: Box::new(|_| false),
             budget_ms: 500,
             accept_loss: false,
+            purge_bug: None,
             durability,
             next_request: 0,
             boots: 0,
         };
         for at in 0..usize::from(nodes) {
             let disk = TestDisk::bootstrapped(&cluster.views[at]);
-            let node = TestNode { shard: None, disk, sequence: 0, hold_fsync: false };
+            let node = TestNode { disk, ..TestNode::default() };
             cluster.nodes.push(node);
-            cluster.boot(at, false);
+            cluster.start(at, false, DiskOrigin::Founder);
         }
         cluster
     }
@@ -119,6 +134,10 @@ impl TestCluster {
     }
 
     pub(super) fn boot(&mut self, at: usize, unverified: bool) {
+        self.start(at, unverified, DiskOrigin::Resumed);
+    }
+
+    fn start(&mut self, at: usize, unverified: bool, origin: DiskOrigin) {
         self.boots += 1;
         let durability = self.durability;
         let config = ShardConfig {
@@ -129,7 +148,6 @@ impl TestCluster {
             unverified,
             hint_bytes_max: HINT_BYTES_MAX,
             log_bytes_max: LOG_BYTES_MAX,
-            reap_delay: REAP_DELAY,
             absent_after: ABSENT_AFTER,
             accept_loss: self.accept_loss,
             skew_max: HLC_AHEAD_MAX,
@@ -137,18 +155,17 @@ impl TestCluster {
         let node = &mut self.nodes[at];
         let mut seed = [0; 32];
         Xoshiro256PlusPlus::seed_from_u64(u64::from(self.boots)).fill_bytes(&mut seed);
-        let mut shard = Shard::new(config, self.views[at].clone(), seed, &mut node.disk).unwrap();
-        let (mut clock_skew, now) = (ClockSkew::default(), self.now);
-        self.views[at].others().for_each(|other| {
-            clock_skew.record_sample(
-                NodeId::new(u128::from(other.as_u16()) + 1),
-                now.wall_time,
-                now.instant,
-                now.instant,
-            );
-        });
-        shard.set_clock_bounds(clock_skew.bounds());
-        node.shard = Some(shard);
+        let shard = Shard::new(config, self.views[at].clone(), seed, &mut node.disk).unwrap();
+        let (now, view) = (self.now.instant, &self.views[at]);
+        let config = PurgeConfig { me: view.me, purge_after: Duration::ZERO, accept_loss: self.accept_loss };
+        let stored = node.disk.purge_record.as_deref();
+        let mut tracker = PurgeTracker::new(now, config, (origin, stored), other_members(view)).unwrap();
+        if let Some(bug) = self.purge_bug {
+            tracker.inject_bug(bug);
+        }
+        (node.shard, node.tracker, node.stale_disk) = (Some(shard), Some(tracker), None);
+        self.sample_clocks(at);
+        self.run_tracker(at);
         for peer in (0..self.nodes.len()).filter(|peer| *peer != at) {
             // Of one that is off nobody tells a process that begins.
             if self.nodes[peer].shard.is_some() {
@@ -156,6 +173,115 @@ impl TestCluster {
                 self.set_peer_up(peer, at, true);
             }
         }
+    }
+
+    /// Tells a node that all other members' clocks show the cluster's wall time.
+    pub(super) fn sample_clocks(&mut self, at: usize) {
+        let (mut clock_skew, now) = (ClockSkew::default(), self.now);
+        for node in other_members(&self.views[at]) {
+            clock_skew.record_sample(node, now.wall_time, now.instant, now.instant);
+        }
+        self.nodes[at].shard.as_mut().unwrap().set_clock_bounds(clock_skew.bounds());
+    }
+
+    /// Executes the outputs of a node's purge tracker.
+    fn run_tracker(&mut self, at: usize) {
+        let now = self.now;
+        let mut senders = VecDeque::from([at]);
+        while let Some(at) = senders.pop_front() {
+            let outputs: Vec<_> = self.nodes[at].tracker.iter_mut().flat_map(PurgeTracker::drain).collect();
+            for output in outputs {
+                let node = &mut self.nodes[at];
+                match output {
+                    PurgeOutput::Persist(record) => node.disk.purge_record = Some(record),
+                    PurgeOutput::Apply(state) => {
+                        node.shard.as_mut().unwrap().set_purge_state(now, state, &mut node.disk);
+                        self.run_turn(at);
+                    }
+                    PurgeOutput::Stop(stale) => {
+                        node.stale_disk = Some(stale);
+                        self.crash(at);
+                    }
+                    PurgeOutput::Send(to, gossip) => {
+                        let to = usize::try_from(to.as_u128() - 1).unwrap();
+                        if let Some(TestNode { tracker: Some(tracker), drops_gossip: false, .. }) =
+                            self.nodes.get_mut(to)
+                        {
+                            tracker.handle_gossip(now.instant, self.views[at].me, gossip);
+                            senders.push_back(to);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the newest purge state of any running node.
+    pub(super) fn purge_state(&self) -> PurgeState {
+        let states = self.nodes.iter().filter_map(|node| Some(node.shard.as_ref()?.env.purge));
+        states.max_by_key(|state| state.epoch).unwrap()
+    }
+
+    /// Runs the cluster until it has just entered the next purge epoch. Returns `false` if a minute is not enough.
+    #[must_use]
+    pub(super) fn next_epoch(&mut self) -> bool {
+        self.next_epoch_within(Duration::from_secs(60))
+    }
+
+    #[must_use]
+    pub(super) fn next_epoch_within(&mut self, time: Duration) -> bool {
+        let (epoch, deadline) = (self.purge_state().epoch, self.now.instant.after(time));
+        while self.now.instant < deadline {
+            self.jump_time(Duration::from_millis(500));
+            for at in 0..self.nodes.len() {
+                let TestNode { shard: Some(shard), tracker: Some(tracker), .. } = &mut self.nodes[at] else { continue };
+                let Now { instant, wall_time } = self.now;
+                tracker.set_peers(instant, other_members(&self.views[at]));
+                tracker.handle_tick(instant, wall_time, &[shard.purge_progress()], !shard.is_unverified());
+                self.run_tracker(at);
+            }
+            if self.purge_state().epoch > epoch {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Runs the cluster until the horizon has passed all writes so far. Returns `false` if something holds it back.
+    #[must_use]
+    pub(super) fn try_purge(&mut self) -> bool {
+        let cut = self.next_epoch().then(|| self.purge_state().cut);
+        for _ in 0..2 * QUIET_EPOCHS {
+            if cut.is_none() || !self.next_epoch() {
+                break;
+            }
+            if Some(self.purge_state().horizon) >= cut {
+                self.jump_time(Duration::ZERO);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Like [`Self::try_purge`], but panics if the horizon is held back.
+    #[track_caller]
+    pub(super) fn purge(&mut self) {
+        let purged = self.try_purge();
+        let tracker = self.nodes.iter().find_map(|node| node.tracker.as_ref()).unwrap();
+        assert!(purged, "the horizon is stuck: {:?}", tracker.status(self.now.instant));
+    }
+
+    /// Advances the clock in one step, and then runs the cluster until no timer is due and no frame is under way.
+    pub(super) fn jump_time(&mut self, mut time: Duration) {
+        for _ in 0..1_000 {
+            self.advance(std::mem::take(&mut time));
+            self.deliver_all();
+            let mut deadlines = self.nodes.iter_mut().filter_map(|node| node.shard.as_mut()?.next_deadline());
+            if deadlines.all(|deadline| deadline > self.now.instant) {
+                return;
+            }
+        }
+        panic!("a timer is always due");
     }
 
     /// Ends a process that was told to end: its trees are committed last.
@@ -180,7 +306,7 @@ impl TestCluster {
     }
 
     pub(super) fn crash(&mut self, at: usize) {
-        self.nodes[at].shard = None;
+        (self.nodes[at].shard, self.nodes[at].tracker) = (None, None);
         self.network.retain(|packet| packet.from != at && packet.to != at);
         for other in (0..self.nodes.len()).filter(|other| *other != at) {
             self.set_peer_up(other, at, false);
@@ -191,7 +317,7 @@ impl TestCluster {
     pub(super) fn swap_disk(&mut self, at: usize, disk: TestDisk) {
         self.crash(at);
         self.nodes[at].disk = disk;
-        self.boot(at, true);
+        self.start(at, true, DiskOrigin::Replaced);
     }
 
     pub(super) fn set_peer_up(&mut self, at: usize, peer: usize, up: bool) {
@@ -200,6 +326,10 @@ impl TestCluster {
         if let Some(shard) = &mut node.shard {
             shard.handle_peer(now, PeerIndex::new(u16::try_from(peer).unwrap()), up, &mut node.disk);
             self.run_turn(at);
+        }
+        if up && let Some(tracker) = &mut self.nodes[at].tracker {
+            tracker.handle_link_up(self.views[peer].me);
+            self.run_tracker(at);
         }
     }
 
@@ -409,6 +539,17 @@ impl TestCluster {
         self.wait_response(id)
     }
 
+    /// Sends a put that is marked as a repeat, like a client's retry or a write with a caller's ID.
+    pub(super) fn send_repeat(&mut self, at: usize, put: &PutRequest) -> u64 {
+        self.send_with_header(at, Kind::Put, put.to_body().into(), Header::as_repeat)
+    }
+
+    pub(super) fn repeat(&mut self, at: usize, put: &PutRequest) -> Response {
+        let id = self.send_repeat(at, put);
+        self.deliver_all();
+        self.wait_response(id)
+    }
+
     pub(super) fn get(&mut self, at: usize, address: &Address, r: u8) -> Response {
         let id = self.send_get(at, address, r);
         self.deliver_all();
@@ -441,6 +582,10 @@ impl TestCluster {
         let hash = KeyHash::of(address, self.views[0].layout.parameters().hash_seed);
         ItemKey::new(address, hash).as_bytes().clone()
     }
+}
+
+fn other_members(view: &View) -> impl Iterator<Item = NodeId> {
+    view.others().filter_map(|peer| view.node_of(peer))
 }
 
 fn decode(bytes: &Bytes) -> Frame {

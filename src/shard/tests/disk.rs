@@ -11,7 +11,7 @@ use quorate_protocol::replica::{
 };
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::PartitionId;
-use quorate_protocol::version::{first_expiry, has_no_live_value, is_reapable};
+use quorate_protocol::version::has_no_live_value;
 use quorate_protocol::view::View;
 
 /// An ordered map per partition.
@@ -37,6 +37,8 @@ pub(super) struct TestDisk {
     /// How often it was told that what it holds is not what was written.
     pub(super) cache_invalidations: u64,
     pub(super) caches_headers: bool,
+    /// The state that the purge tracker has stored.
+    pub(super) purge_record: Option<Bytes>,
 }
 
 impl TestDisk {
@@ -82,20 +84,14 @@ impl TestDisk {
 
     pub(super) fn item_page(&self, range: &ItemRange) -> ItemPage {
         let fits = |key: &Bytes| {
-            key[0] == 1
+            key[0] == range.from[0]
                 && *key >= range.from
                 && *key > range.after
                 && range.until.as_ref().is_none_or(|until| key < until)
         };
         let rows = self.items.iter().filter(|((partition, key), _)| *partition == range.partition && fits(key));
-        let mut items: Vec<ListedItem> = rows
-            .map(|((_, key), record)| ListedItem {
-                key: key.clone(),
-                hash: item_hash(key, record),
-                reapable: is_reapable(record),
-                expires_at: first_expiry(record),
-            })
-            .collect();
+        let mut items: Vec<ListedItem> =
+            rows.map(|((_, key), record)| ListedItem { key: key.clone(), hash: item_hash(key, record) }).collect();
         let record = |listed: &ListedItem| self.items[&(range.partition, listed.key.clone())].clone();
         let mut bytes = 0;
         let fits = |listed: &&ListedItem| {
@@ -200,7 +196,6 @@ impl Storage for TestDisk {
         let mut image = PartitionImage::default();
         for ((at, key), value) in &self.items {
             match (*at == partition, key.first()) {
-                (true, Some(2)) => image.clock = Some(value.clone()),
                 (true, Some(4)) => image.tree = Some(value.clone()),
                 (true, Some(10)) => image.transfer_progress = Some(value.clone()),
                 (true, Some(3)) => {

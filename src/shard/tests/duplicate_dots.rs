@@ -4,24 +4,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{ItemKey, Partition};
-use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{ActorId, Address, Durability, Expiry, Hlc, PartitionId, WriteId};
-use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
-use quorate_protocol::wire::{Kind, PutReply, PutRequest, WriteMode};
+use quorate_protocol::types::{ActorId, Address, Durability, Expiry, Hlc, WriteId};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
+use quorate_protocol::wire::{Kind, PutReply};
 
+use super::anti_entropy::heal_network;
 use super::cluster::{TestCluster, address, put_request, table_address, values};
 use super::hinted_handoff::run_handoff;
-use crate::local::duplicates_of_replaced;
-
-/// Nothing reaches a node, or nothing that it asks gets out.
-fn isolate(cluster: &mut TestCluster, node: usize) {
-    cluster.drop_filter = Box::new(move |packet| packet.to == node || packet.from == node);
-}
-
-fn heal_network(cluster: &mut TestCluster) {
-    cluster.drop_filter = Box::new(|_| false);
-}
+use super::purge::{delete_request, isolate};
 
 /// n1 coordinates a write that gets no further, and n2 its retry: which of them n1 learns of is the caller's choice.
 fn write_duplicate_dots(k: &Address, n1_receives: bool) -> (TestCluster, PutReply) {
@@ -32,15 +22,10 @@ fn write_duplicate_dots(k: &Address, n1_receives: bool) -> (TestCluster, PutRepl
     if n1_receives {
         cluster.drop_filter = Box::new(|packet| packet.from == 0);
     }
-    let retried = cluster.put(1, &put).unwrap_put();
+    let retried = cluster.repeat(1, &put).unwrap_put();
     let of = |cluster: &TestCluster, node| cluster.stored_item(node, k).versions().len();
     assert_eq!((of(&cluster, 0), of(&cluster, 1)), (1 + usize::from(n1_receives), 1));
     (cluster, retried)
-}
-
-fn delete_request(k: &Address, id: u128, token: &Bytes) -> PutRequest {
-    let checksum = checksum(k, WriteId::new(id), true, b"");
-    PutRequest { mode: WriteMode::Delete, checksum, value: Bytes::new(), ..put_request(k, id, "", token) }
 }
 
 fn write_ids(item: &Siblings) -> Vec<u128> {
@@ -101,7 +86,7 @@ fn exchanges_do_not_bring_a_deleted_value_back_under_its_other_dot() {
     assert!(cluster.get(0, &k, 3).unwrap_get().versions.is_empty());
 }
 
-/// The log outlives the process.
+/// The receipt outlives the process.
 #[test]
 fn owner_that_was_started_again_still_knows_a_twin() {
     let k = address("k");
@@ -146,7 +131,7 @@ fn last_writer_wins_table_keeps_the_twin_that_won() {
     isolate(&mut cluster, 0);
     cluster.put(0, &put).unwrap_failure();
     cluster.advance(Duration::from_millis(5));
-    let retried = cluster.put(1, &put).unwrap_put();
+    let retried = cluster.repeat(1, &put).unwrap_put();
     heal_network(&mut cluster);
     run_handoff(&mut cluster);
     for at in 0..3 {
@@ -160,8 +145,7 @@ fn last_writer_wins_table_keeps_the_twin_that_won() {
 /// Who replaces the two that its client has seen replaces the third (seed 5600000152).
 #[test]
 fn put_over_two_twins_replaces_the_one_that_was_written_as_a_last_write() {
-    let (k, first) = (address("k"), ConflictPolicy::Siblings);
-    let key = ItemKey::new(&k, KeyHash::of(&k, 0));
+    let first = ConflictPolicy::Siblings;
     let version = |actor: u64, write_id: u128, turned: bool| Version {
         dot: Dot::new(ActorId::new(actor), 1),
         hlc: Hlc::from_bits(1),
@@ -174,15 +158,12 @@ fn put_over_two_twins_replaces_the_one_that_was_written_as_a_last_write() {
         checksum: 7,
         value: Bytes::new(),
     };
-    let (mut item, mut state) = (Siblings::default(), Partition::for_fallback(PartitionId::new(0)));
+    let mut item = Siblings::default();
     for duplicate in [version(1, 1, false), version(2, 1, false), version(3, 1, true)] {
-        item.put_keeping_duplicates(&CausalContext::default(), duplicate, first);
-        state.record(&key, &item);
+        item.put(&CausalContext::default(), duplicate, first);
     }
     assert_eq!(write_ids(&item), [1, 1, 1]);
     let seen = CausalContext::of(&item.select(&[version(1, 1, false).dot, version(2, 1, false).dot]));
-    let duplicates = duplicates_of_replaced((&state, &key), first, &item, &seen);
-    item.retire(|dot| duplicates.contains(&dot));
     item.put(&seen, version(4, 2, false), first);
     assert_eq!(write_ids(&item), [2]);
 }

@@ -68,7 +68,7 @@ fn rule_7_a_hint_counts_for_a_sloppy_write_and_is_reported_as_one() {
     let fallback = reply.stored.copies.iter().find(|copy| !copy.primary).unwrap();
     assert_eq!(fallback.node, cluster.views[0].layout.nodes()[fallbacks[0]], "the first in preference-list order");
     let (key, record) = cluster.nodes[fallbacks[0]].disk.hints().remove(0);
-    let target = key.hint_parts().unwrap().0;
+    let target = key.hint_id().unwrap().target;
     assert_eq!(target, cluster.views[0].layout.nodes()[owners[1]]);
     assert!(Siblings::decode(&record).unwrap().knows(reply.dot), "the hint keeps the dot");
 }

@@ -9,10 +9,10 @@
 //!   `rule_1_a_lost_disk_does_not_repeat_dots`, `restored_backup_does_not_repeat_names`,
 //!   `rotten_copy_is_replaced_and_kept_aside_and_its_actor_ends`,
 //!   `replica_that_got_a_forgotten_item_back_gives_its_next_write_a_new_name`.
-//! - **3** `riak_kv`#1094, a "doomstone": a late hint of a reaped tombstone killed the new value. Tests:
-//!   `rule_8_a_late_tombstone_does_not_delete_what_was_created_after_it_was_reaped`,
-//!   `rule_8_a_late_frame_does_not_bring_a_reaped_item_back`,
-//!   `rule_8_a_hint_that_is_obsolete_at_home_is_settled_there`.
+//! - **3** `riak_kv`#1094, a "doomstone": a late hint of a purged tombstone killed the new value. Tests:
+//!   `leftover_tombstone_does_not_delete_a_value_written_after_the_purge`,
+//!   `frame_fence_rejects_a_deleted_value_that_arrives_after_the_purge`,
+//!   `drain_rule_waits_for_a_hint_with_the_deleted_value`.
 //! - **4** `riak_kv`#847: handoff not retried until a restart; the old hint then overwrote. Tests:
 //!   `hint_that_comes_home_late_overwrites_nothing_and_needs_no_restart`.
 //! - **5** `riak_core`#349: one partition opened twice. Tests:
@@ -23,7 +23,7 @@
 //!   `write_after_a_read_wins_in_a_last_writer_wins_table_whatever_the_clocks_say`,
 //!   `last_writer_wins_item_of_the_far_future_stays_writable_and_deletable`, `failed_commit_is_final_for_every_shard`.
 //! - **7** Cassandra: a node down for longer than the grace brought deletes back. Tests:
-//!   `rule_8_no_time_is_long_enough_to_reap_without_an_owner_that_is_away`.
+//!   `absent_member_blocks_purging_however_long_it_is_away`.
 //! - **8** Scylla (Jepsen 2020): split brain and losses after membership changes. Not yet: membership cannot change.
 //! - **9** Scylla #14991: old gossip made a removed node an owner again. Not yet: nobody can be removed; of strangers
 //!   see `gossip_about_and_from_unknown_nodes_is_counted_and_ignored`.
@@ -55,7 +55,7 @@
 //! - **c1** `riak_kv`#679: a coordinator that lost its disk repeated its names. Tests:
 //!   `rule_1_a_lost_disk_does_not_repeat_dots`.
 //! - **c2** `riak_kv`#1094, #1040: the "doomstone" of row 3. Tests:
-//!   `rule_8_a_late_tombstone_does_not_delete_what_was_created_after_it_was_reaped`.
+//!   `leftover_tombstone_does_not_delete_a_value_written_after_the_purge`.
 //! - **c3** `riak_kv`#1643: a replica that got a forgotten item back went on below its own counter. Tests:
 //!   `replica_that_got_a_forgotten_item_back_gives_its_next_write_a_new_name`.
 //! - **c4** `riak_kv`#1865: two partitions that started in one tick shared an actor. Tests:
@@ -70,16 +70,16 @@
 //!   `rule_3_two_dots_of_one_write_are_shown_once`.
 //! - **c8** `riak_kv`#127: a partition that moved away and back went on with a stale counter. Not yet: the layout
 //!   cannot change; an actor ends with its process all the same.
-//! - **c9** `riak_kv`#1777, #1336, #311, #1850, #330: races of reaping. Tests:
-//!   `rule_8_a_write_between_confirmation_and_reaping_stays`, `rule_8_a_round_that_nobody_answered_is_begun_again`,
-//!   `rule_8_an_owner_with_an_older_copy_is_brought_up_to_date_first`,
+//! - **c9** `riak_kv`#1777, #1336, #311, #1850, #330: races of purging. Tests:
+//!   `write_that_races_with_the_purge_of_its_key_survives`, `lost_gossip_is_sent_again`,
+//!   `repair_rule_waits_for_an_owner_that_missed_the_delete`,
 //!   `delete_keeps_its_name_on_every_way_and_comes_to_rest`,
-//!   `rule_8_a_deleted_item_is_reaped_with_all_owners_and_its_dots_stay_covered`.
+//!   `deleted_item_is_purged_by_all_owners_even_after_a_restart`.
 //! - **c10** `riak_kv`#1684: replicas expired at different times, and repair brought it back. Tests:
-//!   `what_is_over_by_every_clock_becomes_one_tombstone_and_is_reaped`, `lost_tombstone_is_brought_by_an_exchange`.
+//!   `expired_value_becomes_a_tombstone_and_is_purged`, `expired_form_wins_the_join`.
 //! - **c11** Riak, Dynamo 4.4: pruned vectors made old siblings of their own descendants. Tests:
 //!   `vector_of_many_actors_is_kept_whole`,
-//!   `rule_13_entries_of_ended_actors_are_stripped_with_all_owners_at_once`.
+//!   `entries_below_the_horizon_are_pruned_by_all_owners`.
 //! - **c12** K2V: identity and counter went back together with a snapshot. Tests:
 //!   `restored_backup_does_not_repeat_names`.
 //! - **c13** Riak buckets with last-writer-wins: row 1 again. Tests:

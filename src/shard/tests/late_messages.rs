@@ -7,15 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::replica::ReadError;
-use quorate_protocol::types::{Address, Durability, Strictness, WallTime, WriteId};
-use quorate_protocol::version::{CausalContext, Dot, checksum};
-use quorate_protocol::wire::{Body, FailureCode, GetRequest, Kind, PutRequest, WriteMode};
+use quorate_protocol::types::{Address, Durability, WriteId};
+use quorate_protocol::version::{CausalContext, checksum};
+use quorate_protocol::wire::{Body, FailureCode, Kind, PutRequest, WriteMode};
 
-use super::anti_entropy::{clock, locate};
-use super::cluster::{Packet, Response, TestCluster, TestDisk, address, put_request, table_address, values};
-use super::hinted_handoff::{KeyFixture, five_nodes, run_handoff, sloppy_get, sloppy_put};
-use super::known_bugs::shift_clocks;
-use super::reaping::{find_packet, run_exchanges_long};
+use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, table_address, values};
+use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_get, sloppy_put};
+use super::purge::find_packet;
 use crate::InjectedBug;
 
 fn no_context() -> Bytes {
@@ -70,11 +68,10 @@ fn lookup_that_is_late_does_not_overwrite_what_was_written_meanwhile() {
     }
 }
 
-/// A strict read hears an old copy, and the other one only after the delete that it must see was reaped everywhere:
-/// nothing but the clocks remembers it by then.
+/// A strict read has an old copy, so the tombstone must not be purged before the read gets its other reply.
 #[test]
 fn read_that_takes_long_does_not_show_what_was_deleted_before_it_began() {
-    for broken in [None, Some(InjectedBug::TrustEarlyCopies)] {
+    for broken in [None, Some(InjectedBug::ReportUndrained)] {
         let mut cluster = TestCluster::new(3, 3, Durability::Os);
         cluster.inject_bug(broken);
         let k = address("k");
@@ -90,15 +87,15 @@ fn read_that_takes_long_does_not_show_what_was_deleted_before_it_began() {
             cluster.network.drain(..).filter(|packet| packet.frame.kind() == Some(Kind::Read)).collect();
         let correlation = asked[0].frame.header.correlation;
         cluster.drop_filter = Box::new(move |packet| packet.frame.header.correlation == correlation);
-        run_handoff(&mut cluster);
-        run_handoff(&mut cluster);
-        assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "it is reaped");
+        assert_eq!(cluster.next_epoch() && cluster.next_epoch_within(Duration::from_secs(5)), broken.is_some());
+        if broken.is_some() {
+            continue;
+        }
 
         cluster.drop_filter = Box::new(|_| false);
         cluster.network.extend(asked);
         cluster.deliver_all();
-        let is_absent = matches!(cluster.wait_response(read), Response::Get(got) if got.versions.is_empty());
-        assert_eq!(is_absent, broken.is_none(), "it was deleted before the read began");
+        assert!(cluster.wait_response(read).unwrap_get().versions.is_empty());
     }
 }
 
@@ -164,37 +161,6 @@ fn delete_that_two_owners_coordinated_one_after_the_other_has_one_name() {
     }
     let dots = |at: usize| cluster.stored_item(at, &k).versions().iter().map(|version| version.dot).collect::<Vec<_>>();
     assert!((0..3).all(|at| dots(at) == [retried.dot]), "one write, one name");
-}
-
-/// An owner has not reaped a deleted item yet when a new value is written elsewhere, and the clocks were set back
-/// since: in a last-writer-wins table the tombstone had the later stamp, and the acknowledged value was gone.
-#[test]
-fn value_written_over_a_reaped_delete_wins_wherever_the_tombstone_still_is() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
-    let k = table_address("latest", "k");
-    cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "deleted", &no_context()) }).unwrap_put();
-    cluster.put(0, &PutRequest { w: 3, ..delete_request(&k, 2) }).unwrap_put();
-    // n3 is not told that it is over, and does not ask.
-    cluster.drop_filter = Box::new(|packet| match packet.frame.kind() {
-        Some(Kind::Reap) => packet.to == 2,
-        Some(Kind::Confirm) => packet.from == 2,
-        _ => false,
-    });
-    let mut minutes = 0;
-    while !cluster.stored_item(0, &k).is_empty() {
-        cluster.advance(Duration::from_secs(60));
-        run_handoff(&mut cluster);
-        minutes += 1;
-        assert!(minutes < 30, "it is never reaped");
-    }
-    cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() != Some(Kind::Merge));
-    assert!(cluster.stored_item(2, &k).is_deleted() && !cluster.stored_item(2, &k).is_empty());
-    shift_clocks(&mut cluster, -4);
-    cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 3, "new", &no_context()) }).unwrap_put();
-    cluster.drop_filter = Box::new(|_| false);
-    for at in 0..3 {
-        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), ["new"], "at n{}", at + 1);
-    }
 }
 
 /// One owner lost its disk, and the disk of the only other one that has the write fails for some seconds: compared with
@@ -284,189 +250,10 @@ fn delete_without_a_context_that_a_node_finds_late_does_not_delete_what_came_aft
     }
 }
 
-/// A node runs again on the disk that it had before an item was deleted and reaped. Its clock is as old, so it cannot
-/// tell; and a read that was passed on to it may not be passed on again.
+/// An owner that cannot read its own copy would otherwise return the hinted value.
 #[test]
-fn rule_8_an_owner_on_an_old_disk_does_not_show_what_was_reaped_since() {
-    let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
-    cluster.put(owners[0], &put_request(&k, 1, "deleted", &no_context())).unwrap_put();
-    let old = cluster.nodes[owners[0]].disk.clone();
-    cluster.put(owners[0], &delete_request(&k, 2)).unwrap_put();
-    run_handoff(&mut cluster);
-    assert!((0..5).all(|at| cluster.stored_item(at, &k).is_empty()), "it is reaped");
-    cluster.swap_disk(owners[0], old);
-    let response = sloppy_get(&mut cluster, fallbacks[0], &k);
-    assert_eq!(cluster.nodes[owners[0]].shard.as_ref().unwrap().counters().gets, 1, "it was asked");
-    assert!(values(&response.unwrap_get()).is_empty());
-}
-
-/// Two owners are back on old disks. The one passes a read on to the other, whose clock is as old as their copies.
-#[test]
-fn rule_8_two_owners_on_old_disks_do_not_show_what_was_reaped_since() {
-    for broken in [None, Some(InjectedBug::ShowUnjudged)] {
-        let mut cluster = TestCluster::new(5, 5, Durability::Os);
-        let k = address("k");
-        cluster.put(0, &PutRequest { w: 5, ..put_request(&k, 1, "deleted", &no_context()) }).unwrap_put();
-        let owners = cluster.owners(locate(&cluster, &k).0);
-        let old = [owners[0], owners[1]].map(usize::from).map(|at| (at, cluster.nodes[at].disk.clone()));
-        cluster.put(0, &PutRequest { w: 5, ..delete_request(&k, 2) }).unwrap_put();
-        run_handoff(&mut cluster);
-        assert!((0..5).all(|at| cluster.stored_item(at, &k).is_empty()), "it is reaped");
-        let (asked, coordinator) = (old[0].0, old[1].0);
-        for (at, disk) in old {
-            cluster.swap_disk(at, disk);
-        }
-        cluster.inject_bug(broken);
-        let mut body = Vec::new();
-        GetRequest { address: k, r: 3, strictness: Strictness::Sloppy }.encode(&mut body);
-        let read = cluster.send_request(asked, Kind::Get, body);
-        cluster.deliver_all();
-        assert_eq!(cluster.nodes[coordinator].shard.as_ref().unwrap().counters().gets, 1, "it was passed on");
-        assert_eq!(values(&cluster.wait_response(read).unwrap_get()).is_empty(), broken.is_none());
-    }
-}
-
-/// After an item was reaped, n2 has its tombstone again and n1 an old disk with its value. Those two are cut off from
-/// each other, so n1 takes the clock of n3, which covers the tombstone's dot.
-fn restore_old_disk(cluster: &mut TestCluster, k: &Address, old: TestDisk, (last, tombstone): (Dot, Bytes)) {
-    assert!((0..3).all(|at| cluster.stored_item(at, k).is_empty()), "it is reaped");
-
-    let location = locate(cluster, k);
-    cluster.crash(1);
-    cluster.nodes[1].disk.items.insert(location, tombstone);
-    cluster.boot(1, false);
-    cluster.swap_disk(0, old);
-    cluster.drop_filter = Box::new(|packet| packet.from + packet.to == 1);
-    run_handoff(cluster);
-    assert!(clock(cluster, 0, k).covers(last) && !cluster.stored_item(0, k).is_deleted(), "it has the clock of n3");
-}
-
-/// An owner on an old disk has a last write, and the clock of one that has reaped its tombstone. A third has that
-/// still.
-#[test]
-fn rule_8_a_last_write_on_an_old_disk_gives_way_to_a_tombstone_that_a_borrowed_clock_covers() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
-    let k = table_address("latest", "k");
-    cluster.put(0, &put_request(&k, 1, "deleted", &no_context())).unwrap_put();
-    run_handoff(&mut cluster);
-    let old = cluster.nodes[0].disk.clone();
-    let last = cluster.put(1, &delete_request(&k, 2)).unwrap_put().dot;
-    let tombstone = cluster.nodes[1].disk.items[&locate(&cluster, &k)].clone();
-    cluster.now.wall_time = WallTime::from_millis(cluster.now.wall_time.as_millis() + 3_600_000);
-    run_exchanges_long(&mut cluster);
-    restore_old_disk(&mut cluster, &k, old, (last, tombstone));
-    // No round of reaping comes to its aid.
-    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Confirm));
-    run_exchanges_long(&mut cluster);
-    assert!(cluster.stored_item(0, &k).is_deleted(), "{:?}", cluster.stored_item(0, &k));
-    cluster.drop_filter = Box::new(|_| false);
-    run_exchanges_long(&mut cluster);
-    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "it is reaped again");
-}
-
-/// An owner on an old disk has another one's clock, and still the value that was deleted and reaped. A tombstone that
-/// not everybody has reaped yet is obsolete by that clock; but it was not that value that replaced it, and whoever
-/// heard so would take the value back.
-#[test]
-fn rule_8_a_value_on_an_old_disk_replaces_no_tombstone_that_a_borrowed_clock_covers() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
-    let k = address("k");
-    cluster.put(0, &put_request(&k, 1, "deleted", &no_context())).unwrap_put();
-    run_handoff(&mut cluster);
-    let old = cluster.nodes[0].disk.clone();
-    cluster.put(0, &delete_request(&k, 2)).unwrap_put();
-    run_handoff(&mut cluster);
-    cluster.put(1, &put_request(&k, 3, "later", &no_context())).unwrap_put();
-    let last = cluster.put(1, &delete_request(&k, 4)).unwrap_put().dot;
-    let tombstone = cluster.nodes[1].disk.items[&locate(&cluster, &k)].clone();
-    run_handoff(&mut cluster);
-    restore_old_disk(&mut cluster, &k, old, (last, tombstone));
-    // It compares itself with n2 before n2 does, and before either asks whether the item may go.
-    cluster.drop_filter = Box::new(|Packet { from, frame, .. }| match frame.kind() {
-        Some(Kind::Compare) => *from != 0,
-        kind => kind == Some(Kind::Confirm),
-    });
-    run_handoff(&mut cluster);
-    cluster.drop_filter = Box::new(|_| false);
-    run_handoff(&mut cluster);
-    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_deleted()), "{:?}", cluster.stored_item(1, &k));
-}
-
-/// A late retry hears of a delete that is reaped before the retry goes on. It left a past without versions with every
-/// owner, over which a last-writer-wins table took back what had been deleted.
-#[test]
-fn retry_that_heard_of_what_was_reaped_since_leaves_nothing_behind() {
-    let mut cluster = TestCluster::new(3, 3, Durability::Os);
-    let k = table_address("latest", "k");
-    let first = PutRequest { w: 3, ..put_request(&k, 1, "deleted", &no_context()) };
-    cluster.put(0, &first).unwrap_put();
-    cluster.put(0, &PutRequest { w: 3, ..delete_request(&k, 2) }).unwrap_put();
-
-    cluster.budget_ms = 60_000;
-    let retry = cluster.send_put(2, &first);
-    let is_answer = |packet: &Packet| packet.frame.kind() == Some(Kind::PreReadReply);
-    while !cluster.network.iter().any(is_answer) {
-        let asked = cluster.network.pop_front().expect("it asks before it writes");
-        cluster.deliver(asked);
-    }
-    let answers: Vec<Packet> = cluster.network.drain(..).collect();
-    let correlation = answers[0].frame.header.correlation;
-    cluster.drop_filter = Box::new(move |packet| packet.frame.header.correlation == correlation);
-    // There the last stamp wins, so nothing is reaped before all clocks have passed it.
-    shift_clocks(&mut cluster, 11);
-    run_handoff(&mut cluster);
-    run_handoff(&mut cluster);
-    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "it is reaped");
-
-    cluster.drop_filter = Box::new(|_| false);
-    cluster.network.extend(answers);
-    cluster.deliver_all();
-    cluster.wait_response(retry).unwrap_put();
-    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "{:?}", cluster.stored_item(0, &k));
-}
-
-/// An owner that has lost a value calls it obsolete, and is given it back whatever its clock says. When that word came
-/// late the value was given back all the same, after it had been deleted and reaped.
-#[test]
-fn rule_8_a_value_that_was_deleted_meanwhile_is_not_given_back_to_who_has_lost_it() {
-    for is_deleted in [false, true] {
-        let mut cluster = TestCluster::new(3, 3, Durability::Os);
-        let k = address("k");
-        cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v", &no_context()) }).unwrap_put();
-        run_handoff(&mut cluster);
-        cluster.crash(2);
-        let lost = locate(&cluster, &k);
-        cluster.nodes[2].disk.items.remove(&lost);
-        cluster.boot(2, false);
-        let late = Rc::new(RefCell::new(Vec::new()));
-        let caught = late.clone();
-        cluster.drop_filter = Box::new(move |packet| {
-            let is_late = packet.from == 2 && packet.frame.kind() == Some(Kind::ConfirmReply);
-            caught.borrow_mut().extend(is_late.then(|| packet.clone()));
-            is_late
-        });
-        for _ in 0..1_000 {
-            if late.borrow().is_empty() {
-                cluster.advance(Duration::from_millis(100));
-                cluster.deliver_all();
-            }
-        }
-        let late = late.borrow_mut().pop().expect("n3 is asked about what it has refused");
-        if is_deleted {
-            cluster.put(0, &PutRequest { w: 3, ..delete_request(&k, 2) }).unwrap_put();
-        }
-        cluster.drop_filter = Box::new(|_| false);
-        cluster.deliver(late);
-        cluster.deliver_all();
-        assert_eq!(cluster.nodes[2].shard.as_ref().unwrap().counters().reap_repairs_received, u64::from(!is_deleted));
-    }
-}
-
-/// A hint comes after its keeper has said that it has none, and the delete is reaped. An owner that cannot read its
-/// own copy hears the hint beside another owner's nothing, or beside another hint.
-#[test]
-fn rule_8_an_owner_that_cannot_read_its_copy_does_not_show_a_hint_of_what_was_reaped() {
-    for (away, broken) in [(1, None), (2, None), (1, Some(InjectedBug::ShowBesideUnreadable))] {
+fn hint_that_arrives_after_the_purge_is_rejected() {
+    for away in [1, 2] {
         let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
         cluster.crash(owners[2]);
         let written = cluster.send_put(owners[0], &sloppy_put(&k, 1, "deleted", &no_context()));
@@ -476,8 +263,8 @@ fn rule_8_an_owner_that_cannot_read_its_copy_does_not_show_a_hint_of_what_was_re
         cluster.boot(owners[2], false);
         run_handoff(&mut cluster);
         cluster.put(owners[0], &delete_request(&k, 2)).unwrap_put();
-        run_handoff(&mut cluster);
-        assert!((0..5).all(|at| cluster.stored_item(at, &k).is_empty()), "it is reaped");
+        cluster.purge();
+        assert!((0..5).all(|at| cluster.stored_item(at, &k).is_empty()), "it is purged");
 
         owners[3 - away..].iter().for_each(|at| cluster.crash(*at));
         for to in fallbacks {
@@ -485,11 +272,7 @@ fn rule_8_an_owner_that_cannot_read_its_copy_does_not_show_a_hint_of_what_was_re
         }
         let key = cluster.item_key(&k);
         cluster.nodes[owners[0]].disk.failing_keys.push(key);
-        cluster.inject_bug(broken);
-        let response = sloppy_get(&mut cluster, owners[0], &k);
-        match broken {
-            None => assert_eq!(response.unwrap_failure().code, FailureCode::Unreadable, "{away} away"),
-            Some(_) => assert_eq!(values(&response.unwrap_get()), ["deleted"]),
-        }
+        assert_eq!(hint_count(&cluster), 0);
+        sloppy_get(&mut cluster, owners[0], &k).unwrap_failure();
     }
 }

@@ -2,7 +2,6 @@
 
 mod anti_entropy;
 mod backups;
-mod clock_gaps;
 pub(crate) mod cluster;
 mod disk;
 mod duplicate_dots;
@@ -19,10 +18,12 @@ mod orphan_hints;
 mod overload;
 mod overwrite;
 mod preserved_time;
+mod purge;
 mod range;
-mod reaping;
 mod rebalance;
+mod recheck;
 mod replica;
+mod retries;
 mod scan;
 mod slow_log;
 mod stats;

@@ -4,18 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{ClusterMetadata, LayoutNode, TableSettings};
 use quorate_protocol::types::{Address, Durability, NodeId};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{Kind, PutRequest};
 
-use super::anti_entropy::{clock, corrupt_record, locate, shard};
+use super::anti_entropy::{locate, shard};
 use super::cluster::{TestCluster, address, put_request, table_address, values};
 use super::hinted_handoff::{hint_count, run_handoff, sloppy_put};
 use super::known_bugs::shift_clocks;
-use super::reaping::{delete, delete_request};
-use super::rebalance::{apply_layout, change_layout, finish_rebalance, owners, three_owners_of};
+use super::purge::{delete, delete_request};
+use super::rebalance::{apply_layout, change_layout, finish_rebalance, joint_phase_exchanges, owners, three_owners_of};
 use crate::{DiskLevel, DiskSpace, InjectedBug};
 
 /// What it had no room for was taken for damage, and after 15 s for compared.
@@ -40,16 +39,17 @@ fn time_to_rebalance(cluster: &mut TestCluster) -> Duration {
     cluster.now.instant.since(began)
 }
 
-/// Seed 9310086076. Two damaged copies are never restored. Guest, newcomer and leaver each give them 15 s, and each
+/// Seed 9310086076. Two copies stay unreadable. Guest, newcomer and leaver each give them 15 s, and each
 /// found out that these were over only when its back-off was, which had grown as long meanwhile.
 #[test]
 fn damage_holds_up_each_stage_of_a_move_no_longer_than_a_disk_is_waited_for() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
-    run_handoff(&mut cluster);
     for at in 0..2 {
-        corrupt_record(&mut cluster, at, &k);
+        let (partition, key) = locate(&cluster, &k);
         cluster.crash(at);
+        cluster.nodes[at].disk.items.insert((partition, key.clone()), Bytes::from_static(b"no record"));
+        cluster.nodes[at].disk.failing_keys.push(key);
         cluster.boot(at, false);
     }
     change_layout(&mut cluster, &[0, 1, 3]);
@@ -123,87 +123,28 @@ fn transfer_to_learner(cluster: &mut TestCluster) {
     run_handoff(cluster);
 }
 
-/// Nobody asks a guest what it has before something is reaped.
-pub(super) fn reap_without_learner(cluster: &mut TestCluster, k: &Address) {
+/// Deletes an item after the learner has copied it: H12 (moves hold back the horizon).
+pub(super) fn delete_without_learner(cluster: &mut TestCluster, k: &Address) {
     transfer_to_learner(cluster);
     delete(cluster, 0, k, 99);
-    run_handoff(cluster);
-    assert!((0..3).all(|at| cluster.stored_item(at, k).is_empty()) && !cluster.stored_item(3, k).is_deleted());
+    assert!(!cluster.try_purge());
+    assert!((0..3).all(|at| !cluster.stored_item(at, k).is_empty()) && !cluster.stored_item(3, k).is_deleted());
 }
 
-/// n3 is in doubt for 35 s, or keeps a hint. After three rounds without an answer the guest was believed.
-fn check_learner_drops_reaped_item(keeps_hint: bool) {
+#[test]
+fn move_holds_back_the_horizon_until_the_learner_has_the_delete() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));
-    let partition = locate(&cluster, &k).0;
     cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
-    reap_without_learner(&mut cluster, &k);
-    cluster.crash(2);
-    if keeps_hint {
-        let hint = ItemKey::from_bytes(cluster.item_key(&k)).unwrap().hint_key(NodeId::new(1), partition);
-        let record = cluster.stored_item(3, &k).to_record();
-        cluster.nodes[2].disk.items.insert((partition, hint.as_bytes().clone()), record);
-        cluster.nodes[2].disk.hold_hint_reads = true;
-    }
-    cluster.boot(2, !keeps_hint);
-    for step in 0..400 {
-        cluster.drop_filter =
-            Box::new(move |packet| step < 140 && packet.from == 2 && packet.frame.kind() == Some(Kind::Compare));
-        cluster.advance(Duration::from_millis(250));
-        cluster.deliver_all();
-        assert!(cluster.stored_item(3, &k).is_empty() || owners(&cluster, 3, partition) == [0, 1, 2]);
-    }
-    finish_rebalance(&mut cluster);
-    assert!((0..4).all(|at| cluster.stored_item(at, &k).is_empty()));
-}
-
-#[test]
-fn guest_does_not_take_over_with_a_reaped_value_of_which_an_owner_was_unsure_for_long() {
-    check_learner_drops_reaped_item(false);
-}
-
-#[test]
-fn guest_drops_a_reaped_value_though_an_owner_keeps_a_hint() {
-    check_learner_drops_reaped_item(true);
-}
-
-/// A read that failed was counted as a round in which the owners had spoken for the value (seed 9630015033).
-#[test]
-fn guest_does_not_take_over_with_a_reaped_value_that_it_could_not_read_for_a_while() {
-    let (mut cluster, k) = (three_owners_of(4), address("k"));
-    let (partition, key) = (locate(&cluster, &k).0, cluster.item_key(&k));
-    cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
-    reap_without_learner(&mut cluster, &k);
-    for step in 0..500 {
-        cluster.drop_filter =
-            Box::new(move |packet| step < 320 && packet.from == 3 && packet.frame.kind() == Some(Kind::Confirm));
-        cluster.nodes[3].disk.failing_keys = (80..320).contains(&step).then(|| key.clone()).into_iter().collect();
-        cluster.advance(Duration::from_millis(250));
-        cluster.deliver_all();
-        assert!(cluster.stored_item(3, &k).is_empty() || owners(&cluster, 3, partition) == [0, 1, 2], "at {step}");
-    }
-    finish_rebalance(&mut cluster);
-    assert!((0..4).all(|at| cluster.stored_item(at, &k).is_empty()));
-}
-
-/// Only the guest's log knew that a late retry was a twin. To the owners its reaped value had replaced that: they took
-/// it for a write that their disks had lost (seed 9310095077).
-#[test]
-fn guest_that_knows_a_twin_does_not_bring_a_reaped_value_back() {
-    let (mut cluster, k) = (three_owners_of(4), address("k"));
-    let retried = put_request(&k, 1, "retried", &Bytes::new());
-    let first = cluster.put(0, &retried).unwrap_put();
-    cluster.put(1, &put_request(&k, 2, "deleted", &Bytes::new())).unwrap_put();
-    reap_without_learner(&mut cluster, &k);
-    shift_clocks(&mut cluster, 20);
-    cluster.put(2, &put_request(&k, 3, "new", &first.token)).unwrap_put();
-    assert_ne!(cluster.put(2, &retried).unwrap_put().dot, first.dot, "the owners have forgotten it");
+    delete_without_learner(&mut cluster, &k);
     cluster.drop_filter = Box::new(|_| false);
+    cluster.nodes[3].disk.failing_keys = vec![cluster.item_key(&k)];
+    assert!(!cluster.try_purge(), "the new owner cannot read its copy");
+    cluster.nodes[3].disk.failing_keys.clear();
     finish_rebalance(&mut cluster);
-    let visible = values(&cluster.get(0, &k, 3).unwrap_get());
-    assert!(visible.contains(&"new".to_owned()) && !visible.contains(&"deleted".to_owned()), "{visible:?}");
+    cluster.purge();
+    assert!((0..4).all(|at| cluster.stored_item(at, &k).is_empty()));
 }
 
-/// The delete was reaped at once, and the guest's value won by its stamp (seed 9310035968).
 #[test]
 fn last_write_that_was_deleted_while_its_table_kept_siblings_does_not_beat_a_later_one() {
     let (mut cluster, k) = (three_owners_of(4), table_address("latest", "k"));
@@ -230,16 +171,16 @@ fn last_write_that_was_deleted_while_its_table_kept_siblings_does_not_beat_a_lat
 }
 
 #[test]
-fn value_that_was_reaped_while_a_guest_copied_it_does_not_come_back_with_one_old_owner_away() {
+fn value_that_was_deleted_while_a_guest_copied_it_does_not_come_back_with_one_old_owner_away() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
-    reap_without_learner(&mut cluster, &k);
+    delete_without_learner(&mut cluster, &k);
     cluster.crash(2);
     cluster.drop_filter = Box::new(|_| false);
     finish_rebalance(&mut cluster);
     assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 1, 3]);
-    assert!((0..4).all(|at| cluster.stored_item(at, &k).is_empty()), "{:?}", cluster.stored_item(3, &k));
+    assert!((0..4).all(|at| cluster.stored_item(at, &k).is_deleted()), "{:?}", cluster.stored_item(3, &k));
 }
 
 /// The client of a write that was replaced long ago repeats it, to a node that was no owner then.
@@ -251,7 +192,7 @@ fn late_retry_at_a_new_owner_is_known_also_in_a_lww_table_and_after_a_delete() {
     {
         let mut cluster = three_owners_of(4);
         let first = put_request(&k, 1, "first", &Bytes::new());
-        let written = cluster.put(0, &first).unwrap_put();
+        let written = cluster.repeat(0, &first).unwrap_put();
         let next = left
             .first()
             .map_or(delete_request(&k, 2, &written.token), |value| put_request(&k, 2, value, &written.token));
@@ -315,11 +256,10 @@ fn second_write_of_a_stand_in_after_the_first_owner_changed_does_not_cover_its_f
     let first = alone(&mut cluster, 1, "first");
     change_layout(&mut cluster, &[3, 4, 5]);
     finish_rebalance(&mut cluster);
-    // Whoever reaps something of the partition tells every member who owns it.
+    // The fallback learns of the new owners when it forwards a request.
     let mut beside = (0..99).map(|at| address(&format!("k{at}")));
     let beside = beside.find(|other| locate(&cluster, other).0 == locate(&cluster, &k).0).unwrap();
-    let written = cluster.put(3, &put_request(&beside, 8, "v", &Bytes::new())).unwrap_put();
-    cluster.put(3, &delete_request(&beside, 9, &written.token)).unwrap_put();
+    cluster.get(6, &beside, 2).unwrap_get();
     run_handoff(&mut cluster);
     assert_eq!(owners(&cluster, 6, locate(&cluster, &k).0), [3, 4, 5]);
     let second = alone(&mut cluster, 2, "second");
@@ -336,8 +276,9 @@ fn read_shows_nothing_that_it_could_store_with_the_old_crew_only() {
     for broken in [None, Some(InjectedBug::StoreMergeOnOldCrewOnly)] {
         let mut cluster = three_owners_of(6);
         let k = address("k");
+        let stalls = joint_phase_exchanges(&cluster);
         cluster.drop_filter =
-            Box::new(|packet| packet.to > 2 && matches!(packet.frame.kind(), Some(Kind::LogReply | Kind::Merge)));
+            Box::new(move |packet| stalls(packet) || packet.to > 2 && packet.frame.kind() == Some(Kind::Merge));
         change_layout(&mut cluster, &[3, 4, 5]);
         run_handoff(&mut cluster);
         assert_eq!(owners(&cluster, 0, locate(&cluster, &k).0), [0, 1, 2, 3, 4, 5]);
@@ -381,21 +322,17 @@ fn owner_whose_disk_is_full_gives_what_only_it_has() {
     }
 }
 
-/// The full one stays an owner. Its clock must not cover what it had no room for, and who leaves must keep that.
+/// The leaving node keeps the item that the full owner has no room for.
 #[test]
-fn newcomer_takes_the_clock_of_a_full_owner_and_does_not_give_it_its_own() {
+fn full_owner_delays_only_the_node_that_leaves() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));
     cluster.nodes[1].shard.as_mut().unwrap().set_disk_level(DiskLevel::Emergency, DiskSpace::default());
     let large = cluster.put(0, &put_request(&k, 1, &"v".repeat(5_000), &Bytes::new())).unwrap_put();
     let partition = locate(&cluster, &k).0;
-    cluster.drop_filter = Box::new(|packet| packet.from == 1 && packet.frame.kind() == Some(Kind::Settled));
     change_layout(&mut cluster, &[0, 1, 3]);
-    (0..2).for_each(|_| run_handoff(&mut cluster));
-    assert_eq!(owners(&cluster, 0, partition), [0, 1, 2], "not without its clock");
-    cluster.drop_filter = Box::new(|_| false);
     (0..3).for_each(|_| run_handoff(&mut cluster));
     assert_eq!(owners(&cluster, 0, partition), [0, 1, 3]);
-    assert!(!clock(&cluster, 1, &k).covers(large.dot) && !cluster.stored_item(2, &k).is_empty());
+    assert!(!cluster.stored_item(1, &k).knows(large.dot) && !cluster.stored_item(2, &k).is_empty());
     cluster.nodes[1].shard.as_mut().unwrap().set_disk_level(DiskLevel::Plenty, DiskSpace::default());
     finish_rebalance(&mut cluster);
     assert_eq!(cluster.stored_item(1, &k), cluster.stored_item(0, &k));
@@ -407,7 +344,7 @@ fn rule_4_an_owner_that_never_caught_up_is_in_doubt_also_when_it_hears_of_the_mo
     let mut cluster = three_owners_of(4);
     let (k, backup) = (address("k"), cluster.nodes[3].disk.clone());
     let partition = locate(&cluster, &k).0;
-    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Log));
+    cluster.drop_filter = joint_phase_exchanges(&cluster);
     change_layout(&mut cluster, &[0, 1, 3]);
     run_handoff(&mut cluster);
     cluster.crash(2);

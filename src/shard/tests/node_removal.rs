@@ -11,9 +11,9 @@ use quorate_protocol::wire::{Kind, PutRequest};
 use super::anti_entropy::{corrupt_record, locate, shard};
 use super::cluster::{TestCluster, TestDisk, address, put_request, values};
 use super::hinted_handoff::{hint_count, run_handoff, sloppy_put};
-use super::node_join::reap_without_learner;
-use super::reaping::{delete, delete_request};
-use super::rebalance::{apply_layout, change_layout, finish_rebalance, owners, three_owners_of};
+use super::node_join::delete_without_learner;
+use super::purge::{delete, delete_request};
+use super::rebalance::{apply_layout, change_layout, finish_rebalance, joint_phase_exchanges, owners, three_owners_of};
 
 /// Everybody knows that these are gone.
 fn remove_nodes(cluster: &mut TestCluster, nodes: &[u16], word: &RemovedBy) {
@@ -55,10 +55,9 @@ fn deleted_and_moved_without_n3() -> (TestCluster, Address) {
 #[test]
 fn rule_11_gone_is_for_ever() {
     let (mut cluster, k) = deleted_and_moved_without_n3();
-    run_handoff(&mut cluster);
-    assert!(!cluster.stored_item(0, &k).is_empty(), "its tombstone waits for who is away");
+    assert!(!cluster.try_purge() && !cluster.stored_item(0, &k).is_empty(), "its tombstone waits for who is away");
     remove_nodes(&mut cluster, &[2], &RemovedBy::Admin("ann".to_owned()));
-    (0..3).for_each(|_| run_handoff(&mut cluster));
+    cluster.purge();
     assert!([0, 1, 3].iter().all(|at| cluster.stored_item(*at, &k).is_empty()), "{:?}", cluster.stored_item(0, &k));
 
     let (view, third) = (cluster.views[0].clone(), NodeId::new(3));
@@ -155,7 +154,7 @@ fn hint_for_one_that_never_became_an_owner_goes_to_those_who_are() {
     let k = address("k");
     let partition = locate(&cluster, &k).0;
     // Until the last moment of its move.
-    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Log));
+    cluster.drop_filter = joint_phase_exchanges(&cluster);
     change_layout(&mut cluster, &[0, 3, 4]);
     for _ in 0..100 {
         if owners(&cluster, 0, partition) != [0, 1, 2] {
@@ -186,27 +185,25 @@ fn doubt_does_not_wait_for_who_is_gone() {
     cluster.boot(1, true);
     run_handoff(&mut cluster);
     assert!(shard(&cluster, 1).is_unverified());
-    remove_nodes(&mut cluster, &[2], &RemovedBy::Admin("ann".to_owned()));
+    mark_gone(&mut cluster, &[2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
     run_handoff(&mut cluster);
     assert!(!shard(&cluster, 1).is_unverified());
 }
 
-/// Seeds 9310050541 and 9310067448: no exchange counted before all owners were asked about what one of them had
-/// refused, so neither a doubt ended, nor the move that replaces the one that is gone.
 #[test]
-fn what_was_refused_is_dropped_without_an_owner_that_is_gone() {
+fn restored_owner_gets_a_delete_without_an_owner_that_is_gone() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));
     cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
     let backup = cluster.nodes[1].disk.clone();
     delete(&mut cluster, 0, &k, 2);
     run_handoff(&mut cluster);
     (1..3).for_each(|at| cluster.crash(at));
-    remove_nodes(&mut cluster, &[2], &RemovedBy::Admin("ann".to_owned()));
+    mark_gone(&mut cluster, &[2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
     cluster.nodes[1].disk = backup;
     cluster.boot(1, true);
-    assert!(cluster.stored_item(0, &k).is_empty() && !cluster.stored_item(1, &k).is_deleted());
+    assert!(cluster.stored_item(0, &k).is_deleted() && !cluster.stored_item(1, &k).is_deleted());
     run_handoff(&mut cluster);
-    assert!(cluster.stored_item(1, &k).is_empty() && !shard(&cluster, 1).is_unverified());
+    assert!(cluster.stored_item(1, &k).is_deleted() && !shard(&cluster, 1).is_unverified());
 }
 
 /// Seed 5400000560: it stayed unreadable, and held up each stage of the move that replaces the owner.
@@ -346,14 +343,15 @@ fn deleted_value_on_an_owner_that_was_away_and_is_leaving_stays_deleted() {
 
 /// It waited for a majority of owners of whom most never come back.
 #[test]
-fn guest_drops_a_reaped_value_by_the_word_of_the_last_owner() {
+fn learner_gets_a_delete_from_the_last_owner() {
     let (mut cluster, k) = (three_owners_of(4), address("k"));
     cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
-    reap_without_learner(&mut cluster, &k);
+    delete_without_learner(&mut cluster, &k);
     (1..3).for_each(|at| cluster.crash(at));
     change_layout(&mut cluster, &[0, 3]);
     mark_gone(&mut cluster, &[1, 2], &Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true });
     cluster.drop_filter = Box::new(|_| false);
     finish_rebalance(&mut cluster);
+    cluster.purge();
     assert!([0, 3].iter().all(|at| cluster.stored_item(*at, &k).is_empty()));
 }

@@ -1,14 +1,14 @@
 //! Hints that cannot go home: what they hold is not lost, and what was deleted goes all the same.
 
 use bytes::Bytes;
-use quorate_protocol::replica::{ItemKey, KeyKind};
+use quorate_protocol::replica::{HintId, ItemKey, KeyKind};
 use quorate_protocol::types::{Address, NodeId};
 use quorate_protocol::wire::{Body, Frame, Header, Kind, PutRequest, ReplicaConfigRequest};
 
 use super::anti_entropy::{locate, run_exchanges, shard};
 use super::cluster::{Packet, TestCluster, values};
 use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_put};
-use super::reaping::{counters, delete_request};
+use super::purge::{counters, delete_request};
 use super::rebalance::{apply_layout, change_layout, finish_rebalance, three_owners_of};
 use crate::OrphanReason;
 
@@ -44,7 +44,7 @@ fn delete(cluster: &mut TestCluster, at: usize, address: &Address, id: u128) {
 
 /// The tombstones of its partition stayed on all disks for ever.
 #[test]
-fn rule_8_a_rotten_hint_is_kept_aside_and_tombstones_are_reaped_without_it() {
+fn rule_8_a_rotten_hint_is_kept_aside_and_tombstones_are_purged_without_it() {
     let KeyFixture { mut cluster, k, owners, fallbacks } = five_nodes();
     cluster.crash(owners[2]);
     cluster.put(owners[0], &sloppy_put(&k, 1, "old", &Bytes::new())).unwrap_put();
@@ -63,7 +63,7 @@ fn rule_8_a_rotten_hint_is_kept_aside_and_tombstones_are_reaped_without_it() {
     );
 
     delete(&mut cluster, owners[0], &k, 2);
-    (0..3).for_each(|_| run_exchanges(&mut cluster));
+    cluster.purge();
     assert!(is_gone(&cluster, &owners, &k));
     assert_eq!(shard(&cluster, fallback).hint_usage(), (0, 0));
     // Its keeper starts again, and it is still not counted.
@@ -169,7 +169,7 @@ fn old_page_of_strays_does_not_remove_a_newer_hint() {
     assert_eq!((hint_count(&cluster), shard(&cluster, fallback).hint_usage()), (0, (0, 0)));
 }
 
-/// A hint for a node that no roster knows, such as one of a directory that was copied: it blocked all reaping of the
+/// A hint for a node that no roster knows, such as one of a directory that was copied: it blocked all purging of the
 /// cluster, and its write was lost.
 #[test]
 fn rule_8_a_hint_whose_home_is_no_member_goes_to_the_owners() {
@@ -180,7 +180,7 @@ fn rule_8_a_hint_whose_home_is_no_member_goes_to_the_owners() {
         }
         cluster.put(fallbacks[0], &sloppy_put(&k, 1, "kept", &Bytes::new())).unwrap_put();
         let (key, record) = cluster.nodes[fallbacks[0]].disk.hints().remove(0);
-        let (_, partition, item) = key.hint_parts().unwrap();
+        let (hint, item) = key.hint_parts().unwrap();
         for at in &fallbacks {
             cluster.crash(*at);
         }
@@ -188,22 +188,22 @@ fn rule_8_a_hint_whose_home_is_no_member_goes_to_the_owners() {
             node.disk.items.retain(|(_, key), _| ItemKey::from_hint_bytes(key.clone()).is_none());
         }
         let fallback = if with_owner { owners[1] } else { fallbacks[0] };
-        let orphan = item.hint_key(NodeId::new(999), partition).as_bytes().clone();
-        cluster.nodes[fallback].disk.items.insert((partition, orphan), record);
+        let orphan = item.hint_key(HintId { target: NodeId::new(999), ..hint }).as_bytes().clone();
+        cluster.nodes[fallback].disk.items.insert((hint.partition, orphan), record);
         (0..5).for_each(|at| cluster.boot(at, false));
         (0..3).for_each(|_| run_exchanges(&mut cluster));
         assert_eq!(hint_count(&cluster), 0);
         assert_eq!(counters(&cluster, fallback).hints_redirected, 1);
         assert_eq!(values(&cluster.get(owners[0], &k, 3).unwrap_get()), ["kept"]);
         delete(&mut cluster, owners[0], &k, 2);
-        (0..3).for_each(|_| run_exchanges(&mut cluster));
+        cluster.purge();
         assert!(is_gone(&cluster, &owners, &k), "with an owner: {with_owner}");
     }
 }
 
-/// That the record of an upload is reaped proves to the collector of objects that no manifest is on its way.
+/// That the record of an upload is purged proves to the collector of objects that no manifest is on its way.
 #[test]
-fn record_of_an_upload_is_not_reaped_while_a_hint_waits_for_an_item_beside_it() {
+fn record_of_an_upload_is_not_purged_while_a_hint_waits_for_an_item_beside_it() {
     let mut cluster = three_owners_of(4);
     let at = |sort: &'static str| Address::new("quorate.objects".into(), "bucket".into(), sort.into()).unwrap();
     let put = |cluster: &mut TestCluster, put: PutRequest| {
@@ -216,9 +216,8 @@ fn record_of_an_upload_is_not_reaped_while_a_hint_waits_for_an_item_beside_it() 
     cluster.boot(2, false);
     let record = put(&mut cluster, sloppy_put(&at("record"), 2, "v", &Bytes::new()));
     put(&mut cluster, delete_request(&at("record"), 3, &record.token));
-    run_handoff(&mut cluster);
-    assert!(!cluster.stored_item(0, &at("record")).is_empty());
+    assert!(!cluster.try_purge() && !cluster.stored_item(0, &at("record")).is_empty());
     cluster.drop_filter = Box::new(|_| false);
-    (0..4).for_each(|_| run_handoff(&mut cluster));
+    cluster.purge();
     assert!(cluster.stored_item(0, &at("record")).is_empty());
 }

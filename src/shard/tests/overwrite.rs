@@ -9,7 +9,7 @@ use quorate_protocol::wire::{FailureCode, Kind, PutReply, PutRequest, WriteMode}
 
 use super::cluster::{Packet, TestCluster, address, put_request, table_address, values};
 use super::hinted_handoff::{KeyFixture, five_nodes};
-use super::reaping::run_until_packet;
+use super::purge::run_until_packet;
 use crate::InjectedBug;
 
 fn no_context() -> Bytes {
@@ -91,7 +91,7 @@ fn late_retry_is_known_by_an_owner_that_got_the_first_attempt_after_its_successo
     let mut cluster = three_nodes();
     let k = address("k");
     let first = overwrite_request(&k, 1, "first");
-    let asked = cluster.send_put(0, &first);
+    let asked = cluster.send_repeat(0, &first);
     // n1 has read and written; its copies for the others are under way.
     while !cluster.network.iter().any(|packet| packet.frame.kind() == Some(Kind::Merge)) {
         let packet = cluster.network.pop_front().expect("the write goes on");
@@ -114,7 +114,7 @@ fn late_retry_is_known_by_an_owner_that_got_the_first_attempt_after_its_successo
 /// replaced it. They took a third one for a new write, over an acknowledged value that nobody wanted to replace.
 #[test]
 fn late_retry_is_known_by_owners_that_confirmed_the_write_when_it_was_replaced_already() {
-    for (broken, visible) in [(None, "since"), (Some(InjectedBug::ConfirmNameless), "first")] {
+    for (broken, visible) in [(None, "since"), (Some(InjectedBug::OmitReceipts), "first")] {
         let mut cluster = three_nodes();
         cluster.inject_bug(broken);
         let k = address("k");
@@ -123,7 +123,7 @@ fn late_retry_is_known_by_owners_that_confirmed_the_write_when_it_was_replaced_a
         assert_eq!(cluster.put(0, &first).unwrap_failure().code, FailureCode::QuorumNotMet);
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Compare));
         cluster.put(0, &overwrite_request(&k, 2, "between")).unwrap_put();
-        cluster.put(0, &first).unwrap_put();
+        cluster.repeat(0, &first).unwrap_put();
         cluster.put(0, &overwrite_request(&k, 3, "since")).unwrap_put();
         cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
         cluster.put(1, &first).unwrap_put();
@@ -142,8 +142,8 @@ fn retry_of_a_replaced_write_is_confirmed_when_its_id_is_fsynced() {
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Compare));
     cluster.put(0, &overwrite_request(&k, 2, "between")).unwrap_put();
 
-    let retry = cluster.send_put(0, &first);
-    let repeat = run_until_packet(&mut cluster, Kind::Repeat, 1);
+    let retry = cluster.send_repeat(0, &first);
+    let repeat = run_until_packet(&mut cluster, Kind::Merge, 1);
     cluster.network.clear();
     cluster.nodes[1].hold_fsync = true;
     cluster.deliver(repeat);
@@ -153,31 +153,16 @@ fn retry_of_a_replaced_write_is_confirmed_when_its_id_is_fsynced() {
     assert!(cluster.wait_response(retry).unwrap_put().stored.copies.iter().all(|copy| copy.fsynced));
 }
 
-#[test]
-fn retry_of_a_replaced_write_is_confirmed_by_owners_of_an_older_program() {
-    let mut cluster = three_nodes();
-    let k = address("k");
-    let first = overwrite_request(&k, 1, "first");
-    let response = cluster.put(0, &first).unwrap_put();
-    cluster.put(0, &overwrite_request(&k, 2, "since")).unwrap_put();
-    let retry = cluster.send_put(0, &first);
-    run_until_packet(&mut cluster, Kind::Repeat, 1);
-    // What a shard does not know it answers in one way.
-    cluster.network.iter_mut().for_each(|packet| packet.frame.header.kind = Kind::Status.as_u8());
-    cluster.deliver_all();
-    assert_eq!(cluster.wait_response(retry).unwrap_put().dot, response.dot);
-}
-
 /// The second copy of a last write meets a later one there, loses, and is confirmed. Its retry then was a new write to
 /// that owner, and won over all that was acknowledged since.
 #[test]
 fn late_retry_is_known_by_an_owner_at_which_its_first_attempt_lost_to_a_later_write() {
-    for (broken, visible) in [(None, "since"), (Some(InjectedBug::ConfirmNameless), "first")] {
+    for (broken, visible) in [(None, "since"), (Some(InjectedBug::OmitReceipts), "first")] {
         let mut cluster = three_nodes();
         cluster.inject_bug(broken);
         let k = table_address("latest", "k");
         let first = overwrite_request(&k, 1, "first");
-        let asked = cluster.send_put(0, &first);
+        let asked = cluster.send_repeat(0, &first);
         let late = run_until_packet(&mut cluster, Kind::Merge, 1);
         cluster.network.clear();
         cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Durability, Expiry, Hlc, WallTime};
-use quorate_protocol::version::{first_expiry, has_no_live_value};
+use quorate_protocol::version::has_no_live_value;
 use quorate_protocol::wire::{FailureCode, PutRequest};
 
 use super::anti_entropy::three_nodes;
@@ -23,9 +23,8 @@ fn preserved_time_is_replicated_and_does_not_affect_the_stamp() {
     assert_eq!(found, [(time, Expiry::NEVER), (None, expires_at)]);
     assert!(versions.iter().all(|version| version.hlc.wall_time() >= now));
 
-    // These functions walk the header without decoding it, and must step over the optional field.
+    // This function walks the header without decoding it, and must step over the optional field.
     let record = cluster.stored_item(2, &k).to_record();
-    assert_eq!(first_expiry(&record), expires_at);
     assert!(!has_no_live_value(&record, now));
 }
 

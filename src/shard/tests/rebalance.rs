@@ -6,16 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::replica::PartitionClock;
 use quorate_protocol::ring::{Layout, LayoutNode, ReplicaConfig, ReplicaRole};
 use quorate_protocol::types::{Address, Durability, NodeId, PartitionId};
-use quorate_protocol::version::Dot;
-use quorate_protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PageRequest, PutRequest, SettleRequest};
+use quorate_protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PageRequest, PutRequest};
 
-use super::anti_entropy::{clock, locate, shard};
+use super::anti_entropy::{locate, shard};
 use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, values};
 use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_put};
-use super::reaping::delete_request;
+use super::purge::delete_request;
 use crate::env::InjectedBug;
 
 /// Every member hears that these nodes are to own everything.
@@ -244,52 +242,32 @@ fn owner_that_was_away_gives_what_only_it_has_before_it_leaves() {
 
 /// Nobody who has the item is left, and none of them would take it back: neither may whoever came after them.
 #[test]
-fn a_new_owner_refuses_what_was_reaped_before_it_came() {
+fn a_new_owner_refuses_what_was_purged_before_it_came() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     let first = cluster.put(0, &put_request(&k, 1, "deleted", &Bytes::new())).unwrap_put();
-    let record = cluster.stored_item(0, &k).to_record();
+    let (record, epoch) = (cluster.stored_item(0, &k).to_record(), cluster.purge_state().epoch);
     cluster.put(0, &delete_request(&k, 2, &first.token)).unwrap_put();
-    run_handoff(&mut cluster);
-    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "it is reaped");
+    cluster.purge();
+    assert!((0..3).all(|at| cluster.stored_item(at, &k).is_empty()), "it is purged");
     change_layout(&mut cluster, &[0, 1, 3]);
     finish_rebalance(&mut cluster);
     let mut body = Vec::new();
     MergeRequest { address: k.clone(), record }.encode(&mut body);
     let name = shard(&cluster, 3).replica_config(locate(&cluster, &k).0).id();
-    let frame = Frame::new(Header::new(Kind::Merge, 5, 500, name), body.into());
+    let frame = Frame::new(Header::new(Kind::Merge, 5, 500, name).with_purge_epoch(epoch), body.into());
     cluster.deliver(Packet { from: 0, to: 3, frame });
     cluster.deliver_all();
     assert!(cluster.stored_item(3, &k).is_deleted(), "{:?}", cluster.stored_item(3, &k));
 }
 
-/// An exchange with a node's earlier copy of a partition may end when the partition has left the node and come back.
-/// What was equal then says nothing of the copy that is there now: taken for it, a clock covered a write that this copy
-/// had yet to be given, and the write was refused as obsolete.
-#[test]
-fn settlement_with_an_earlier_copy_of_a_partition_is_refused() {
-    for broken in [None, Some(InjectedBug::TakeLateSettle)] {
-        let mut cluster = three_owners_of(4);
-        cluster.inject_bug(broken);
-        let k = address("k");
-        let written = cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
-        let (partition, _) = locate(&cluster, &k);
-        let epoch = shard(&cluster, 2).local.epochs.get(partition);
-        for nodes in [[0, 1, 3], [0, 1, 2]] {
-            change_layout(&mut cluster, &nodes);
-            finish_rebalance(&mut cluster);
-        }
-        let missed = Dot::new(written.dot.actor(), 77);
-        let mut theirs = PartitionClock::default();
-        theirs.add(missed);
-        let mut body = Vec::new();
-        SettleRequest { partition, epoch, clock: theirs.to_record(0) }.encode(&mut body);
-        let header = Header::new(Kind::Settle, 9, 100, shard(&cluster, 0).replica_config(partition).id());
-        cluster.deliver(Packet { from: 0, to: 2, frame: Frame::new(header, body.into()) });
-        let answer = cluster.network.pop_back().unwrap();
-        assert_eq!(answer.frame.kind() == Some(Kind::Error), broken.is_none());
-        assert_eq!(clock(&cluster, 2, &k).covers(missed), broken.is_some());
-    }
+/// Returns a filter for the exchanges under any later replica configuration. It lets learners warm up, and then keeps
+/// the next move in its joint phase.
+pub(super) fn joint_phase_exchanges(cluster: &TestCluster) -> Box<dyn Fn(&Packet) -> bool> {
+    let current: Vec<_> = (0..8).map(|at| shard(cluster, 0).replica_config(PartitionId::new(at)).id()).collect();
+    Box::new(move |Packet { frame, .. }| {
+        frame.kind() == Some(Kind::Compare) && !current.iter().any(|id| frame.header.has_layout(*id))
+    })
 }
 
 #[test]
@@ -414,15 +392,14 @@ fn an_answer_under_another_name_does_not_count() {
     }
 }
 
-/// Two of three owners call a value obsolete, and the third one has it. That one also asked those who were taking over,
-/// who are sure of nothing, and these waited for it: the partition was on the move for ever (seed 7000000150).
+/// Two of three owners silently lose a value during a move.
 #[test]
 fn value_that_one_settled_owner_alone_has_does_not_hold_up_a_move() {
     let mut cluster = three_owners_of(5);
     let k = address("k");
     cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
     let location = locate(&cluster, &k);
-    cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Log));
+    cluster.drop_filter = joint_phase_exchanges(&cluster);
     change_layout(&mut cluster, &[2, 3, 4]);
     while owners(&cluster, 2, location.0) != [0, 1, 2, 3, 4] {
         cluster.advance(Duration::from_millis(100));
@@ -436,13 +413,14 @@ fn value_that_one_settled_owner_alone_has_does_not_hold_up_a_move() {
     cluster.drop_filter = Box::new(|_| false);
     finish_rebalance(&mut cluster);
     assert_eq!(owners(&cluster, 2, location.0), [2, 3, 4]);
+    assert_eq!(values(&cluster.get(3, &k, 2).unwrap_get()), ["v"]);
 }
 
 /// A node that has kept a hint for an owner becomes one itself. What it keeps may be older than the delete, and is on
 /// its way: it must not be the one that forgets the delete.
 #[test]
-fn rule_8_an_owner_that_keeps_a_hint_itself_does_not_reap() {
-    for broken in [None, Some(InjectedBug::ReapDespiteHints)] {
+fn rule_8_an_owner_that_keeps_a_hint_itself_does_not_purge() {
+    for broken in [None, Some(InjectedBug::ReportUndrained)] {
         let KeyFixture { mut cluster, k, owners: before, fallbacks } = five_nodes();
         let (away, fallback) = (before[2], fallbacks[0]);
         cluster.crash(away);
@@ -461,11 +439,12 @@ fn rule_8_an_owner_that_keeps_a_hint_itself_does_not_reap() {
         if let Some(rule) = broken {
             cluster.nodes[fallback].shard.as_mut().unwrap().inject_bug(rule);
         }
-        (0..6).for_each(|_| run_handoff(&mut cluster));
+        assert_eq!(cluster.try_purge(), broken.is_some());
         assert_eq!(cluster.stored_item(fallback, &k).is_empty(), broken.is_some());
         cluster.drop_filter = Box::new(|_| false);
-        (0..6).for_each(|_| run_handoff(&mut cluster));
-        assert!(cluster.stored_item(fallback, &k).is_empty() && hint_count(&cluster) == 0);
+        cluster.purge();
+        run_handoff(&mut cluster);
+        assert_eq!((cluster.stored_item(fallback, &k).is_empty(), hint_count(&cluster)), (broken.is_none(), 0));
     }
 }
 

@@ -1,13 +1,14 @@
-//! I13: the entries of ended actors leave a vector, by proof.
+//! Tests of I13 (pruning needs proof).
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::VECTOR_ENTRIES_KEPT;
 use quorate_protocol::types::{Address, Durability};
-use quorate_protocol::wire::Kind;
+use quorate_protocol::wire::{Kind, PutRequest};
 
-use super::anti_entropy::{assert_converged, clock, run_exchanges, shard, three_nodes};
+use super::anti_entropy::{assert_converged, heal_network, put, run_exchanges, three_nodes};
 use super::cluster::{Packet, TestCluster, address, put_request, values};
-use super::reaping::{counters, find_packet};
+use super::purge::{assert_values, counters, delete_request, find_packet, lose_record, restart};
+use crate::InjectedBug;
 
 /// An item written by so many processes, one after the other, and the frame of the first write to node 2.
 fn written_by(cluster: &mut TestCluster, k: &Address, processes: usize) -> Packet {
@@ -26,19 +27,18 @@ fn written_by(cluster: &mut TestCluster, k: &Address, processes: usize) -> Packe
 }
 
 #[test]
-fn rule_13_entries_of_ended_actors_are_stripped_with_all_owners_at_once() {
+fn entries_below_the_horizon_are_pruned_by_all_owners() {
     let mut cluster = three_nodes(Durability::Sync);
     let k = address("k");
     let processes = VECTOR_ENTRIES_KEPT + 4;
     let late = written_by(&mut cluster, &k, processes);
     let before = cluster.stored_item(0, &k);
     assert!(before.vector().len() > VECTOR_ENTRIES_KEPT);
-    run_exchanges(&mut cluster);
+    cluster.purge();
     for at in 0..3 {
         let after = cluster.stored_item(at, &k);
-        assert!(after.vector().len() <= 2, "those of running processes at most: {after:?}");
+        assert!(after.vector().is_empty(), "{after:?}");
         assert_eq!(after.versions(), before.versions());
-        assert!(clock(&cluster, at, &k).covers_past(&before.context()), "the clock keeps all of it");
     }
     assert_converged(&cluster, std::slice::from_ref(&k));
     cluster.deliver(late);
@@ -51,14 +51,14 @@ fn rule_13_entries_of_ended_actors_are_stripped_with_all_owners_at_once() {
             "an old write is no sibling"
         );
     }
-    assert!(counters(&cluster, 2).refused_as_obsolete > 0);
+    assert!(counters(&cluster, 2).frames_fenced > 0);
     assert_converged(&cluster, &[k]);
 }
 
 /// An entry goes up to a write that was replaced, and an earlier sibling of its actor may stand beside it. That one
 /// stays when the entry goes, and goes when it is replaced itself.
 #[test]
-fn rule_13_a_sibling_below_a_stripped_entry_stays_until_it_is_replaced() {
+fn rule_13_a_sibling_below_a_pruned_entry_stays_until_it_is_replaced() {
     let mut cluster = three_nodes(Durability::Sync);
     let k = address("k");
     let request_id = cluster.send_put(0, &put_request(&k, 1_001, "spared", &Bytes::new()));
@@ -80,14 +80,14 @@ fn rule_13_a_sibling_below_a_stripped_entry_stays_until_it_is_replaced() {
     let before = cluster.stored_item(0, &k);
     assert!(before.vector().counter(spared.actor()) > spared.counter());
     assert!(before.versions().iter().any(|held| held.dot == spared));
-    run_exchanges(&mut cluster);
+    cluster.purge();
     for packet in &late {
         cluster.deliver(packet.clone());
     }
     run_exchanges(&mut cluster);
     for at in 0..3 {
         let after = cluster.stored_item(at, &k);
-        assert!(after.vector().len() <= 2, "those of running processes at most: {after:?}");
+        assert!(after.vector().is_empty(), "{after:?}");
         assert_eq!(after.versions(), before.versions());
     }
     let token = cluster.get(1, &k, 3).unwrap_get().token;
@@ -104,72 +104,72 @@ fn rule_13_a_sibling_below_a_stripped_entry_stays_until_it_is_replaced() {
 }
 
 #[test]
-fn rule_13_a_context_from_before_the_stripping_still_replaces_what_it_saw() {
+fn rule_13_a_context_from_before_the_pruning_still_replaces_what_it_saw() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     written_by(&mut cluster, &k, VECTOR_ENTRIES_KEPT + 4);
     let token = cluster.get(0, &k, 2).unwrap_get().token;
-    run_exchanges(&mut cluster);
-    assert!(cluster.stored_item(0, &k).vector().len() <= 2);
+    cluster.purge();
+    assert!(cluster.stored_item(0, &k).vector().is_empty());
     let fetches = counters(&cluster, 0).fetches;
     cluster.put(0, &put_request(&k, 99, "new", &token)).unwrap_put();
-    assert_eq!(counters(&cluster, 0).fetches, fetches, "the clock knows all of that context");
+    assert_eq!(counters(&cluster, 0).fetches, fetches, "the context is below the horizon");
     assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["new"]);
     run_exchanges(&mut cluster);
     assert_converged(&cluster, &[k]);
 }
 
 #[test]
-fn rule_13_nothing_is_stripped_while_an_owner_is_away() {
+fn rule_13_nothing_is_pruned_while_an_owner_is_away() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     written_by(&mut cluster, &k, VECTOR_ENTRIES_KEPT + 4);
     let before = cluster.stored_item(0, &k);
     cluster.crash(2);
-    run_exchanges(&mut cluster);
+    assert!(!cluster.try_purge());
     assert_eq!(cluster.stored_item(0, &k), before);
     cluster.boot(2, false);
-    for _ in 0..3 {
-        run_exchanges(&mut cluster);
-    }
-    assert!(cluster.stored_item(0, &k).vector().len() <= 2);
+    cluster.purge();
+    assert!(cluster.stored_item(0, &k).vector().is_empty());
     assert_converged(&cluster, &[k]);
 }
 
-/// An owner that missed the stripping gives the entries back, and all strip them again.
+/// The key is written in every epoch, so it is never idle for as long as the horizon lags.
 #[test]
-fn rule_13_an_owner_that_missed_the_stripping_is_no_source_of_disagreement() {
-    let mut cluster = three_nodes(Durability::Os);
-    let k = address("k");
-    written_by(&mut cluster, &k, VECTOR_ENTRIES_KEPT + 4);
-    cluster.drop_filter = Box::new(|packet: &Packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Reap));
-    for _ in 0..2 {
-        run_exchanges(&mut cluster);
+fn vector_of_a_busy_key_stays_bounded_across_restarts() {
+    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let mut token = Bytes::new();
+    for round in 0..3 {
+        for step in 0..30 {
+            if step < 10 {
+                restart(&mut cluster, 0);
+            } else {
+                assert!(cluster.next_epoch());
+            }
+            token = cluster.put(0, &put_request(&k, round * 100 + step, "v", &token)).unwrap_put().token;
+        }
+        assert!((0..3).all(|at| cluster.stored_item(at, &k).vector().len() <= VECTOR_ENTRIES_KEPT));
     }
-    cluster.drop_filter = Box::new(|_| false);
-    for _ in 0..3 {
-        run_exchanges(&mut cluster);
-    }
-    for at in 0..3 {
-        assert!(cluster.stored_item(at, &k).vector().len() <= 2, "n{}", at + 1);
-        assert_eq!(shard(&cluster, at).reapable(), 0);
-    }
-    assert_converged(&cluster, &[k]);
-    assert!(values(&cluster.get(2, &address("k"), 3).unwrap_get()).len() == 1);
+    assert_values(&mut cluster, &k, &["v"]);
 }
 
-/// The entry of a process that still runs stays: it would be back with that process's next write.
+/// The entries that cover the old values need the delete's timestamp, or they would be pruned at once.
 #[test]
-fn rule_13_actors_that_mint_are_left_alone() {
-    let mut cluster = three_nodes(Durability::Os);
-    let k = address("k");
-    // The last but one of an even number is by node 0, which was not started again since.
-    written_by(&mut cluster, &k, VECTOR_ENTRIES_KEPT + 4);
-    run_exchanges(&mut cluster);
-    let pruned = cluster.stored_item(0, &k);
-    assert!(counters(&cluster, 0).vector_entries_pruned > 0);
-    let token = cluster.get(0, &k, 2).unwrap_get().token;
-    let next = cluster.put(0, &put_request(&k, 99, "next", &token)).unwrap_put().dot;
-    let entries: Vec<_> = pruned.vector().iter().map(|dot| (dot.actor(), dot.counter())).collect();
-    assert_eq!(entries, [(next.actor(), next.counter() - 1)], "of all entries only that one");
+fn delete_of_old_values_survives_pruning_on_a_coordinator_that_lacks_them() {
+    for bug in [None, Some(InjectedBug::KeepContextStamps)] {
+        let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+        for id in 0..=VECTOR_ENTRIES_KEPT {
+            restart(&mut cluster, 0);
+            put(&mut cluster, 0, &k, id as u128, "old");
+        }
+        cluster.purge();
+        let token = cluster.get(0, &k, 2).unwrap_get().token;
+        lose_record(&mut cluster, 0, &k);
+        cluster.inject_bug(bug);
+        cluster.drop_filter = Box::new(|_| true);
+        cluster.put(0, &PutRequest { w: 1, ..delete_request(&k, 99, &token) }).unwrap_put();
+        heal_network(&mut cluster);
+        run_exchanges(&mut cluster);
+        assert_eq!(cluster.get(1, &k, 3).unwrap_get().versions.is_empty(), bug.is_none());
+    }
 }

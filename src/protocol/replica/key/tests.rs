@@ -33,8 +33,9 @@ fn golden_vectors() {
         assert_eq!(key.as_bytes().as_ref(), bytes);
         assert_eq!(ItemKey::from_bytes(Bytes::from_static(bytes)), Some(key));
     }
-    let kinds = [KeyKind::Item, KeyKind::Clock, KeyKind::Change, KeyKind::Tree, KeyKind::Chunk];
-    assert_eq!(kinds.map(|kind| kind as u8), [1, 2, 3, 4, 5]);
+    let kinds =
+        [KeyKind::Item, KeyKind::Change, KeyKind::Tree, KeyKind::Chunk, KeyKind::ExpiryIndex, KeyKind::PurgeIndex];
+    assert_eq!(kinds.map(|kind| kind as u8), [1, 3, 4, 5, 11, 12]);
 }
 
 #[test]

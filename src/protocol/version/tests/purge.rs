@@ -1,0 +1,165 @@
+//! Properties of items with tombstones, expiry times and receipts.
+
+use super::*;
+use crate::types::ConflictPolicy::{LastWriterWins, Siblings as KeepSiblings};
+use crate::types::limits::RECEIPTS_MAX;
+
+/// The length of the longest history. Each step takes a millisecond.
+const STEPS: u64 = 60;
+
+fn stamp(millis: u64) -> Hlc {
+    Hlc::at(WallTime::from_millis(millis))
+}
+
+fn receipt_of(version: &Version) -> Receipt {
+    Receipt { write_id: version.write_id, fingerprint: version.fingerprint(), dot: version.dot, stamp: version.hlc }
+}
+
+/// Generates the replicas of an item after writes, deletes, expiry and exchanges. With few `write_ids`, many writes are
+/// executed more than once.
+fn any_replicas(write_ids: u128) -> impl Strategy<Value = ([Siblings; REPLICAS], ConflictPolicy)> {
+    let step = (0..REPLICAS, 0..8_usize, 0..write_ids, any::<[bool; 3]>());
+    let steps = prop::collection::vec(step, 1..usize::try_from(STEPS).unwrap());
+    (steps, prop_oneof![Just(KeepSiblings), Just(LastWriterWins)]).prop_map(|(steps, policy)| {
+        let mut items = <[Siblings; REPLICAS]>::default();
+        for (time, (at, action, write_id, [has_context, is_repeat, is_imported])) in (1..).zip(steps) {
+            let mut new = version(dot(time / 8 * 10 + at as u64, time), stamp(time).to_bits());
+            (new.write_id, new.preserved_time) = (WriteId::new(write_id), is_imported.then_some(Hlc::ZERO));
+            match action {
+                0..REPLICAS => {
+                    items[at] = joined(&items[at], &items[action], policy);
+                    continue;
+                }
+                3 => {
+                    items[at].expire(WallTime::from_millis(time));
+                    continue;
+                }
+                4 => (new.tombstone, new.value) = (true, Bytes::new()),
+                5 => new.expires_at = Expiry::from_millis(time + 3).unwrap(),
+                _ => {}
+            }
+            let (item, receipt) = (&mut items[at], receipt_of(&new));
+            if item.receipts().of(new.write_id).next().is_none() && item.versions_of(new.write_id).next().is_none() {
+                item.put(&if has_context { CausalContext::of(item) } else { CausalContext::default() }, new, policy);
+                if is_repeat {
+                    item.add_receipt(receipt, policy);
+                }
+            }
+        }
+        (items, policy)
+    })
+}
+
+fn purged(item: &Siblings, horizon: u64) -> Siblings {
+    let mut item = item.clone();
+    item.purge(stamp(horizon));
+    item
+}
+
+proptest! {
+    #[test]
+    fn join_is_a_semilattice_if_no_write_is_executed_twice(([a, b, c], policy) in any_replicas(u128::MAX)) {
+        assert_laws(&a, &b, &c, policy);
+    }
+
+    #[test]
+    fn replicas_converge_if_writes_are_executed_twice((mut items, policy) in any_replicas(6)) {
+        for at in 0..2 * REPLICAS {
+            let (a, b) = (&items[at % REPLICAS], &items[(at + 1) % REPLICAS]);
+            let both = joined(a, b, policy);
+            prop_assert_eq!(&joined(b, a, policy), &both);
+            prop_assert_eq!(&joined(&both, a, policy), &both);
+            prop_assert!(policy == LastWriterWins || !a.dominates(b) || both == *a);
+            items[(at + 1) % REPLICAS] = both;
+        }
+        prop_assert!(items.iter().all(|item| *item == items[0]));
+    }
+
+    #[test]
+    fn purge_removes_no_value_and_nothing_at_or_above_the_horizon(
+        ([a, b, _], policy) in any_replicas(20), horizon in 0..STEPS,
+    ) {
+        let item = joined(&a, &b, policy);
+        let (after, horizon) = (purged(&item, horizon), stamp(horizon));
+        for version in item.versions() {
+            prop_assert!(after.versions().contains(version) || version.tombstone && version.hlc < horizon);
+        }
+        for entry in item.vector().entries() {
+            prop_assert!(after.vector().entries().contains(entry) || entry.stamp < horizon);
+        }
+        for receipt in item.receipts().entries() {
+            prop_assert!(after.receipts().entries().contains(receipt) || receipt.stamp < horizon);
+        }
+        prop_assert_eq!(purged(&item, 2 * STEPS).is_empty(), item.is_deleted());
+    }
+
+    /// Otherwise the purger would miss a record, or visit it forever.
+    #[test]
+    fn due_times_say_exactly_when_an_item_shrinks(([a, b, _], policy) in any_replicas(20), time in 0..STEPS) {
+        let (mut item, now) = (joined(&a, &b, policy), WallTime::from_millis(time));
+        let is_due = |item: &Siblings| item.due_times().purge.is_some_and(|due| due < stamp(time));
+        prop_assert_eq!(purged(&item, time) != item, is_due(&item));
+        prop_assert!(!is_due(&purged(&item, time)));
+        let expires = item.due_times().expiry.is_some_and(|due| due <= now);
+        prop_assert_eq!(item.expire(now) > 0, expires);
+        prop_assert!(item.due_times().expiry.is_none_or(|due| due > now));
+    }
+
+    #[test]
+    fn purged_state_does_not_bounce_back_from_a_slower_owner(
+        ([item, ..], policy) in any_replicas(20), horizon in 0..STEPS,
+    ) {
+        let ours = purged(&item, horizon);
+        prop_assert_eq!(purged(&joined(&ours, &item, policy), horizon), ours);
+    }
+
+    #[test]
+    fn expired_form_wins_the_join(([item, ..], policy) in any_replicas(20), time in 0..STEPS) {
+        let (mut expired, now) = (item.clone(), WallTime::from_millis(time));
+        expired.expire(now);
+        prop_assert_eq!(expired.visible(now), item.visible(now));
+        prop_assert_eq!(&joined(&item, &expired, policy), &expired);
+        prop_assert_eq!(&joined(&expired, &item, policy), &expired);
+    }
+
+    #[test]
+    fn record_and_header_keep_receipts_and_timestamps(([item, ..], _) in any_replicas(20), time in 0..STEPS) {
+        assert_round_trip(&item);
+        let now = WallTime::from_millis(time);
+        prop_assert_eq!(has_no_live_value(&item.to_record(), now), item.visible(now).live.is_empty());
+    }
+}
+
+fn assert_round_trip(item: &Siblings) {
+    let record = item.to_record();
+    assert_eq!(record.len(), item.record_bytes());
+    assert_eq!(Siblings::decode(&record).as_ref(), Ok(item));
+    assert!(ItemHeader::decode(&ItemHeader::extract(&record).unwrap()).unwrap().item().same_metadata(item));
+}
+
+#[test]
+fn join_keeps_the_newest_receipts_and_remembers_the_highest_evicted_id() {
+    let id = |millis| WriteId::generate(WallTime::from_millis(millis), 0);
+    let mut items = <[Siblings; 2]>::default();
+    for time in 1..=RECEIPTS_MAX as u64 + 10 {
+        // The first ID is from a clock that is far ahead, and must not make the item reject all later ones.
+        let write_id = id(if time == 1 { 1 << 40 } else { time });
+        let receipt = receipt_of(&Version { write_id, ..version(dot(1, time), stamp(time).to_bits()) });
+        items[usize::from(time % 2 == 0)].add_receipt(receipt, KeepSiblings);
+    }
+    let both = joined(&items[0], &items[1], KeepSiblings);
+    assert_laws(&items[0], &items[1], &both, KeepSiblings);
+    assert_eq!(both.receipts().entries().len(), RECEIPTS_MAX);
+    assert_eq!([id(10), id(11), WriteId::new(1)].map(|id| both.receipts().may_have_evicted(id)), [true, false, false]);
+    assert_round_trip(&both);
+    assert_eq!(purged(&both, 21).receipts().entries().len(), RECEIPTS_MAX - 10);
+    assert!(purged(&both, 1_000).is_empty());
+}
+
+#[test]
+fn vector_joins_counter_and_timestamp_separately() {
+    let mut vector = VersionVector::new();
+    vector.add(dot(1, 9), stamp(1));
+    vector.add(dot(1, 5), stamp(2));
+    assert_eq!(vector.entries(), [VectorEntry { dot: dot(1, 9), stamp: stamp(2) }]);
+}
