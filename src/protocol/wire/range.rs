@@ -407,7 +407,7 @@ mod tests {
     #[test]
     fn item_with_one_value_is_shown_from_its_record_as_any_other() {
         use crate::types::{ActorId, Expiry, Hlc, WallTime, WriteId};
-        use crate::version::{Dot, Siblings, TokenKey, TokenKeys, Version, VersionVector};
+        use crate::version::{Dot, Siblings, TokenKey, TokenKeys, VectorEntry, Version, VersionVector};
         let first = Address::new("t".into(), "k".into(), "b".into()).unwrap();
         let signer = TokenSigner::new(&first, &TokenKeys { current: TokenKey::new(3, [7; 16]), previous: None });
         let single = |vector: &[(u64, u64)], change: &dyn Fn(&mut Version)| {
@@ -424,7 +424,13 @@ mod tests {
                 value: "value".into(),
             };
             change(&mut version);
-            let vector = vector.iter().map(|(actor, counter)| (ActorId::new(*actor), *counter)).collect();
+            let vector = vector
+                .iter()
+                .map(|(actor, counter)| VectorEntry {
+                    dot: Dot::new(ActorId::new(*actor), *counter),
+                    stamp: Hlc::from_bits(*counter),
+                })
+                .collect();
             Siblings::from_parts(VersionVector::from_sorted(vector).unwrap(), vec![version]).unwrap()
         };
         for vector in [&[][..], &[(4, 1)], &[(5, 3)], &[(5, 12)], &[(6, 1)], &[(1, 1), (4, 2), (5, 8), (6, 7), (9, 9)]]

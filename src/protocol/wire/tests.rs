@@ -8,7 +8,7 @@ use crate::ring::{Layout, LayoutId, Member, RingParameters, Roster};
 use crate::types::{
     ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId,
 };
-use crate::version::{Dot, RequestFingerprint, Siblings, Version};
+use crate::version::{Dot, RequestFingerprint, Version};
 
 fn any_bytes(range: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     prop::collection::vec(any::<u8>(), range).prop_map(Bytes::from)
@@ -197,8 +197,10 @@ proptest! {
     fn every_truncation_of_a_request_is_refused(put in any_put(), cut in any::<prop::sample::Index>()) {
         let body = put.to_body();
         let cut = cut.index(body.len());
-        // Cut off right before its end it is a put without one. Frames say how long they are, so none comes like this.
-        let is_complete = put.expires_at != Expiry::NEVER && cut == body.len() - super::request::EXPIRY_BYTES;
+        // The two times at the end are optional. Frames carry their length, so a body is never cut there unnoticed.
+        let without_times = PutRequest { expires_at: Expiry::NEVER, preserved_time: None, ..put };
+        let required = without_times.to_body().len();
+        let is_complete = cut == required || cut == required + size_of::<u64>();
         prop_assert_eq!(PutRequest::decode(body.slice(..cut)).is_ok(), is_complete);
     }
 

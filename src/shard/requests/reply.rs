@@ -103,16 +103,21 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
             }
         };
     }
+    let outcome = match &operation.request {
+        ClientRequest::Put(put) if put.is_repeat => {
+            "this attempt wrote nothing, but an earlier attempt may still take effect"
+        }
+        _ => "nothing was written",
+    };
     // A put that was still waiting for the local copy.
     let Some(read) = &operation.read else {
-        let message = format!("this node's own copy was not read in {elapsed_ms} ms; nothing was written");
+        let message = format!("this node's own copy was not read in {elapsed_ms} ms; {outcome}");
         return Failure::new(FailureCode::TimedOut, message);
     };
     // A put that was still in its pre-read or fetching the versions in its context.
     let ClientRequest::Get { r, .. } = &operation.request else {
-        let message = format!(
-            "read quorum not met: what the write depends on was not read in {elapsed_ms} ms; nothing was written"
-        );
+        let message =
+            format!("read quorum not met: what the write depends on was not read in {elapsed_ms} ms; {outcome}");
         return Failure::new(FailureCode::QuorumNotMet, message);
     };
     // A get that did not complete its quorum read.

@@ -181,6 +181,9 @@ pub(super) fn has_all_history(cx: &ShardContext<'_>, operation: &Operation) -> b
 }
 
 /// Returns whether `item` knows every version in `context`, or has purged it.
+///
+/// An unknown `context.own` never counts as purged. This node may have lost it, and the put can replace it only after
+/// fetching its siblings.
 pub(super) fn covers_context(
     cx: &ShardContext<'_>,
     operation: &Operation,
@@ -190,8 +193,8 @@ pub(super) fn covers_context(
     let horizon = cx.env.purge.horizon;
     let is_known =
         |entry: &VectorEntry| entry.stamp < horizon || item.counter(entry.dot.actor()) >= entry.dot.counter();
-    context.own.is_none_or(|dot| item.knows(dot)) && context.vector.entries().iter().all(is_known)
-        || context.hlc < horizon && has_all_history(cx, operation)
+    context.own.is_none_or(|dot| item.knows(dot))
+        && (context.vector.entries().iter().all(is_known) || context.hlc < horizon && has_all_history(cx, operation))
 }
 
 /// A generous estimate of the bytes that a new version adds to a hint's record, excluding the value.

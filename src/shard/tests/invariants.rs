@@ -277,7 +277,9 @@ fn rule_4_unreadable_is_never_absent() {
     cluster.nodes[1].disk.failing_keys.push(key.clone());
     cluster.nodes[2].disk.failing_keys.push(key);
     let failure = cluster.put(0, &put_request(&k, 3, "x", &no_context())).unwrap_failure();
-    assert_eq!(failure.code, FailureCode::Unreadable);
+    assert_eq!(failure.code, FailureCode::QuorumNotMet, "the last owner gets a repeat, whose pre-read fails");
+    assert!(failure.message.contains("an earlier attempt may still take effect"), "{failure}");
+    assert!((0..3).all(|at| cluster.stored_item(at, &k).versions().iter().all(|version| version.value != "x")));
 }
 
 /// I4: a node that may have lost acknowledged writes must not make an absent answer count.

@@ -60,7 +60,7 @@
 //!   `replica_that_got_a_forgotten_item_back_gives_its_next_write_a_new_name`.
 //! - **c4** `riak_kv`#1865: two partitions that started in one tick shared an actor. Tests:
 //!   `nodes_that_start_at_the_same_moment_draw_different_actors`, `actor_lives_no_longer_than_its_process`,
-//!   `same_actor_drawn_twice_is_not_survived`.
+//!   `missing_record_gets_a_new_actor`.
 //! - **c5** `riak_kv`#1813: tombstones were named anew by each receiver and went round for ever. Tests:
 //!   `delete_keeps_its_name_on_every_way_and_comes_to_rest`.
 //! - **c6** `riak_kv`#1046, #838: a put that was passed on was coordinated again: a sibling of itself. Tests:

@@ -13,7 +13,7 @@ use quorate_protocol::wire::{Body, FailureCode, Kind, PutRequest, WriteMode};
 
 use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, table_address, values};
 use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_get, sloppy_put};
-use super::purge::find_packet;
+use super::purge::{find_packet, run_until_packet};
 use crate::InjectedBug;
 
 fn no_context() -> Bytes {
@@ -115,18 +115,13 @@ fn copy_that_was_lost_before_its_write_had_a_quorum_is_not_counted() {
             packet.frame.kind() == Some(Kind::Hint) || packet.from == fallback && asks && !merge_to_lost
         });
         let written = cluster.send_put(fallback, &PutRequest { w: 3, ..sloppy_put(&k, 1, "v", &no_context()) });
-        let mut merge = None;
-        while merge.is_none() {
-            let to_late = |packet: &&Packet| packet.to == late && packet.frame.kind() == Some(Kind::Merge);
-            merge = cluster.network.iter().find(to_late).cloned();
-            cluster.deliver_all();
-            cluster.advance(Duration::from_millis(50));
-        }
+        let merge = run_until_packet(&mut cluster, Kind::Merge, late);
+        cluster.deliver_all();
         assert_eq!(cluster.stored_item(lost, &k).versions().len(), 1, "one owner has confirmed it");
 
         cluster.swap_disk(lost, TestDisk::default());
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Hint));
-        cluster.deliver(merge.expect("the loop ends with one"));
+        cluster.deliver(merge);
         cluster.deliver_all();
         if broken.is_some() {
             assert_eq!(cluster.wait_response(written).unwrap_put().stored.copies.len(), 3);

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use quorate_protocol::ring::{ClusterMetadata, LayoutNode, TableSettings};
 use quorate_protocol::types::{Address, Durability, NodeId};
 use quorate_protocol::version::ConflictPolicy;
-use quorate_protocol::wire::{Kind, PutRequest};
+use quorate_protocol::wire::{Body, Kind, PutRequest, ScanRequest};
 
 use super::anti_entropy::{locate, shard};
-use super::cluster::{TestCluster, address, put_request, table_address, values};
+use super::cluster::{Response, TestCluster, address, put_request, table_address, values};
 use super::hinted_handoff::{hint_count, run_handoff, sloppy_put};
 use super::known_bugs::shift_clocks;
 use super::purge::{delete, delete_request};
@@ -393,4 +393,27 @@ fn hint_on_its_way_to_one_that_ceases_to_be_an_owner_is_counted_once() {
     cluster.nodes[3].disk.hold_hint_reads = false;
     run_handoff(&mut cluster);
     assert_eq!((hint_count(&cluster), shard(&cluster, 3).hint_usage().0), (0, 0));
+}
+
+/// H7 (joining owners defer). A scan without a quorum shows one copy, and this one lacks a write that all owners had.
+#[test]
+fn joining_owner_does_not_answer_clients_from_its_incomplete_copy() {
+    for bug in [None, Some(InjectedBug::JoinerJudges)] {
+        let (mut cluster, k) = (three_owners_of(4), address("k"));
+        cluster.inject_bug(bug);
+        let stalls = joint_phase_exchanges(&cluster);
+        cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::ReplicaConfig));
+        change_layout(&mut cluster, &[0, 1, 3]);
+        run_handoff(&mut cluster);
+        cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v", &Bytes::new()) }).unwrap_put();
+        cluster.drop_filter = Box::new(move |packet| stalls(packet) || packet.frame.kind() == Some(Kind::Keys));
+        run_handoff(&mut cluster);
+        let partition = locate(&cluster, &k).0;
+        assert_eq!(owners(&cluster, 3, partition), [0, 1, 2, 3]);
+        let scan = ScanRequest { partition, limit: 9, table: Bytes::new(), after: Bytes::new(), use_quorum: false };
+        let scan = cluster.send_request(3, Kind::Scan, scan.to_body().into());
+        assert_eq!(matches!(cluster.wait_response(scan), Response::Scan(page) if page.keys.is_empty()), bug.is_some());
+        assert_eq!(values(&cluster.get(3, &k, 2).unwrap_get()), ["v"]);
+        assert_eq!(shard(&cluster, 3).counters().gets, u64::from(bug.is_some()));
+    }
 }

@@ -338,6 +338,7 @@ fn deleted_value_on_an_owner_that_was_away_and_is_leaving_stays_deleted() {
     );
     cluster.drop_filter = Box::new(|_| false);
     (0..4).for_each(|_| run_handoff(&mut cluster));
+    cluster.purge();
     assert!((0..4).all(|at| cluster.stored_item(at, &k).is_empty()));
 }
 

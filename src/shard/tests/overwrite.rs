@@ -327,7 +327,7 @@ fn write_without_a_read_quorum_replaces_what_it_can_read_and_stands_beside_the_r
     cluster.drop_filter = Box::new(|_| false);
     let strict = cluster.put(owners[0], &overwrite_request(&k, 3, "strict")).unwrap_failure();
     assert_eq!(strict.code, FailureCode::QuorumNotMet);
-    assert_eq!(strict.stored.iter().filter(|copy| copy.primary).count(), 1, "as it would be with a context: {strict}");
+    assert!(strict.stored.is_empty() && strict.message.contains("nothing was written"), "{strict}");
     cluster.put(owners[0], &sloppy(4, "alone")).unwrap_put();
     assert_eq!(cluster.stored_item(owners[0], &k).versions().len(), 1, "in place of what it could read");
     cluster.boot(one, false);

@@ -163,3 +163,24 @@ fn vector_joins_counter_and_timestamp_separately() {
     vector.add(dot(1, 5), stamp(2));
     assert_eq!(vector.entries(), [VectorEntry { dot: dot(1, 9), stamp: stamp(2) }]);
 }
+
+/// Two overwrites each run on two coordinators, in opposite order, and the replaced attempt of each has the receipt.
+#[test]
+fn overwrites_whose_attempts_replace_each_other_both_survive() {
+    let [a, b] = [(1, [1, 2]), (2, [2, 1])].map(|(actor, write_ids)| {
+        let attempt = |counter, write_id| Version {
+            write_id: WriteId::new(write_id),
+            ..version(dot(actor, counter), 10 * counter + actor)
+        };
+        let mut item = item(&[], vec![attempt(1, write_ids[0])]);
+        item.add_receipt(receipt_of(&item.versions()[0]), KeepSiblings);
+        item.put(&CausalContext::of(&item), attempt(2, write_ids[1]), KeepSiblings);
+        item
+    });
+    let sibling = item(&[], vec![version(dot(3, 1), 30)]);
+    assert_laws(&a, &b, &sibling, KeepSiblings);
+    let mut all = joined(&joined(&a, &b, KeepSiblings), &sibling, KeepSiblings);
+    assert_eq!(all.versions().len(), 3);
+    all.put(&CausalContext::of(&all), version(dot(3, 2), 40), KeepSiblings);
+    assert_eq!(all.versions().len(), 1);
+}
