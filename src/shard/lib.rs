@@ -433,13 +433,6 @@ impl Shard {
         self.local.trees.store_batch(bits, sequence)
     }
 
-    /// Since when all partitions are known to agree with their other owners' copies, nanoseconds of this process;
-    /// `None` while some pair was never compared to the end.
-    #[must_use]
-    pub fn in_sync_since(&self) -> Option<Instant> {
-        self.dispatcher.anti_entropy.schedule.oldest_synced_at()
-    }
-
     /// Since when a partition is known to agree with all its other owners' copies; `None` while that is not known.
     #[must_use]
     pub fn partition_in_sync_since(&self, partition: PartitionId) -> Option<Instant> {

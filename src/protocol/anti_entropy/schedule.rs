@@ -165,12 +165,6 @@ impl ExchangeSchedule {
         self.pairs.range(pairs_of(partition)).map(|(_, entry)| entry.synced_at).min().flatten()
     }
 
-    /// The oldest such time of all pairs; `None` while one has never completed.
-    #[must_use]
-    pub fn oldest_synced_at(&self) -> Option<Instant> {
-        self.pairs.values().map(|entry| entry.synced_at).min().flatten()
-    }
-
     /// Exchanges under way.
     #[must_use]
     pub fn running(&self) -> usize {

@@ -253,7 +253,7 @@ fn disturbed_pairs_come_first_and_every_pair_comes() {
     assert_eq!(schedule.start_next(now, |_| true, |_| false), Some(pair(1, 2)));
     let due = schedule.next_due(|_| true).unwrap();
     assert!(due > now && due <= now.after(Duration::from_secs(1)), "a failed one is tried again soon");
-    assert!(schedule.oldest_synced_at().is_some());
+    assert!(schedule.partition_synced_at(PartitionId::new(0)).is_some());
 }
 
 #[test]
@@ -295,7 +295,6 @@ fn doubted_partitions_come_first_of_those_that_are_due() {
     schedule.finish(pair(1, 1), true, now, 0);
     assert_eq!(schedule.partition_synced_at(PartitionId::new(1)), Some(now));
     assert_eq!(schedule.partition_synced_at(PartitionId::new(0)), None);
-    assert_eq!(schedule.oldest_synced_at(), None);
 }
 
 #[test]

@@ -277,7 +277,7 @@ fn restored_directory_waits_for_admission_across_restarts() {
     cluster.run(5);
     assert_eq!([1, 2].map(|at| cluster.nodes[at].applied), [None, None]);
     cluster.start(0, DiskOrigin::Resumed);
-    cluster.deliver_all();
+    cluster.run(1);
     assert!(cluster.state().epoch > PurgeEpoch::FIRST);
 }
 

@@ -35,8 +35,14 @@ impl DotIssuer {
             let first = dot.actor().as_u64().wrapping_sub(self.base);
             (1 <= first && first <= dot.counter() && dot.counter() <= self.issued).then_some(first)
         };
-        let newest = stored.into_iter().flat_map(Siblings::dots).filter_map(first_counter).max();
-        self.issued += 1;
-        Dot::new(ActorId::new(self.base.wrapping_add(newest.unwrap_or(self.issued))), self.issued)
+        let mut newest = stored.into_iter().flat_map(Siblings::dots).filter_map(first_counter).max();
+        loop {
+            self.issued += 1;
+            let dot = Dot::new(ActorId::new(self.base.wrapping_add(newest.take().unwrap_or(self.issued))), self.issued);
+            // A faulty peer can claim dots that were never issued. Each claim costs at most one more round.
+            if stored.is_none_or(|item| item.counter(dot.actor()) < dot.counter()) {
+                return dot;
+            }
+        }
     }
 }

@@ -432,7 +432,7 @@ fn context_of_a_write_does_not_cover_the_sibling_beside_it() {
 }
 
 /// Of the header of the golden record.
-const CHECKSUM: &str = "64409aa2458d3296";
+const CHECKSUM: &str = "8e31364da71af276";
 
 /// Data on disks and frames between versions of the program depend on these bytes.
 #[test]

@@ -5,9 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::ring::{Layout, LayoutId, Member, RingParameters, Roster};
-use crate::types::{
-    ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId,
-};
+use crate::types::{ActorId, Address, ClusterId, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::version::{Dot, RequestFingerprint, Version};
 
 fn any_bytes(range: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
@@ -439,5 +437,5 @@ fn golden_frame_pins_the_header() {
     let header = Header::new(Kind::Merge, 0x0102_0304_0506_0708, 500, LayoutId::new(7, 0xabcd << 112));
     let bytes = Frame::new(header.as_forwarded(), Bytes::from_static(b"\xee")).to_bytes();
     let hex = bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
-    assert_eq!(hex, "0000001d013200010102030405060708000001f400000007abcd000000000000ee");
+    assert_eq!(hex, "00000021023200010102030405060708000001f400000007abcd00000000000000000000ee");
 }

@@ -127,6 +127,7 @@ fn copy_that_was_lost_before_its_write_had_a_quorum_is_not_counted() {
             assert_eq!(cluster.wait_response(written).unwrap_put().stored.copies.len(), 3);
             continue;
         }
+        cluster.jump_time(Duration::from_secs(10));
         let response = cluster.wait_response(written).unwrap_failure();
         assert_eq!(response.code, FailureCode::QuorumNotMet);
         assert!(response.message.contains("2 of 3"), "{response}");
