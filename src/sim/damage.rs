@@ -65,7 +65,7 @@ pub(crate) fn clear_repaired(sim: &mut SimCluster) {
         // A request from before the loss may still count the lost copy.
         if node.damaged_at.is_some_and(|damaged_at| damaged_at < oldest_request)
             && sim.cloned_node.is_none()
-            && (node.removed || has_recovered(sim, at))
+            && (node.removed && !sim.layout().nodes().contains(&node.view.me) || has_recovered(sim, at))
             && pending_rebalance(sim).is_none()
             && sim.oracle.items.iter().all(|item| is_replicated(sim, item))
         {

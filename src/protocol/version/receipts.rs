@@ -15,7 +15,7 @@
 //! ID that Quorate generated is time-ordered, so the record can still reject its attempts instead of executing them
 //! again ([`Receipts::may_have_evicted`]). An evicted ID that a caller supplied is forgotten.
 
-use super::{Dot, RequestFingerprint};
+use super::{CausalContext, Dot, RequestFingerprint};
 use crate::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
 use crate::types::{Hlc, WriteId};
 
@@ -30,6 +30,11 @@ pub struct Receipt {
     pub dot: Dot,
     /// The timestamp of the latest repeat, which decides when the receipt is evicted or purged.
     pub stamp: Hlc,
+    /// Whether `dot` had been replaced before the receipt was issued, and no write has covered it since.
+    ///
+    /// Such a receipt drops no other attempt yet. That attempt may have overwritten the very write that replaced `dot`,
+    /// and then neither would be left.
+    pub dormant: bool,
 }
 
 impl Receipt {
@@ -99,6 +104,13 @@ impl Receipts {
         self.evict_oldest();
     }
 
+    /// Activates the dormant receipts whose dots a new write covers.
+    pub(super) fn activate(&mut self, context: &CausalContext) {
+        for receipt in self.entries.iter_mut().filter(|receipt| receipt.dormant) {
+            receipt.dormant = !context.covers(receipt.dot);
+        }
+    }
+
     pub(super) fn join(&mut self, other: &Self) {
         other.entries.iter().for_each(|receipt| self.insert(*receipt));
         other.evicted().into_iter().for_each(|evicted| self.add_evicted(evicted));
@@ -113,7 +125,10 @@ impl Receipts {
 
     fn insert(&mut self, receipt: Receipt) {
         match self.entries.binary_search_by_key(&receipt.identity(), Receipt::identity) {
-            Ok(at) => self.entries[at].stamp = self.entries[at].stamp.max(receipt.stamp),
+            Ok(at) => {
+                let entry = &mut self.entries[at];
+                (entry.stamp, entry.dormant) = (entry.stamp.max(receipt.stamp), entry.dormant && receipt.dormant);
+            }
             Err(at) => self.entries.insert(at, receipt),
         }
     }

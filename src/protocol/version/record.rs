@@ -8,7 +8,7 @@
 //!              | length u32 | checksum u64
 //!              followed by the preserved write time (u64) if flag 4 is set
 //!            only if the item has receipts:
-//!              count u16 | (write id u128 | fingerprint u64 | dot u128 | stamp u64) per receipt
+//!              count u16 | (write id u128 | fingerprint u64 | dot u128 | stamp u64 | dormant u8) per receipt
 //!              | (write id u128 | stamp u64) of the evicted receipts, if there are any
 //!   payloads, in the versions' order
 //! ```
@@ -33,7 +33,7 @@ const LENGTH_AT: Range<usize> = 1..5;
 const CHECKSUM_AT: Range<usize> = 5..13;
 pub(super) const ENTRY_BYTES: usize = 24;
 pub(super) const VERSION_BYTES: usize = 61;
-const RECEIPT_BYTES: usize = 48;
+const RECEIPT_BYTES: usize = 49;
 const EVICTED_BYTES: usize = 24;
 const FLAG_TOMBSTONE: u8 = 1;
 /// Written by the other policy than the one that the table began with.
@@ -329,6 +329,7 @@ fn encode_receipts(receipts: &Receipts, out: &mut Vec<u8>) {
         out.put_u64(receipt.fingerprint.to_bits());
         out.put_u128(receipt.dot.to_bits());
         out.put_u64(receipt.stamp.to_bits());
+        out.put_u8(receipt.dormant.into());
     }
     if let Some(evicted) = receipts.evicted() {
         out.put_u128(evicted.write_id.as_u128());
@@ -342,13 +343,16 @@ fn decode_receipts(mut rest: &[u8]) -> Result<Receipts, RecordError> {
         return Ok(Receipts::default());
     }
     let count = decode_count(&mut rest, "receipts", RECEIPTS_MAX, RECEIPT_BYTES)?;
-    let receipt = |_| Receipt {
-        write_id: WriteId::new(rest.get_u128()),
-        fingerprint: RequestFingerprint::from_bits(rest.get_u64()),
-        dot: Dot::from_bits(rest.get_u128()),
-        stamp: Hlc::from_bits(rest.get_u64()),
+    let receipt = |_| {
+        Ok(Receipt {
+            write_id: WriteId::new(rest.get_u128()),
+            fingerprint: RequestFingerprint::from_bits(rest.get_u64()),
+            dot: Dot::from_bits(rest.get_u128()),
+            stamp: Hlc::from_bits(rest.get_u64()),
+            dormant: bool::try_from(rest.get_u8()).map_err(|_| RecordError::Canonical("invalid receipt flag"))?,
+        })
     };
-    let entries = (0..count).map(receipt).collect();
+    let entries = (0..count).map(receipt).collect::<Result<_, _>>()?;
     let evicted = match rest.len() {
         0 => None,
         EVICTED_BYTES => {

@@ -299,6 +299,7 @@ impl Siblings {
             self.vector.add(own, stamp);
         }
         self.insert(version);
+        self.receipts.activate(context);
         self.resolve_lww(initial_policy, stamp);
         self.drop_replaced_attempts(initial_policy);
     }
@@ -415,7 +416,7 @@ impl Siblings {
 
     /// Returns the timestamp at which the write of `version` was replaced under the dot of a receipt, if it was.
     fn replacement_stamp(&self, version: &Version) -> Option<Hlc> {
-        let receipts = self.receipts.of(version.write_id);
+        let receipts = self.receipts.of(version.write_id).filter(|receipt| !receipt.dormant);
         let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));
         replaced.filter_map(|it| self.vector.entry(it.dot.actor())).map(|entry| entry.stamp).max()
     }

@@ -163,7 +163,13 @@ pub(super) fn apply_write(
 pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item: &mut Siblings) {
     if put.is_repeat && !cx.env.has_bug(InjectedBug::OmitReceipts) {
         let stamp = Hlc::at(above_cut(cx, cx.env.corrected_wall_time(cx.now)));
-        let receipt = Receipt { write_id: put.request.write_id, fingerprint: put.fingerprint(), dot, stamp };
+        let receipt = Receipt {
+            write_id: put.request.write_id,
+            fingerprint: put.fingerprint(),
+            dot,
+            stamp,
+            dormant: item.has_replaced(dot),
+        };
         item.add_receipt(receipt, cx.env.initial_policy(put.request.address.table()));
     }
 }

@@ -184,6 +184,15 @@ fn seeds_that_found_something_find_nothing_now() {
     }
 }
 
+/// A retry missed its first attempt and overwrote later writes. Another retry then left a receipt for the first attempt,
+/// which dropped the only value that was left of them all.
+#[test]
+fn receipt_for_a_replaced_attempt_loses_no_write() {
+    let faults = FaultSet::of(&[Fault::Twin, Fault::Replay, Fault::LosePurgeGossip, Fault::RestoreLoop]);
+    let report = run(112, &Overrides { nodes: Some(6), faults: Some(faults), ..Overrides::default() });
+    assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+}
+
 /// What an entry that was stripped long ago can do shows late.
 #[test]
 fn long_histories_that_found_something_find_nothing_now() {

@@ -108,6 +108,8 @@ impl StrictWorkload {
         let write = Write { began: self.now(), quorum: Quorum::Strict, value, expires_at: None, context };
         let handle = self.with_item(key, |item| item.begin_write(write));
         if request.strict().send().await.is_ok() {
+            // The client library does not say whether it had to retry.
+            self.with_item(key, |item| item.mark_retried(handle));
             self.with_item(key, |item| item.acknowledge(handle, self.now()));
             self.acked_writes.fetch_add(1, Ordering::Relaxed);
         }
