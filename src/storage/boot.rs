@@ -10,6 +10,7 @@
 //!   ended by an fsync that failed        the same
 //!   killed, the kernel restarted too     what was not synced; with `sync` nothing that was acknowledged
 //!   the directory lies elsewhere now     whatever was written after the copy was made
+//!   the write-ahead log is damaged       whatever was written after the damage (see `sync_watermark`)
 //! ```
 //!
 //! What the ended process did before it acknowledged a write is kept beside the kernel's boot id: the configuration of
@@ -40,7 +41,7 @@ pub struct BootInfo {
     pub same_kernel_boot: bool,
     /// An fsync has failed during the boot before.
     pub unsynced: bool,
-    /// The directory lies elsewhere than during the boot before: it is a copy.
+    /// The directory may be an older state of itself: it is a copy, or recovery did not reach the sync watermark.
     pub moved: bool,
     /// The durability that the node had during the boot before.
     pub previous_durability: Durability,

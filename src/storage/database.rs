@@ -31,6 +31,7 @@ use crate::column_family::{CfName, ColumnFamily, FORMAT, FORMAT_KEY};
 use crate::directory::mark_unsynced;
 use crate::stats::SharedStats;
 use crate::sync_queue::SyncQueue;
+use crate::sync_watermark::SyncWatermark;
 use crate::tuning::CfOptions;
 
 /// How the log is made durable: RocksDB's `SyncWAL`, or a test's idea of a broken disk.
@@ -42,6 +43,7 @@ pub(crate) struct Database {
     families: RwLock<BTreeMap<CfName, Arc<ColumnFamily>>>,
     family_options: CfOptions,
     sync: SyncFn,
+    watermark: SyncWatermark,
     /// Held by the commit that is under way.
     commit_lock: Mutex<()>,
     /// The number of the last commit; 0 before the first.
@@ -66,6 +68,7 @@ impl Database {
         names: Vec<CfName>,
         family_options: CfOptions,
         sync: SyncFn,
+        watermark: SyncWatermark,
         stats: Arc<SharedStats>,
     ) -> Self {
         stats.set_corrupt_families(0);
@@ -74,6 +77,7 @@ impl Database {
             families: RwLock::new(names.into_iter().map(|name| (name, Arc::new(ColumnFamily::new(name)))).collect()),
             family_options,
             sync,
+            watermark,
             commit_lock: Mutex::default(),
             committed: AtomicU64::new(0),
             failure: OnceLock::new(),
@@ -175,6 +179,10 @@ impl Database {
         corrupt.remove(&name);
         self.stats.set_corrupt_families(corrupt.len());
         drop(corrupt);
+        // RocksDB may forget the sequence numbers of a dropped family. If those were the latest, the next open would be
+        // below the sync watermark.
+        self.write_formats(&[CfName::Meta])?;
+        self.sync()?;
         self.db.drop_cf(&name.to_string()).map_err(|error| DiskFailure(error.into_string()))
     }
 
@@ -201,6 +209,7 @@ impl Database {
     pub(crate) fn sync(&self) -> Result<u64, DiskFailure> {
         self.check_failure()?;
         let covered = self.committed();
+        let sequence = self.db.latest_sequence_number();
         let start_time = std::time::Instant::now();
         (self.sync)(&self.db).map_err(|message| {
             // What was acknowledged without an fsync may be gone: the next process has to know.
@@ -210,7 +219,15 @@ impl Database {
         self.stats.record_fsync(start_time.elapsed());
         // Another thread may have failed meanwhile, and taken dirty pages with it.
         self.check_failure()?;
+        self.watermark
+            .advance(sequence)
+            .map_err(|error| self.fail(format!("failed to write the sync watermark: {error}")))?;
         Ok(covered)
+    }
+
+    /// Makes the sync watermark survive a power loss.
+    pub(crate) fn sync_watermark(&self) -> Result<(), DiskFailure> {
+        self.watermark.sync().map_err(|error| self.fail(format!("failed to fsync the sync watermark: {error}")))
     }
 
     /// The failure, once there is one.

@@ -82,6 +82,10 @@ impl Flusher {
                 next_tick = Instant::now() + TICK;
                 round = round.wrapping_add(1);
                 database.advance_tick();
+                if round.is_multiple_of(ROUNDS_PER_WATERMARK_SYNC) {
+                    // The database reports a failure to the shards.
+                    drop(database.sync_watermark());
+                }
                 flush_round(&database, round);
                 monitor.tick(&database, round);
                 if round % ROUNDS_PER_SAMPLE == 1 {
@@ -206,6 +210,8 @@ const TICK: Duration = Duration::from_millis(250);
 const FLUSH_AGE_TICKS: u32 = 240;
 /// Log files are counted once a second.
 const ROUNDS_PER_WAL_COUNT: u32 = 4;
+/// The sync watermark is fsynced once per second, which is negligible next to the fsyncs of the log.
+const ROUNDS_PER_WATERMARK_SYNC: u32 = 4;
 /// Memtables that wait are looked for every two seconds. Their flush is due a minute later.
 const ROUNDS_PER_STALL_CHECK: u32 = 8;
 /// Numbers for operators are sampled every two seconds.

@@ -10,6 +10,7 @@
 //!     lock                     locked with flock(2) by the process that uses the directory; contains its PID
 //!     unsynced                 exists after a failed fsync, until the next process has recorded the failure
 //!     rocksdb/                 one database and one write-ahead log for the whole node
+//!       SYNCED                 a file with the sequence number up to which the log is fsynced
 //!       meta                   node identity, boot generation, cluster metadata
 //!       hints                  writes held for unreachable owners
 //!       p0000 p0001 ..         one column family per local partition
@@ -66,6 +67,7 @@
 //! | `read_pool` | Threads for reads that may block on the disk |
 //! | `range`, `scan` | Reads of the items of one key, and incremental listing of item keys |
 //! | `syncer`, `sync_queue` | The fsync thread, and its queue of sync requests and failure reports |
+//! | `sync_watermark` | Detection of a recovery that dropped fsynced writes |
 //! | `flusher` | Background flushes, and creation and removal of column families |
 //! | `corruption_monitor`, `rebuild` | Detection and containment of corruption, and rebuilds of column families |
 //! | `sampling`, `stats` | Background sampling of RocksDB and disk stats |
@@ -93,6 +95,7 @@ mod shard;
 mod stats;
 mod store;
 mod sync_queue;
+mod sync_watermark;
 mod syncer;
 #[cfg(test)]
 mod tests;

@@ -193,6 +193,8 @@ pub(crate) const GENERATION: &str = "generation";
 pub(crate) const KERNEL_BOOT: &str = "kernel-boot";
 pub(crate) const DURABILITY: &str = "durability";
 pub(crate) const DIR_IDENTITY: &str = "place";
+/// A value of [`DIR_IDENTITY`] that matches no directory, so that the next boot treats this one as a restored copy.
+pub(crate) const ROLLED_BACK: &[u8] = b"rolled back";
 pub(crate) const CLEAN: &str = "clean";
 pub(crate) const CORRUPT_FAMILIES: &str = "damaged";
 pub(crate) const REBUILT: &str = "rebuilt";

@@ -10,9 +10,10 @@ use rocksdb::{ColumnFamilyDescriptor, DB, ErrorKind, Options, ReadOptions};
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
 use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::DirectoryError;
-use crate::meta::MetaError;
+use crate::meta::{self, MetaError, MetaStore};
 use crate::rebuild::{RebuildError, Rebuilder};
 use crate::stats::SharedStats;
+use crate::sync_watermark::{SyncWatermark, WATERMARK_FILE};
 use crate::tuning::Tuning;
 
 /// The data directory could not be opened. Nothing of the data changed; whose fault is in the text.
@@ -61,8 +62,14 @@ pub enum OpenError {
          made it", path.display()
     )]
     FamilyUnknown { path: PathBuf, family: String },
-    /// The marker of the last clean stop could not be read or taken away.
-    #[error("the clean marker in {} is out of reach: {source}", path.display())]
+    /// The sync watermark could not be read.
+    #[error("failed to open {}: {source}; check the disk and start this node again", path.display())]
+    Watermark { path: PathBuf, source: std::io::Error },
+    /// A booted store lost fsynced writes while it was reopened. The next boot reports the loss.
+    #[error("the write-ahead log in {} is damaged; check the disk and start this node again", path.display())]
+    RolledBack { path: PathBuf },
+    /// The records of how the last process ended could not be read or written.
+    #[error("cannot access the boot records in {}: {source}", path.display())]
     Meta { path: PathBuf, source: MetaError },
     /// A damaged column family could not be rebuilt. Nothing that could be read is lost; opening again goes on.
     #[error(
@@ -120,10 +127,35 @@ pub(crate) fn open_database(
     let descriptors: Vec<_> = names.iter().map(descriptor).collect();
     let db =
         DB::open_cf_descriptors(&options, path, descriptors).map_err(|error| OpenError::from_rocksdb(path, error))?;
-    let database = Database::new(db, names, family_options, sync, stats);
+    let (watermark, synced) =
+        SyncWatermark::open(path).map_err(|source| OpenError::Watermark { path: path.join(WATERMARK_FILE), source })?;
+    let database = Database::new(db, names, family_options, sync, watermark, stats);
+    check_watermark(&database, synced)?;
     rebuild_corrupt_families(&database)?;
     check_formats(&database)?;
     Ok(database)
+}
+
+/// Marks the directory as rolled back unless recovery reached the sync watermark `synced`. This must precede all other
+/// writes and fsyncs, which would destroy the evidence.
+fn check_watermark(database: &Database, synced: Option<u64>) -> Result<(), OpenError> {
+    let (path, recovered) = (database.db().path(), database.db().latest_sequence_number());
+    if synced.is_some_and(|synced| synced <= recovered) {
+        return Ok(());
+    }
+    let meta = MetaStore::new(database);
+    let meta_error = |source| OpenError::Meta { path: path.to_owned(), source };
+    // A directory without an identity is treated as an empty one anyway.
+    if check_format(database, CfName::Meta)? && meta.identity().map_err(meta_error)?.is_some() {
+        let problem = match synced {
+            Some(_) => "the write-ahead log is damaged or incomplete, and fsynced writes are lost",
+            None => "the sync watermark is missing or corrupt, so fsynced writes may be lost",
+        };
+        tracing::error!(path = %path.display(), synced, recovered, "{problem}; check the disk");
+        meta.apply(&[(meta::DIR_IDENTITY, Some(meta::ROLLED_BACK.to_vec()))]).map_err(meta_error)?;
+    }
+    let reset = database.sync().and_then(|_| database.sync_watermark());
+    reset.map_err(|DiskFailure(message)| OpenError::RocksDb { path: path.to_owned(), message })
 }
 
 /// Rebuilds what needs it, now that nobody uses anything yet.

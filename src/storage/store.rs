@@ -135,6 +135,14 @@ impl Store {
         // The threads end here, and with the last share of it the database is closed.
         drop((pool, syncer, flusher, database));
         let reopened = Self::start(directory, options, partitions, sync, stats)?;
+        let path = reopened.options.path.clone();
+        match reopened.meta().record(meta::DIR_IDENTITY) {
+            Err(source) => return Err(OpenError::Meta { path, source }),
+            Ok(Some(record)) if record == meta::ROLLED_BACK && booted && boot_state.is_none() => {
+                return Err(OpenError::RolledBack { path });
+            }
+            Ok(_) => {}
+        }
         Ok(Self { found_clean, booted, boot_state, ..reopened })
     }
 

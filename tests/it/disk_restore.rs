@@ -269,6 +269,32 @@ fn restored_disk_hides_nothing_after_starts_that_reached_nobody() {
     assert_no_false_misses_until_n2_returns(&mut cluster, &acked);
 }
 
+#[test]
+fn flipped_bit_in_the_write_ahead_log_leaves_the_node_unverified() {
+    let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
+    let mut acked = Acknowledged::new();
+    write_without_n1(&mut cluster, 100..103, &mut acked);
+    cluster.nodes[2].kill();
+    cluster.nodes[1].kill();
+    let files = fs::read_dir(cluster.path("n3/rocksdb")).unwrap().map(|entry| entry.unwrap().path());
+    let log = files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).max().unwrap();
+    let mut bytes = fs::read(&log).unwrap();
+    let offset = bytes.windows(9).position(|window| window == b"value 100").expect("the write is in the log");
+    bytes[offset] ^= 1;
+    fs::write(log, bytes).unwrap();
+
+    cluster.start_node(0);
+    cluster.start_node(2);
+    cluster.wait_ready(&[0]);
+    let http = cluster.http(2);
+    http.get("/readyz").expect_error(503, "not_ready", &["may have lost acknowledged writes"]);
+    assert_eq!(count_missing(&http, &acked), 0);
+    cluster.nodes[2].wait_for_log("the write-ahead log is damaged");
+    cluster.start_node(1);
+    cluster.wait_all_ready();
+    assert_all_readable(&http, &acked);
+}
+
 /// Nothing in the directory tells it: only n2 can, and it must, however often n3 was started meanwhile.
 #[test]
 fn snapshot_of_a_volume_is_told_from_the_present_after_starts_that_reached_nobody() {

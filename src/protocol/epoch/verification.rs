@@ -44,7 +44,7 @@ impl Verification {
 /// Why a node's copies may lack what it acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnverifiedReason {
-    /// The directory was put where it is after it was written last.
+    /// The directory was moved or restored, or its write-ahead log lost fsynced writes.
     Moved,
     /// The machine went down without a sync of all that was acknowledged.
     PowerLoss,
@@ -58,7 +58,7 @@ impl fmt::Display for UnverifiedReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Moved => {
-                "this data directory was put here after its node last wrote to it: this may be an older copy of it"
+                "this data directory was restored, moved or recovered from a damaged log: this may be an older copy of it"
             }
             Self::PowerLoss => "the machine went down, and the node ran without `sync` durability then",
             Self::DiskFailed => "an fsync failed while the node ran without `sync` durability",
@@ -79,7 +79,7 @@ pub struct DiskStatus {
     pub same_kernel_boot: bool,
     /// An fsync has failed.
     pub fsync_failed: bool,
-    /// The directory lies elsewhere than the process before it had it.
+    /// The directory was moved or restored since the previous process, or its write-ahead log lost fsynced writes.
     pub moved: bool,
     /// What the process before it did before it acknowledged a write. This one's own configuration says nothing of
     /// that.

@@ -9,6 +9,7 @@ mod model;
 mod range;
 mod reads;
 mod timing;
+mod wal_damage;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,0 +1,120 @@
+//! Recovery from a write-ahead log that was damaged while the node was down.
+
+use std::fs;
+
+use super::*;
+use crate::OpenError;
+use crate::column_family::CfName;
+use crate::sync_watermark::WATERMARK_FILE;
+
+fn commit(store: &Store, partition: u16, value: &str) {
+    let mutation = put(partition, &item_key("t", 0, value.as_bytes()), value.as_bytes());
+    store.shard_handle(callbacks().0).storage().commit(&batch(vec![mutation])).unwrap();
+}
+
+/// Returns a booted store with two fsynced commits and an unsynced one.
+fn written_store(path: &Path) -> Store {
+    let mut store = open(path, Durability::Os);
+    boot_store(&mut store);
+    for value in ["first synced", "last synced"] {
+        commit(&store, 0, value);
+        store.database.sync().unwrap();
+    }
+    commit(&store, 0, "torn tail");
+    store
+}
+
+/// Returns the log file that contains `value`, its bytes and the offset of the value.
+fn find_in_log(path: &Path, value: &str) -> (PathBuf, Vec<u8>, usize) {
+    let files = fs::read_dir(path.join("rocksdb")).unwrap().map(|entry| entry.unwrap().path());
+    let search = |file: PathBuf| {
+        let bytes = fs::read(&file).unwrap();
+        let offset = bytes.windows(value.len()).position(|window| window == value.as_bytes())?;
+        Some((file, bytes, offset))
+    };
+    files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).find_map(search).unwrap()
+}
+
+fn flip_bit(path: &Path, value: &str) {
+    let (file, mut bytes, offset) = find_in_log(path, value);
+    bytes[offset] ^= 1;
+    fs::write(file, bytes).unwrap();
+}
+
+fn truncate(path: &Path, value: &str) {
+    let (file, bytes, offset) = find_in_log(path, value);
+    fs::write(file, &bytes[..offset]).unwrap();
+}
+
+fn delete_log(path: &Path, value: &str) {
+    fs::remove_file(find_in_log(path, value).0).unwrap();
+}
+
+/// Returns whether the next boot treats the directory as a restored copy.
+fn boots_as_restored(path: &Path) -> bool {
+    boot_store(&mut open(path, Durability::Os)).moved
+}
+
+#[test]
+fn loss_of_fsynced_writes_is_reported_until_a_boot_finishes() {
+    for damage in [flip_bit, truncate, delete_log] {
+        for value in ["first synced", "last synced"] {
+            let dir = tempfile::tempdir().unwrap();
+            // This moves the node's identity out of the log.
+            boot_store(&mut open(dir.path(), Durability::Os));
+            drop(written_store(dir.path()));
+            damage(dir.path(), value);
+            // A process that crashes before it has recorded the loss must leave the evidence.
+            drop(open(dir.path(), Durability::Os));
+            assert!(boots_as_restored(dir.path()), "{value}");
+            assert!(!boots_as_restored(dir.path()), "{value}");
+        }
+    }
+}
+
+#[test]
+fn damage_to_the_unsynced_tail_is_not_reported() {
+    for damage in [flip_bit, truncate] {
+        let dir = tempfile::tempdir().unwrap();
+        drop(written_store(dir.path()));
+        damage(dir.path(), "torn tail");
+        assert!(!boots_as_restored(dir.path()));
+    }
+}
+
+#[test]
+fn missing_or_corrupt_watermark_is_reported() {
+    for content in [&[][..], &[0; 16]] {
+        let dir = tempfile::tempdir().unwrap();
+        drop(written_store(dir.path()));
+        fs::write(dir.path().join("rocksdb").join(WATERMARK_FILE), content).unwrap();
+        assert!(boots_as_restored(dir.path()));
+    }
+}
+
+#[test]
+fn crash_after_dropping_the_last_written_partition_is_not_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = written_store(dir.path());
+    store.database.drop_family(CfName::Partition(PartitionId::new(0))).unwrap();
+    drop(store);
+    assert!(!boots_as_restored(dir.path()));
+}
+
+/// A later flush of another partition keeps the sequence number high, so the watermark alone would miss this.
+#[test]
+fn damage_before_a_flush_of_another_partition_fails_every_open() {
+    for damage in [flip_bit, truncate, delete_log] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = written_store(dir.path());
+        commit(&store, 1, "flushed");
+        let family = store.database.family(CfName::Partition(PartitionId::new(1))).unwrap();
+        crate::flusher::flush(&store.database, &family, true);
+        drop(store);
+        damage(dir.path(), "first synced");
+        for _ in 0..2 {
+            let error = Store::open(options(dir.path(), Durability::Os)).unwrap_err();
+            assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
+        }
+    }
+}
