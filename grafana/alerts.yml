@@ -85,7 +85,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.cluster }}: the clock of {{ $labels.node }} is {{ $value | humanizeDuration }} off"
-          description: "Tables that keep the last write order writes by it. Beyond five minutes the node leaves them to other owners."
+          description: "Expiry and last-writer-wins tables depend on the clock. Beyond five minutes, the node forwards such requests to other owners and is not ready."
           runbook: "On {{ $labels.node }} type `timedatectl` and `chronyc tracking`: start the time service, or mend what it follows. No restart is needed."
       - alert: QuorateRestarts
         expr: changes(process_start_time_seconds{job="quorate"}[30m]) > 3

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_client::{Context, Put};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
-use quorate_protocol::types::{Expiry, WallTime, WriteId};
+use quorate_protocol::types::{Expiry, WriteId};
 
 use super::address::AddressArgs;
 use super::connection::Connector;
@@ -98,7 +98,7 @@ pub(crate) fn run(args: &PutArgs, connector: &Connector) -> anyhow::Result<Comma
 pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl =
         humantime::parse_duration(text).map_err(|error| format!("{error}; write a time such as 90s, 1h or 30d"))?;
-    Expiry::after(ttl, WallTime::default()).map_err(|error| error.to_string()).map(|_| ttl)
+    Expiry::relative(ttl).map_err(|error| error.to_string()).map(|_| ttl)
 }
 
 /// The value that the argument stands for.

@@ -279,7 +279,7 @@ fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Ve
         let direction = if status.clock_error_ms > 0 { "ahead of" } else { "behind" };
         let text = format!(
             "the clock of {name} is {} {direction} those of most members: correct it; until then other owners \
-             coordinate the writes of last-writer-wins tables",
+             coordinate the writes of last-writer-wins tables and requests with a TTL",
             units::age(error)
         );
         messages.push((TextStyle::Bad, text));

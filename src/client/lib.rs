@@ -72,7 +72,7 @@
 //! | `row` | Keys with columns grouped in families |
 //! | `bucket`, `object_body` | Objects of any size, and the sources of their bytes |
 //! | `item_store` | The `ItemStore` implementation that the data models use |
-//! | `clock` | The local wall clock, from which expiry times are computed |
+//! | `clock` | The local wall clock, against which absolute expiry times are checked |
 //! | `tables` | Table settings, and operations on all items of a table |
 //! | [`inspect`] | Inspection of each node's local copy of an item |
 //! | `admin` | Administration of one node |

@@ -119,7 +119,7 @@ pub struct Put<'a> {
 enum Ttl {
     /// As its table says: for ever, unless that has a time of its own.
     TableDefault,
-    /// For so long from the moment on that it is sent.
+    /// For this long after the request reaches its coordinator.
     For(Duration),
     /// The value ends at this moment.
     Until(WallTime),
@@ -131,7 +131,7 @@ impl Ttl {
     fn expiry(self) -> Result<Expiry, ExpiryError> {
         match self {
             Self::TableDefault => Ok(Expiry::NEVER),
-            Self::For(ttl) => Expiry::after(ttl, wall_clock_now()),
+            Self::For(ttl) => Expiry::relative(ttl),
             Self::Until(end) => Expiry::until(end, wall_clock_now()),
             Self::Forever => Ok(Expiry::EXPLICIT_NEVER),
         }
@@ -221,7 +221,7 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// The value is over after this time, 1 ms to ten years, counted from the sending by this machine's clock: no
+    /// The value is over after this time, 1 ms to ten years, counted by the clock of the coordinator: no
     /// read shows it from then on. Whoever replaces it says anew how long that lives.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Ttl::For(ttl);

@@ -480,7 +480,7 @@ impl FakeCluster {
                 hlc,
                 write_id,
                 tombstone,
-                expires_at: put.expires_at,
+                expires_at: put.expires_at.resolve(wall_clock_now()),
                 context_hash: 0,
                 policy_flipped: false,
                 preserved_time: None,

@@ -1,4 +1,4 @@
-//! Wrong clocks, in a table that keeps the last write.
+//! Wrong clocks, with last-writer-wins tables and TTLs.
 
 use std::process::Command;
 use std::time::SystemTime;
@@ -32,7 +32,12 @@ fn with_clocks(ahead: [i64; 3]) -> TestCluster {
         cluster.start_node(node);
     }
     cluster.create_with(&["--table", &format!("{TABLE}=lww")]).expect_code(0);
-    cluster.wait_all_ready();
+    // A node with a wrong clock never becomes ready.
+    cluster.wait_all_writable();
+    wait_for("all nodes are verified", || {
+        let unverified = (0..3).map(|node| cluster.status(node)).find(|status| status["node"]["unverified"] != false);
+        unverified.map_or(Ok(()), |status| Err(status.to_string()))
+    });
     cluster
 }
 
@@ -143,4 +148,25 @@ fn node_with_a_wrong_clock_stamps_no_write_and_is_named() {
     });
     // Other tables order nothing by it.
     cluster.http(1).put(&format!("{}?w=1", item_path("t", "alone")), None, b"1").expect(200);
+}
+
+#[test]
+fn wrong_clocks_neither_shorten_a_ttl_nor_hide_a_value_and_fail_readiness() {
+    let clocks = [0, -SKEW_SECS, SKEW_SECS];
+    let cluster = with_clocks(clocks);
+    wait_for_skew(&cluster, clocks);
+    for (writer, http) in cluster.http_clients().iter().enumerate() {
+        let target = item_path("t", &format!("by {writer}"));
+        http.put(&format!("{target}?ttl_ms=600000&w=3"), None, b"v").expect(200);
+        for reader in cluster.http_clients() {
+            let read = reader.get(&format!("{target}?quorum=strict&r=3")).expect(200);
+            let expiry = humantime::parse_rfc3339(read.header("quorate-expires").unwrap()).unwrap();
+            let remaining = expiry.duration_since(SystemTime::now()).unwrap().as_secs();
+            assert!((300..=600).contains(&remaining), "{remaining} s remain of a write through node {writer}");
+        }
+    }
+    cluster.wait_ready(&[0]);
+    for node in [1, 2] {
+        cluster.http(node).get("/readyz").expect_error(503, "not_ready", &["correct the clock"]);
+    }
 }

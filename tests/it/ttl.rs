@@ -75,9 +75,9 @@ fn value_is_shown_until_its_end_and_leaves_every_disk_after_it() {
     }
     assert_eq!(run(&["keys"]).expect_code(0).text().trim(), "stays");
     assert_eq!(run(&["export"]).expect_code(0).item_lines().len(), 1);
-    // This program's clock is an hour behind the end that it would give.
-    let rejected = run(&["put", "late", "x", "--ttl", "1h"]).expect_code(1);
-    assert!(rejected.to_string().contains("correct the writer's clock"), "{rejected}");
+    // The client's clock is two hours behind the cluster's, which must not shorten the TTL.
+    run(&["put", "late", "x", "--ttl", "1h"]).expect_code(0);
+    assert_eq!(run(&["get", "late"]).expect_code(0).text(), "x");
 
     wait_for_within(
         Duration::from_secs(120),

@@ -135,12 +135,12 @@ async fn write_with_id<D: Backend>(
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
-/// When a value is over that is written now.
+/// Returns the expiry of a write with this `ttl_ms`. It is relative, because this node's clock may be wrong.
 pub(crate) fn expiry_from_ttl(is_delete: bool, ttl: Option<Duration>) -> Result<Expiry, ApiError> {
     match ttl {
         None => Ok(Expiry::NEVER),
         Some(_) if is_delete => Err(bad_input("a delete leaves nothing that could live for a time; leave ttl_ms out")),
-        Some(ttl) => Ok(Expiry::after(ttl, wall_clock())?),
+        Some(ttl) => Ok(Expiry::relative(ttl)?),
     }
 }
 

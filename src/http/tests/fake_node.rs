@@ -191,7 +191,7 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
         hlc: Hlc::ZERO.tick(NOW),
         write_id: request.write_id,
         tombstone,
-        expires_at: request.expires_at,
+        expires_at: request.expires_at.resolve(crate::system::wall_clock()),
         context_hash: 0,
         policy_flipped: false,
         preserved_time: None,

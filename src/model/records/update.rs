@@ -47,7 +47,7 @@ impl RecordUpdate {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let (value, mode, token) = self.prepare(items, &record, quorum, remaining).await?;
-            let expires_at = ttl.map_or(Ok(Expiry::NEVER), |ttl| Expiry::after(ttl, items.now()))?;
+            let expires_at = ttl.map_or(Ok(Expiry::NEVER), Expiry::relative)?;
             let request = quorum.put((record.clone(), write_id), mode, (value, expires_at), token);
             let error = match items.put_attempt(request, attempt).await {
                 Ok(reply) => return Ok(reply),

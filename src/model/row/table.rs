@@ -76,7 +76,7 @@ where
         let cells: Vec<Cell> = existing.iter().filter_map(parse_cell).collect();
         let sort_key = family.sort_key(column, time, &cells, now)?;
         let expires_at = match family.ttl() {
-            Some(ttl) => Expiry::after(ttl, self.items.now())?,
+            Some(ttl) => Expiry::relative(ttl)?,
             None => Expiry::NEVER,
         };
         let excess: Vec<Bytes> =

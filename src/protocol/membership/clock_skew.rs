@@ -32,6 +32,8 @@ pub struct ClockSkew {
 pub struct ClockBounds {
     earliest: i64,
     latest: i64,
+    /// The reading of the only member that has answered. It can confirm this clock, but cannot outvote it.
+    only_sample: Option<i64>,
 }
 
 impl ClockSkew {
@@ -55,19 +57,31 @@ impl ClockSkew {
         ClockBounds {
             earliest: below.checked_sub(1).and_then(|at| others.get(at)).copied().unwrap_or(i64::MIN),
             latest: others.get(above).copied().unwrap_or(i64::MAX),
+            only_sample: others.first().copied().filter(|_| others.len() == 1),
         }
     }
 }
 
 impl ClockBounds {
     /// Nobody has said anything: every clock is right.
-    pub const NONE: Self = Self { earliest: i64::MIN, latest: i64::MAX };
+    pub const NONE: Self = Self { earliest: i64::MIN, latest: i64::MAX, only_sample: None };
 
     /// Milliseconds that this wall clock is ahead of most members', or behind them when negative; 0 within the bounds.
     #[must_use]
     pub fn error(&self, instant: Instant, wall_time: WallTime) -> i64 {
         let ours = clock_origin(instant, wall_time);
         ours.saturating_sub(ours.clamp(self.earliest, self.latest))
+    }
+
+    /// Returns whether other members confirm this wall clock to within `tolerance`. Deleting data by the clock needs
+    /// this, because a clock that is not known to be wrong may just not have been compared yet.
+    #[must_use]
+    pub fn confirms(&self, instant: Instant, wall_time: WallTime, tolerance: Duration) -> bool {
+        let error = match self.only_sample {
+            Some(theirs) => clock_origin(instant, wall_time).abs_diff(theirs),
+            None => self.error(instant, wall_time).unsigned_abs(),
+        };
+        *self != Self::NONE && Duration::from_millis(error) <= tolerance
     }
 }
 

@@ -11,6 +11,9 @@ use super::limits::{HLC_AHEAD_MAX, TTL_MAX};
 /// From here on a moment does not fit into a record: the year 10889.
 const MILLIS_END: u64 = 1 << 48;
 
+/// Marks a TTL in milliseconds, as opposed to a point in time. Only requests may have it.
+const RELATIVE: u64 = 1 << 63;
+
 const _: () = assert!(TTL_MAX.as_millis() < MILLIS_END as u128 / 2);
 
 /// The moment from which on a value is over; most values have none.
@@ -58,6 +61,15 @@ impl Expiry {
     /// # Errors
     /// The time is none, or more than [`TTL_MAX`].
     pub fn after(ttl: Duration, now: WallTime) -> Result<Self, ExpiryError> {
+        Ok(Self::relative(ttl)?.resolve(now))
+    }
+
+    /// Returns the expiry for a request whose value lives for `ttl`. The coordinator turns it into a time with
+    /// [`Expiry::resolve`], so the clocks of the client and of a forwarding node do not matter.
+    ///
+    /// # Errors
+    /// Fails if `ttl` is zero or more than [`TTL_MAX`].
+    pub fn relative(ttl: Duration) -> Result<Self, ExpiryError> {
         if ttl.is_zero() {
             return Err(ExpiryError::Zero);
         }
@@ -65,7 +77,21 @@ impl Expiry {
             return Err(ExpiryError::TooLong(days(ttl)));
         }
         let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1);
-        Ok(Self(now.as_millis().saturating_add(ttl).min(MILLIS_END - 2)))
+        Ok(Self(RELATIVE | ttl))
+    }
+
+    /// Decodes the expiry of a request, which may be relative.
+    pub(crate) fn from_request(bits: u64) -> Option<Self> {
+        match bits.checked_sub(RELATIVE) {
+            Some(ttl) => Self::relative(Duration::from_millis(ttl)).ok(),
+            None => Self::from_millis(bits),
+        }
+    }
+
+    /// Returns the expiry time of a value that is written at `now`. Only a relative expiry depends on `now`.
+    #[must_use]
+    pub fn resolve(self, now: WallTime) -> Self {
+        self.0.checked_sub(RELATIVE).map_or(self, |ttl| Self(now.as_millis().saturating_add(ttl).min(MILLIS_END - 2)))
     }
 
     /// The end of a value that is written now and lives until `end`.
@@ -99,7 +125,7 @@ impl Expiry {
     /// # Errors
     /// It is more than [`TTL_MAX`] away, or was long ago.
     pub fn validate(self, now: WallTime) -> Result<(), ExpiryError> {
-        let Some(time) = self.time().filter(|_| self != Self::EXPLICIT_NEVER) else { return Ok(()) };
+        let Some(time) = self.resolve(now).time().filter(|_| self != Self::EXPLICIT_NEVER) else { return Ok(()) };
         let ahead = Duration::from_millis(time.as_millis().saturating_sub(now.as_millis()));
         let behind = Duration::from_millis(now.as_millis().saturating_sub(time.as_millis()));
         if ahead > TTL_MAX + HLC_AHEAD_MAX {
@@ -119,6 +145,14 @@ mod tests {
     use super::*;
 
     const NOW: WallTime = WallTime::from_millis(1_800_000_000_000);
+
+    #[test]
+    fn relative_expiry_is_valid_in_requests_only() {
+        let ttl = Expiry::relative(TTL_MAX).unwrap();
+        assert_eq!((Expiry::from_request(ttl.0), Expiry::from_millis(ttl.0)), (Some(ttl), None));
+        assert_eq!(ttl.validate(NOW), Ok(()));
+        assert_eq!([RELATIVE, ttl.0 + 1, MILLIS_END].map(Expiry::from_request), [None; 3]);
+    }
 
     #[test]
     fn value_is_over_from_its_end_on_and_never_without_one() {

@@ -15,7 +15,7 @@
 //!   ScanReply  more u8 | count u16 | (key len u16 | key)*
 //! ```
 //!
-//! An expiry is in wall milliseconds.
+//! An expiry is in wall milliseconds. In a put, one with the highest bit set is a TTL in milliseconds.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -96,7 +96,7 @@ pub struct PutRequest {
     /// The value; empty for a delete.
     pub value: Bytes,
     /// When the value is over. [`Expiry::NEVER`] for one that lives as long as its table says, which is for ever unless
-    /// the table has a time of its own.
+    /// the table has a time of its own. May be [`Expiry::relative`].
     pub expires_at: Expiry,
     /// The time of the original write, for an import or a restore. Never [`Hlc::ZERO`]. See [`Version::write_time`].
     pub preserved_time: Option<Hlc>,
@@ -203,7 +203,8 @@ fn expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
 
 /// Reads the expiry of a put. A zero is only valid before a preserved time, so that a request has a single encoding.
 fn explicit_expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
-    match expiry(reader)? {
+    let found = reader.u64("expiry")?;
+    match Expiry::from_request(found).ok_or(WireError::Field { what: "expiry", found })? {
         Expiry::NEVER if reader.is_at_end() => Err(WireError::Field { what: "expiry", found: 0 }),
         end => Ok(end),
     }

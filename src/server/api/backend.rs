@@ -15,6 +15,7 @@ use quorate_model::item_store::Attempt;
 use quorate_pki::ReloadableCredentials;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::types::NodeId;
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
 use quorate_shard::DiskLevel;
@@ -186,6 +187,12 @@ impl Backend for NodeBackend {
         }
         if self.shared.verification() == Verification::Lost {
             return Err("this node may have lost acknowledged writes; its answers do not count toward R".to_owned());
+        }
+        if let Some(offset_ms) = self.shared.peer_clocks.excessive_offset_ms(self.shared.clock.now()) {
+            let (offset, limit) = (offset_ms.unsigned_abs() / 1_000, HLC_AHEAD_MAX.as_secs());
+            return Err(format!(
+                "this node's clock differs from most members' by {offset} s; the limit is {limit} s: correct the clock"
+            ));
         }
         // In the reserve it serves reads, deletes and replication all the same.
         if self.shared.disk_space.last().0 == DiskLevel::Emergency {

@@ -126,7 +126,8 @@ impl ItemStore for NodeItemStore {
     }
 
     fn now(&self) -> WallTime {
-        self.shared.clock.now().wall_time
+        // Other nodes collect uploads and chunks by the times that this node records.
+        self.shared.peer_clocks.corrected_wall_time(self.shared.clock.now())
     }
 
     fn random_id(&self) -> u128 {

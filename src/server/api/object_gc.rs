@@ -26,7 +26,7 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
     let mut check_deleted_at = Instant::now();
     loop {
         tokio::time::sleep(GC_INTERVAL).await;
-        if shared.view().is_none() {
+        if !can_collect(&shared) {
             continue;
         }
         let buckets = match objects.gc_buckets().await {
@@ -38,7 +38,7 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
             }
         };
         cursors = buckets.iter().filter_map(|bucket| cursors.remove_entry(bucket)).collect();
-        for bucket in buckets.iter().filter(|bucket| is_my_turn(&shared, bucket)) {
+        for bucket in buckets.iter().filter(|bucket| can_collect(&shared) && is_my_turn(&shared, bucket)) {
             match objects.collect_garbage_from(bucket, cursors.entry(bucket.clone()).or_default()).await {
                 Ok(stats) if stats.chunks + stats.abandoned > 0 => {
                     shared.objects.record_gc(&stats);
@@ -60,6 +60,12 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
         }
         check_deleted_at = started + started.elapsed() * DELETED_BUCKETS_PAUSE_FACTOR;
     }
+}
+
+/// Returns whether this node is a member whose clock can be trusted. A fast clock would cut the grace periods short,
+/// and delete chunks that are still being written or read.
+fn can_collect(shared: &NodeShared) -> bool {
+    shared.view().is_some_and(|view| view.others().next().is_none() || shared.peer_clocks.confirm(shared.clock.now()))
 }
 
 fn is_my_turn(shared: &NodeShared, bucket: &BucketName) -> bool {

@@ -45,14 +45,14 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
         ticker.tick().await;
         let links: Vec<_> = shared.links().iter().map(|(node, link)| (*node, link.clone())).collect();
         links.iter().filter(|(_, link)| link.is_up()).for_each(|(node, link)| send_ping(&shared, *node, link));
-        let offset_ms = shared.peer_clocks.offset_ms(shared.clock.now());
-        let is_skewed = Duration::from_millis(offset_ms.unsigned_abs()) > HLC_AHEAD_MAX;
-        if is_skewed && !was_skewed {
+        let offset_ms = shared.peer_clocks.excessive_offset_ms(shared.clock.now());
+        let is_skewed = offset_ms.is_some();
+        if let Some(offset_ms) = offset_ms.filter(|_| !was_skewed) {
             tracing::error!(
                 ahead_s = offset_ms / 1_000,
                 limit_s = HLC_AHEAD_MAX.as_secs(),
                 "the clock of this node is not that of most members: until it is corrected, other owners coordinate \
-                 the writes of last-writer-wins tables"
+                 the writes of last-writer-wins tables and requests with a TTL, and this node is not ready"
             );
         } else if was_skewed && !is_skewed {
             tracing::info!("the clock of this node is that of most members again");

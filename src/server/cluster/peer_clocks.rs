@@ -5,6 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use quorate_protocol::membership::{ClockBounds, ClockSkew};
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Instant, NodeId, WallTime};
 use quorate_shard::Now;
 
@@ -23,6 +24,23 @@ impl PeerClocks {
         self.bounds().error(now.instant, now.wall_time)
     }
 
+    /// Returns [`Self::offset_ms`] if it is beyond the limit, so that this node's clock is known to be wrong.
+    pub(crate) fn excessive_offset_ms(&self, now: Now) -> Option<i64> {
+        Some(self.offset_ms(now)).filter(|offset| u128::from(offset.unsigned_abs()) > HLC_AHEAD_MAX.as_millis())
+    }
+
+    /// Returns the wall time, or that of most members if this node's clock is known to be wrong.
+    pub(crate) fn corrected_wall_time(&self, now: Now) -> WallTime {
+        WallTime::from_millis(
+            now.wall_time.as_millis().saturating_sub_signed(self.excessive_offset_ms(now).unwrap_or(0)),
+        )
+    }
+
+    /// Returns whether other members confirm this node's clock.
+    pub(crate) fn confirm(&self, now: Now) -> bool {
+        self.bounds().confirms(now.instant, now.wall_time, HLC_AHEAD_MAX)
+    }
+
     /// A member owes an answer from now on.
     pub(crate) fn record_ping(&self, node: NodeId, now: Instant) {
         self.lock().pings.insert(node, now);
@@ -33,11 +51,12 @@ impl PeerClocks {
         let mut state = self.lock();
         let sent_at = state.pings.remove(&node)?;
         state.skew.record_sample(node, wall_time, sent_at, now);
-        Some(state.skew.bounds())
+        state.bounds = state.skew.bounds();
+        Some(state.bounds)
     }
 
     fn bounds(&self) -> ClockBounds {
-        self.lock().skew.bounds()
+        self.lock().bounds
     }
 
     fn lock(&self) -> MutexGuard<'_, PeerClockState> {
@@ -48,6 +67,27 @@ impl PeerClocks {
 #[derive(Debug, Default)]
 struct PeerClockState {
     skew: ClockSkew,
+    /// The bounds of `skew`, cached because computing them allocates.
+    bounds: ClockBounds,
     /// Members that owe an answer, and since when.
     pings: BTreeMap<NodeId, Instant>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_clock_is_never_confirmed_and_is_corrected_once_outvoted() {
+        let at_hour =
+            |hour: u64| Now { instant: Instant::default(), wall_time: WallTime::from_millis(hour * 3_600_000) };
+        let (clocks, right, wrong) = (PeerClocks::default(), at_hour(10), at_hour(12));
+        assert!(!clocks.confirm(right));
+        for (node, corrected) in [(NodeId::new(1), wrong), (NodeId::new(2), right)] {
+            clocks.record_ping(node, right.instant);
+            clocks.record_pong(node, right.wall_time, right.instant);
+            assert!(clocks.confirm(right) && !clocks.confirm(wrong));
+            assert_eq!(clocks.corrected_wall_time(wrong), corrected.wall_time);
+        }
+    }
 }

@@ -13,7 +13,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy};
 use quorate_protocol::types::TableName;
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
 use quorate_storage::MetaError;
 use tokio::sync::oneshot;
@@ -86,8 +85,7 @@ impl ControlPlane {
             return Ok(view.tables().to_record());
         }
         let now = self.shared.clock.now();
-        let error = self.shared.peer_clocks.offset_ms(now);
-        if error.unsigned_abs() > u64::try_from(HLC_AHEAD_MAX.as_millis()).unwrap_or(u64::MAX) {
+        if let Some(error) = self.shared.peer_clocks.excessive_offset_ms(now) {
             let text = format!(
                 "the clock of this node is {} s off from those of most members, and of two changes the later one \
                  holds; nothing was changed: ask another member, or correct the clock",

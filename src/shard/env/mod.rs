@@ -213,11 +213,10 @@ impl ShardEnv {
         WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(self.clock_error_ms(now).unwrap_or(0)))
     }
 
-    /// Returns whether this node's clock is known to agree with most members'. With fewer than three members, there is
-    /// no majority to disagree with.
+    /// Returns whether other members confirm this node's clock, or there are no other members.
     pub(crate) fn is_clock_trusted(&self, now: Now) -> bool {
-        let has_bounds = self.clock_bounds != ClockBounds::NONE || self.view.others().nth(1).is_none();
-        has_bounds && self.clock_error_ms(now).is_none()
+        self.clock_bounds.confirms(now.instant, now.wall_time, self.config.skew_max)
+            || self.view.others().next().is_none()
     }
 
     /// Why a request is not begun, when its time is over.

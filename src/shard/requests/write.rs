@@ -120,7 +120,7 @@ pub(super) fn apply_write(
     let expires_at = match (request.mode.is_delete(), request.expires_at) {
         (true, _) | (false, Expiry::EXPLICIT_NEVER) => Expiry::NEVER,
         (false, Expiry::NEVER) => cx.env.view.default_expiry(table, arrival),
-        (false, explicit) => explicit,
+        (false, explicit) => explicit.resolve(arrival),
     };
     cx.env.counters.expiring_writes += u64::from(expires_at != Expiry::NEVER);
     let version = Version {
