@@ -425,6 +425,7 @@ impl NodeShared {
                     partition,
                     bytes: sizes.get(&partition).copied().unwrap_or_default(),
                     role: role_name(moving.map_or(ReplicaRole::Owner, |movement| movement.role)).to_owned(),
+                    unverified: report.unverified_partitions.contains(&partition),
                     is_moving: moving.is_some(),
                     waits_for: moving.map(|movement| movement.waits_for.clone()).unwrap_or_default(),
                 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_protocol::types::Durability;
 use quorate_storage::{Store, StoreOptions};
 
+use crate::rebalance::{change, cluster_command};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::{Process, Signal};
@@ -257,6 +258,22 @@ fn all_down_and_n3_restored() -> (TestCluster, Acknowledged) {
 fn restored_disk_hides_nothing_while_the_one_node_that_knows_more_is_down() {
     let (mut cluster, acked) = all_down_and_n3_restored();
     assert_no_false_misses_until_n2_returns(&mut cluster, &acked);
+}
+
+#[test]
+fn removing_a_dead_owner_beside_an_unverified_one_needs_accept_loss() {
+    let (mut cluster, _) = all_down_and_n3_restored();
+    cluster.start_node(0);
+    cluster.start_node(2);
+    cluster.wait_ready(&[0]);
+    let remove = ["change", "--remove", "n2", "--dead", "--timeout", "2s"];
+    let refused = cluster_command(&cluster, &remove).expect_code(1);
+    refused.expect_stderr(&["dead members (n2) and unverified or empty members (n3)", "--accept-loss"]);
+    let accept = [&remove[..], &["--accept-loss"]].concat();
+    let plan = cluster_command(&cluster, &accept).expect_code(0).text();
+    assert!(plan.contains("as few as 1 of 3 copies verified") && !plan.contains("Every partition"), "{plan}");
+    change(&cluster, &accept[1..]);
+    cluster.wait_ready(&[0, 2]);
 }
 
 #[test]

@@ -33,8 +33,9 @@ use super::{data_loss, desired};
 
 /// Add and remove nodes, or give them another share, while the cluster serves.
 ///
-/// Without --commit nothing is changed: it shows what would move. Partitions then move one after the other, each with
-/// all of its copies all the time; `quorate cluster progress` follows them. Safe to repeat.
+/// Without --commit nothing is changed: it shows what would move. Partitions then move one after the other, and an old
+/// copy is dropped only once the new owners have its data; `quorate cluster progress` follows them.
+/// Safe to repeat.
 #[derive(Debug, Args)]
 pub(super) struct ChangeArgs {
     #[command(flatten)]
@@ -250,7 +251,12 @@ async fn preview(
     let dead = before.members().iter().filter(|member| after.member(member.id).is_none());
     let reports = query_all(after.members().iter().chain(dead), credentials, timeout).await;
     if desired.dead {
-        data_loss::check_data_loss(current, next.registry(), &settled_partitions(current.layout(), &reports))?;
+        data_loss::check_data_loss(
+            current,
+            next.registry(),
+            &settled_partitions(current.layout(), &reports),
+            &reports,
+        )?;
     }
     render_plan(current, next, &reports)
 }

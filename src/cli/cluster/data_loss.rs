@@ -1,15 +1,16 @@
 //! What dead members take with them. A partition of which they held half of the copies or more moves no further before
-//! an administrator accepts that what only they had is lost (`ring::Ownership`).
+//! an administrator accepts that what only they had is lost (`ring::Ownership`). Unverified copies count toward that half.
 //!
 //! They are gone for ever, so this may also be said later, and of all of them at once: nothing comes back by waiting.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
-use quorate_protocol::ring::{ClusterMetadata, Layout, MemberRegistry, Removal, RemovedBy};
+use quorate_protocol::ring::{ClusterMetadata, Layout, MemberRegistry, Removal, RemovedBy, ReplicaSet};
 use quorate_protocol::types::{NodeId, PartitionId};
 
 use super::label::labels_of;
+use super::members::MemberReport;
 
 /// Whom administrators gave up. Who has left by itself had given everything away.
 pub(super) fn dead_members(registry: &MemberRegistry) -> impl Iterator<Item = (NodeId, &Removal)> {
@@ -29,42 +30,61 @@ pub(super) fn accept_all(registry: MemberRegistry) -> MemberRegistry {
     all.into_iter().fold(registry, |registry, (node, gone)| registry.with_removal(node, gone))
 }
 
-/// The dead owners of a partition by this layout, where their loss has to be accepted first.
-pub(super) fn unapproved_dead_owners(
+/// Returns the dead and unverified owners of a partition in `layout` if their loss has to be accepted, and none otherwise.
+pub(super) fn unapproved_missing_owners(
     registry: &MemberRegistry,
     layout: &Layout,
     partition: PartitionId,
+    is_unverified: impl Fn(NodeId) -> bool,
 ) -> Vec<NodeId> {
-    let is_owner = |(node, _): &(NodeId, &Removal)| layout.is_owner(partition, *node);
-    let dead: Vec<(NodeId, &Removal)> = dead_members(registry).filter(is_owner).collect();
-    if dead.len() * 2 < layout.replica_set_size() || dead.iter().all(|(_, gone)| gone.accept_loss) {
+    let quorum = layout.parameters().replicas / 2 + 1;
+    if !ReplicaSet::of(layout, partition).has_unaccepted_loss(quorum, registry, &is_unverified) {
         return Vec::new();
     }
-    dead.into_iter().map(|(node, _)| node).collect()
+    let is_dead = |node: NodeId| dead_members(registry).any(|(dead, _)| dead == node);
+    layout.owners(partition).filter(|node| is_dead(*node) || is_unverified(*node)).collect()
 }
 
-/// Refuses a register by which dead members held so much of a partition that what they had need not be anywhere else.
+/// Fails if the dead members of `registry` may hold the last copy of an acknowledged write, and that is not accepted.
 /// `settled` are the partitions whose owners are those of the newest layout; the others have those of before.
 pub(super) fn check_data_loss(
     current: &ClusterMetadata,
     registry: &MemberRegistry,
     settled: &BTreeSet<PartitionId>,
+    reports: &BTreeMap<NodeId, MemberReport>,
 ) -> anyhow::Result<()> {
-    let dead_owners_of = |partition: PartitionId| {
+    let missing_owners_of = |partition: PartitionId| {
         let before = current.previous_layout().filter(|_| !settled.contains(&partition));
+        let is_unverified = |node: NodeId| {
+            let Some(report) = reports.get(&node).filter(|report| report.moves.is_some()) else { return false };
+            // A learner has acknowledged no writes, so it cannot have lost any.
+            let copy = report.copy(partition).filter(|copy| before.is_none() || copy.role != "guest");
+            !report.is_same_cluster(current.layout()) || copy.is_some_and(|copy| copy.unverified)
+        };
         let layouts = before.into_iter().chain([current.layout()]);
         layouts
-            .map(|layout| (unapproved_dead_owners(registry, layout, partition), layout.replica_set_size()))
-            .max_by_key(|(dead, _)| dead.len())
+            .map(|layout| {
+                (unapproved_missing_owners(registry, layout, partition, is_unverified), layout.replica_set_size())
+            })
+            .max_by_key(|(missing, _)| missing.len())
     };
-    let affected: Vec<(Vec<NodeId>, usize)> =
-        current.layout().partitions().filter_map(dead_owners_of).filter(|(dead, _)| !dead.is_empty()).collect();
-    let Some((worst, replicas)) = affected.iter().max_by_key(|(dead, _)| dead.len()) else { return Ok(()) };
-    let dead: BTreeSet<NodeId> = affected.iter().flat_map(|(dead, _)| dead).copied().collect();
+    let affected: Vec<(Vec<NodeId>, usize)> = current
+        .layout()
+        .partitions()
+        .filter_map(missing_owners_of)
+        .filter(|(missing, _)| !missing.is_empty())
+        .collect();
+    let Some((worst, replicas)) = affected.iter().max_by_key(|(missing, _)| missing.len()) else { return Ok(()) };
+    let (dead, unverified): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
+        affected.iter().flat_map(|(missing, _)| missing).partition(|node| registry.removal(**node).is_some());
+    let unverified = match unverified.is_empty() {
+        true => String::new(),
+        false => format!(" and unverified or empty members ({})", labels_of(registry, unverified)),
+    };
     bail!(
-        "dead members ({}) held {} of the {replicas} copies of {} partitions: what only they had is lost, and nothing \
-         moves there before that is accepted; nothing was changed: bring back whom nobody has given up yet, or add \
-         --accept-loss",
+        "dead members ({}){unverified} held {} of the {replicas} copies of {} partitions, so acknowledged writes may be \
+         lost; nothing was changed: bring back the members that are not removed yet and wait until all are verified, or \
+         add --accept-loss",
         labels_of(registry, dead),
         worst.len(),
         affected.len()

@@ -38,7 +38,7 @@ pub(in crate::cli) struct DesiredChange {
     #[arg(long, requires = "remove")]
     pub(super) dead: bool,
     /// What only dead members had is lost, and that is accepted: of these, and of all who were given up before. May be
-    /// said later, with the same names.
+    /// said later, with the same names. Needed when half or more of the owners of a partition are dead or unverified.
     #[arg(long, requires = "dead")]
     pub(super) accept_loss: bool,
 }

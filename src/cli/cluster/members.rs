@@ -7,8 +7,8 @@ use anyhow::ensure;
 use quorate_client::AdminClient;
 use quorate_pki::Credentials;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, RingParameters};
-use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{NodeMoves, NodeStatus};
+use quorate_protocol::types::{NodeId, PartitionId};
+use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
 use tokio::task::JoinSet;
 
 use super::label::labels_of;
@@ -23,6 +23,11 @@ pub(super) struct MemberReport {
 }
 
 impl MemberReport {
+    /// Returns the member's copy of a partition, if it reported one.
+    pub(super) fn copy(&self, partition: PartitionId) -> Option<&PartitionCopy> {
+        self.moves.as_ref()?.copies.iter().find(|copy| copy.partition == partition)
+    }
+
     /// Whether it belongs to the cluster of this layout. Every cluster draws a hash seed of its own.
     pub(super) fn is_same_cluster(&self, layout: &Layout) -> bool {
         self.parameters == Some(layout.parameters())

@@ -95,15 +95,34 @@ pub(super) fn render_plan(
     let time = Duration::from_secs(max_bytes / ESTIMATED_TRANSFER_RATE + 1);
     writeln!(
         text,
-        "{moved} of {} copies move, the fewest possible: {}, about {} at {}/s for each node.\nEvery \
-         partition keeps its copies all the time.",
+        "{moved} of {} copies move, the fewest possible: {}, about {} at {}/s for each node.",
         after.parameters().partitions as usize * after.replica_set_size(),
         units::bytes(moved_bytes),
         units::age(time),
         units::bytes(ESTIMATED_TRANSFER_RATE)
     )?;
+    writeln!(text, "{}", verified_copies(before, next, reports))?;
     text.push_str(&warnings(current, next, reports));
     Ok(text)
+}
+
+/// Says how many verified copies the partitions have on the members that answered and are not declared dead.
+fn verified_copies(layout: &Layout, next: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> String {
+    let count = |partition| {
+        let alive = reports
+            .iter()
+            .filter(|(node, report)| next.registry().removal(**node).is_none() && report.is_same_cluster(layout));
+        alive
+            .filter_map(|(_, report)| report.copy(partition))
+            .filter(|copy| copy.role == "owner" && !copy.unverified)
+            .count()
+    };
+    let replicas = layout.replica_set_size();
+    let short: Vec<usize> = layout.partitions().map(count).filter(|count| *count < replicas).collect();
+    match short.iter().min() {
+        None => format!("Every partition has {replicas} of {replicas} copies verified."),
+        Some(fewest) => format!("{} partitions have as few as {fewest} of {replicas} copies verified.", short.len()),
+    }
 }
 
 /// What else an administrator should know before saying yes.
@@ -113,6 +132,14 @@ fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMa
         (layout.parameters().partitions, layout.replica_set_size(), usize::from(layout.parameters().replicas));
     let mut text = String::new();
     let mut add = |line: String| text.extend([line, "\n".to_owned()]);
+    for (node, _) in
+        reports.iter().filter(|(node, report)| report.moves.is_none() && next.registry().removal(**node).is_none())
+    {
+        add(format!(
+            "{} does not answer, so its copies and its disk space were not checked",
+            label_of(next.registry(), *node)
+        ));
+    }
     if replicas < wanted {
         add(format!("{replicas} nodes have {replicas} copies of everything, not {wanted}, until there are more nodes"));
     }

@@ -194,6 +194,8 @@ pub struct PartitionCopy {
     pub bytes: u64,
     /// What the node is to it: `owner`, `joining`, `guest` or `leaving`.
     pub role: String,
+    /// Whether the copy may lack acknowledged writes.
+    pub unverified: bool,
     /// Whether the partition is on the move.
     pub is_moving: bool,
     /// Whom its move waits for, as far as this node sees.

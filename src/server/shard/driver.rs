@@ -204,6 +204,7 @@ impl<'db> ShardDriver<'db> {
             turns: self.turns,
             item_cache: self.storage.item_cache_stats(),
             unverified: self.shard.is_unverified(),
+            unverified_partitions: self.shard.unverified_partitions().collect(),
             in_sync: self.shard.partitions_in_sync().collect(),
             in_flight: self.shard.in_flight(),
             background_share: f64::from(self.shard.background_permille()) / 1_000.0,

@@ -32,6 +32,8 @@ pub(crate) struct ShardReport {
     pub(crate) item_cache: ItemCacheStats,
     /// Some partition's answers do not count toward R yet.
     pub(crate) unverified: bool,
+    /// The partitions whose copies may lack acknowledged writes.
+    pub(crate) unverified_partitions: Vec<PartitionId>,
     /// By partition, since when it is known to agree with the other owners' copies; none while that is not known.
     pub(crate) in_sync: Vec<(PartitionId, Option<Instant>)>,
     /// Requests under way.

@@ -210,13 +210,16 @@ fn loss_is_refused_while_the_owners_of_before_still_are_owners() {
     let current = cluster(3);
     let replace = DesiredChange { add: vec![named("n4", address(4))], ..dead(&["n1"]) };
     let first = replace.apply(&current, &[waiting(4)], "ann").unwrap().unwrap();
-    data_loss::check_data_loss(&current, first.registry(), &BTreeSet::new()).unwrap();
+    data_loss::check_data_loss(&current, first.registry(), &BTreeSet::new(), &BTreeMap::new()).unwrap();
     let second = dead(&["n2"]).apply(&first, &[], "ann").unwrap().unwrap();
     // n4 copies: the owners are n1, n2 and n3, of which one is left.
-    let error = data_loss::check_data_loss(&first, second.registry(), &BTreeSet::new()).unwrap_err().to_string();
+    let error = data_loss::check_data_loss(&first, second.registry(), &BTreeSet::new(), &BTreeMap::new())
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("(n1 and n2) held 2 of the 3 copies of 64 partitions"), "{error}");
     assert!(error.contains("--accept-loss"), "{error}");
-    data_loss::check_data_loss(&first, second.registry(), &first.layout().partitions().collect()).unwrap();
+    data_loss::check_data_loss(&first, second.registry(), &first.layout().partitions().collect(), &BTreeMap::new())
+        .unwrap();
     let accepted = DesiredChange { accept_loss: true, ..dead(&["n2"]) }.apply(&first, &[], "ann").unwrap().unwrap();
-    data_loss::check_data_loss(&first, accepted.registry(), &BTreeSet::new()).unwrap();
+    data_loss::check_data_loss(&first, accepted.registry(), &BTreeSet::new(), &BTreeMap::new()).unwrap();
 }

@@ -160,8 +160,12 @@ impl ChangeProgress {
         let before = metadata.previous_layout();
         let copies = before.map_or(0, Layout::replica_set_size).max(metadata.layout().replica_set_size());
         let dead = copies.saturating_sub(surviving).min(data_loss::dead_members(registry).count());
-        dead * 2 >= copies
-            || before.is_some_and(|before| !data_loss::unapproved_dead_owners(registry, before, partition).is_empty())
+        let unverified = replicas.values().filter(|copy| copy.role == "owner" && copy.unverified).count();
+        let is_unverified = |node| replicas.get(&node).is_some_and(|copy| copy.unverified);
+        dead > 0 && (dead + unverified) * 2 >= copies
+            || before.is_some_and(|before| {
+                !data_loss::unapproved_missing_owners(registry, before, partition, is_unverified).is_empty()
+            })
     }
 
     pub(super) fn is_done(&self) -> bool {

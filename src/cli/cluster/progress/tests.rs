@@ -39,6 +39,7 @@ fn reports_for(layout: &Layout, nodes: impl Iterator<Item = u128>) -> BTreeMap<N
         partition,
         bytes: 100,
         role: "owner".to_owned(),
+        unverified: false,
         is_moving: false,
         waits_for: Vec::new(),
     };
@@ -75,6 +76,7 @@ fn who_is_waited_for_and_who_is_silent_have_names() {
         partition: to,
         bytes: 40,
         role: "guest".to_owned(),
+        unverified: false,
         is_moving: true,
         waits_for: vec![NodeId::new(2)],
     });
@@ -112,6 +114,7 @@ fn reports_during_transfer(
             partition,
             bytes: 10,
             role: "guest".to_owned(),
+            unverified: false,
             is_moving: true,
             waits_for: Vec::new(),
         }));

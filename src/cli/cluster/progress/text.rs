@@ -86,8 +86,8 @@ impl ChangeProgress {
                 data_loss::awaiting_loss_approval(registry).map(|node| label_of(registry, node)).collect();
             dead.sort_unstable();
             lines.push(format!(
-                "{} partitions wait: half of their copies or more were given up ({}), and what only those had is lost; \
-                 to accept that: `quorate cluster change --remove {} --dead --accept-loss`",
+                "{} partitions wait: half of their copies or more are unverified or were given up ({}), and what only \
+                 those had is lost; to accept that: `quorate cluster change --remove {} --dead --accept-loss`",
                 self.awaiting_loss_approval,
                 dead.join(" and "),
                 dead.join(" --remove ")

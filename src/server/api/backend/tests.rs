@@ -67,6 +67,7 @@ fn report(shard: u16, shards: u16) -> ShardReport {
         turns: TurnStats::default(),
         item_cache: quorate_storage::ItemCacheStats::default(),
         unverified: false,
+        unverified_partitions: Vec::new(),
         in_sync: partitions.map(|p| (PartitionId::new(p), Some(Stopwatch::from_nanos(0)))).collect(),
         in_flight: 1,
         background_share: 1.0,
