@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use quorate_pki::tls::TlsError;
 use quorate_pki::{CredentialsError, Role};
 use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::ring::{ClusterMetadata, RemovedBy};
 use quorate_storage::{BootError, CloseError, MetaError, OpenError};
 use quorate_transport::BindError;
 
@@ -44,6 +45,12 @@ pub enum NodeError {
          {cluster_epoch}, so it could bring deleted values back; {remedy}", path.display()
     )]
     StaleDirectory { path: PathBuf, epoch: PurgeEpoch, cluster_epoch: PurgeEpoch, remedy: StaleRemedy },
+    /// The data directory records this node's removal in `metadata`. Nothing changed, and a retry fails too.
+    #[error(
+        "this node is no longer a member: {by}; if `quorate cluster progress` still waits for it, remove it with --dead; \
+         to use this machine again, give it a new certificate and an empty data directory"
+    )]
+    Removed { by: RemovedBy, metadata: Box<ClusterMetadata> },
     /// The process may open too few files. Nothing was begun.
     #[error(
         "this process may open {limit} files, and needs {needed} at least: raise the limit (LimitNOFILE= in systemd's \

@@ -160,3 +160,36 @@ fn client_example_merges_siblings_on_a_dev_cluster() {
     assert_eq!(String::from_utf8_lossy(&cart.body), "bread,eggs,milk");
     dev.stop();
 }
+
+#[test]
+fn start_cleans_up_a_node_that_left_just_before_the_process_was_killed() {
+    let mut dev = DevProcess::new(&["--nodes", "2", "--durability", "os"]);
+    dev.start();
+    let dir = dev.dir.path().join(".quorate");
+    dev.run(&format!("{} dev remove n2", crate::support::process::PROGRAM)).expect_code(0);
+    // A node keeps running for at least a second after it has recorded its own removal.
+    wait_for("n2 has recorded its removal", || {
+        let status = HttpClient::new(dev.ports.http(0)).get("/v1/cluster/status").json();
+        if status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 1) { Ok(()) } else { Err(status.to_string()) }
+    });
+    dev.process.kill();
+    let banner = dev.start();
+    assert!(banner.contains("a cluster of one node"), "{banner}");
+    assert!(["n2", "certs/n2.crt", "certs/n2.key"].iter().all(|file| !dir.join(file).exists()));
+    dev.stop();
+}
+
+#[test]
+fn start_finishes_an_interrupted_setup_and_an_interrupted_clean_up() {
+    let mut dev = DevProcess::new(&["--nodes", "1"]);
+    let dir = dev.dir.path().join(".quorate");
+    for file in
+        ["certs/ca.key", "certs/client.key", "certs/n1.key", "certs/n4.removed", "n4/lock"].map(|file| dir.join(file))
+    {
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(file, "").unwrap();
+    }
+    dev.start();
+    assert!(!dir.join("n4").exists() && !dir.join("certs/n4.removed").exists());
+    dev.stop();
+}

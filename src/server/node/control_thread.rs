@@ -220,6 +220,9 @@ impl ControlPlane {
                 self.join(&spec.roster, false).await?;
                 let store = self.store.as_ref().expect("the store is open until a shard takes it");
                 let bootstrap = Bootstrap::load(store, &spec)?;
+                if let Some(removal) = bootstrap.metadata.registry().removal(self.shared.node) {
+                    return Err(NodeError::Removed { by: removal.by.clone(), metadata: Box::new(bootstrap.metadata) });
+                }
                 self.become_member(bootstrap).await.map_err(|failure| NodeError::JoinFailed(failure.message))?;
             }
         }

@@ -8,7 +8,7 @@
 //!
 //! The certificates of nodes are the list of them: one that appears while the cluster runs is an order to start its
 //! node (`quorate dev add`). What is left of a node that has left the cluster is removed, and its number is not given
-//! again.
+//! again. The clean-up begins by renaming the certificate to `NAME.removed`, and any later start finishes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -32,6 +32,8 @@ use crate::cluster::key_sync::generate_key;
 pub const NODES_MAX: u16 = 16;
 /// The smallest number that no node has had, in a file beside the certificates.
 const NEXT_NODE_FILE: &str = "next-node";
+/// The extension of the certificate of a node whose files are being deleted.
+const REMOVED_EXTENSION: &str = "removed";
 /// Control port of node i is `base + 10 * i`; its shards follow it.
 const PORT_STEP: u16 = 10;
 /// HTTP port of node i is `base + 80 + i`.
@@ -137,6 +139,7 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
         let restricted = fs::set_permissions(&options.dir, fs::Permissions::from_mode(0o700));
         restricted.map_err(|source| DevError::file(&options.dir, source))?;
     }
+    delete_removed_nodes(&options.dir, &certs)?;
     let reused = !node_numbers(&certs)?.is_empty();
     make_certificates(&certs, if reused { 0 } else { options.nodes })?;
     let mut runner = DevRunner { options, certs, nodes: BTreeMap::new(), s3_key: (String::new(), String::new()) };
@@ -173,10 +176,11 @@ struct DevRunner<'a> {
 }
 
 impl DevRunner<'_> {
-    /// Starts each node that has a certificate and does not run.
+    /// Starts each node that has a certificate and does not run, and cleans up those that turn out to have left.
     fn start(&mut self) -> Result<(), DevError> {
         let numbers = node_numbers(&self.certs)?;
         let nodes = u16::try_from(numbers.len()).unwrap_or(u16::MAX);
+        let mut removed = Vec::new();
         for number in numbers {
             if self.nodes.contains_key(&number) {
                 continue;
@@ -190,8 +194,17 @@ impl DevRunner<'_> {
                 nodes,
                 commit: self.options.commit,
             };
-            let node = Node::start(options).map_err(|source| DevError::node(node_name(number), source))?;
-            self.nodes.insert(number, node);
+            match Node::start(options) {
+                Ok(node) => drop(self.nodes.insert(number, node)),
+                Err(NodeError::Removed { metadata, .. }) => removed.push((number, *metadata)),
+                Err(source) => return Err(DevError::node(node_name(number), source)),
+            }
+        }
+        for (number, metadata) in removed {
+            // The previous process may have stopped before any other node learned of the removal.
+            if self.nodes.values().any(|node| node.merge_metadata(metadata.clone())) {
+                self.remove_node_files(number)?;
+            }
         }
         Ok(())
     }
@@ -217,9 +230,9 @@ impl DevRunner<'_> {
     fn wait_until_connected(&mut self) -> Result<(), DevError> {
         let start = Instant::now();
         while !self.nodes.values().all(|node| node.is_connected() && (node.is_admitted() || !node.is_member())) {
-            if start.elapsed() > CONNECT_TIMEOUT || self.nodes.values().any(Node::is_finished) {
-                // A node that has stopped, for example with a stale directory, has a better explanation.
-                self.poll_nodes()?;
+            // A node may stop meanwhile, because it was leaving or because its directory is stale.
+            self.poll_nodes()?;
+            if start.elapsed() > CONNECT_TIMEOUT {
                 return Err(DevError::NotConnected(CONNECT_TIMEOUT));
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -258,14 +271,10 @@ impl DevRunner<'_> {
 
     /// A node that has left needs another certificate and another directory to come back.
     fn remove_node_files(&self, number: u16) -> Result<(), DevError> {
-        let name = node_name(number);
-        let data = self.options.dir.join(&name);
-        fs::remove_dir_all(&data).map_err(|source| DevError::file(&data, source))?;
-        for extension in ["crt", "key"] {
-            let file = self.certs.join(format!("{name}.{extension}"));
-            fs::remove_file(&file).map_err(|source| DevError::file(&file, source))?;
-        }
-        Ok(())
+        let certificate = self.certs.join(format!("{}.crt", node_name(number)));
+        let marked = fs::rename(&certificate, certificate.with_extension(REMOVED_EXTENSION));
+        marked.map_err(|source| DevError::file(&certificate, source))?;
+        delete_removed_nodes(&self.options.dir, &self.certs)
     }
 
     fn write_profiles(&self, reused: bool) -> Result<DevCluster, DevError> {
@@ -295,7 +304,10 @@ impl DevRunner<'_> {
     /// The same, made anew unless a node knows it. Nodes that are added hear of it from the others.
     fn ensure_s3_key(&self) -> Result<(String, String), DevError> {
         let mut keys = AccessKeys::default();
-        for node in self.nodes.values() {
+        // A node that is leaving can stop at any time.
+        let stays =
+            |node: &&Node| node.metadata().is_none_or(|metadata| !metadata.layout().leaving().contains(&node.id()));
+        for node in self.nodes.values().filter(stays) {
             keys = node.merge_access_keys(keys).map_err(DevError::Create)?;
         }
         if keys.iter().all(|(_, key)| key.name != S3_KEY) {
@@ -303,12 +315,29 @@ impl DevRunner<'_> {
             keys = keys.join(AccessKeys::single(id, key));
             self.nodes
                 .values()
+                .filter(stays)
                 .try_for_each(|node| node.merge_access_keys(keys.clone()).map(drop))
                 .map_err(DevError::Create)?;
         }
         let key = keys.iter().find(|(_, key)| key.name == S3_KEY);
         Ok(key.map(|(id, key)| (id.to_owned(), key.secret.expose().to_owned())).unwrap_or_default())
     }
+}
+
+/// Deletes the files of all nodes that are marked as removed. The mark goes last, so this can be interrupted and repeated.
+fn delete_removed_nodes(dir: &Path, certs: &Path) -> Result<(), DevError> {
+    let check = |path: &Path, deleted: std::io::Result<()>| match deleted {
+        Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(DevError::file(path, source)),
+        _ => Ok(()),
+    };
+    for name in numbered_files(certs, REMOVED_EXTENSION)?.into_iter().map(node_name) {
+        let data = dir.join(&name);
+        check(&data, fs::remove_dir_all(&data))?;
+        for file in ["key", REMOVED_EXTENSION].map(|extension| certs.join(&name).with_extension(extension)) {
+            check(&file, fs::remove_file(&file))?;
+        }
+    }
+    Ok(())
 }
 
 fn node_name(number: u16) -> String {
@@ -331,11 +360,16 @@ fn s3_address(options: &DevOptions, number: u16) -> Option<SocketAddr> {
 
 /// The numbers of the nodes that have a certificate, rising.
 fn node_numbers(certs: &Path) -> Result<BTreeSet<u16>, DevError> {
+    numbered_files(certs, "crt")
+}
+
+/// Returns the numbers of the nodes that have a file with this extension.
+fn numbered_files(certs: &Path, extension: &str) -> Result<BTreeSet<u16>, DevError> {
     let file_error = |source| DevError::file(certs, source);
     let mut numbers = BTreeSet::new();
     for entry in fs::read_dir(certs).map_err(file_error)? {
         let file = entry.map_err(file_error)?.file_name();
-        let name = file.to_str().and_then(|file| file.strip_suffix(".crt")?.strip_prefix('n'));
+        let name = file.to_str().and_then(|file| file.strip_suffix(extension)?.strip_suffix('.')?.strip_prefix('n'));
         // A leading zero would be another name for the same node.
         numbers.extend(name.and_then(|number| number.parse::<u16>().ok()).filter(|number| *number > 0));
     }
@@ -356,13 +390,16 @@ fn next_number(certs: &Path) -> Result<u16, DevError> {
 /// Whatever is missing of the certificates; what is there stays. `nodes` are made for a new cluster.
 fn make_certificates(certs: &Path, nodes: u16) -> Result<(), DevError> {
     let now = CertTime::now();
-    let authority = match certs.join(CERTIFICATE_FILE).exists() {
-        true => Authority::load(certs)?,
-        false => Authority::create(certs, random_cluster()?, AUTHORITY_LIFETIME, now)?,
-    };
+    // `replace` renames the certificate into place last, and overwrites a key that an interrupted start left behind.
+    if !certs.join(CERTIFICATE_FILE).exists() {
+        Authority::generate(random_cluster()?, AUTHORITY_LIFETIME, now)?
+            .replace(certs)
+            .map_err(AuthorityError::from)?;
+    }
+    let authority = Authority::load(certs)?;
     for (name, role) in [("client", Role::Client("dev".to_owned())), ("admin", Role::Admin("dev".to_owned()))] {
         if !certs.join(format!("{name}.crt")).exists() {
-            authority.issue(name, role, LEAF_LIFETIME, now)?.write(certs, name)?;
+            authority.issue(name, role, LEAF_LIFETIME, now)?.replace(certs, name)?;
         }
     }
     issue_nodes(&authority, certs, 1..nodes + 1)
@@ -372,7 +409,7 @@ fn issue_nodes(authority: &Authority, certs: &Path, numbers: std::ops::Range<u16
     for number in numbers {
         let (name, next) = (node_name(number), certs.join(NEXT_NODE_FILE));
         fs::write(&next, format!("{}\n", number + 1)).map_err(|source| DevError::file(&next, source))?;
-        authority.issue(&name, Role::Node(random_node()?), LEAF_LIFETIME, CertTime::now())?.write(certs, &name)?;
+        authority.issue(&name, Role::Node(random_node()?), LEAF_LIFETIME, CertTime::now())?.replace(certs, &name)?;
     }
     Ok(())
 }

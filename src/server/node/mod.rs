@@ -113,6 +113,13 @@ impl Node {
         self.shared.metadata().map(|metadata| ClusterMetadata::clone(&metadata))
     }
 
+    /// Merges another node's metadata into this node's. Returns whether this node is a member and has stored the result.
+    fn merge_metadata(&self, metadata: ClusterMetadata) -> bool {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.commands.blocking_send(ControlCommand::Metadata(Box::new(metadata), Some(reply_tx))).is_ok()
+            && reply_rx.blocking_recv().is_ok()
+    }
+
     /// Gives it more access keys of the S3 door, as an administrator does. All that there are then.
     pub fn merge_access_keys(&self, new_keys: AccessKeys) -> Result<AccessKeys, Failure> {
         let (reply_tx, reply_rx) = oneshot::channel();
