@@ -153,7 +153,8 @@ fn node_with_a_wrong_clock_stamps_no_write_and_is_named() {
 #[test]
 fn wrong_clocks_neither_shorten_a_ttl_nor_hide_a_value_and_fail_readiness() {
     let clocks = [0, -SKEW_SECS, SKEW_SECS];
-    let cluster = with_clocks(clocks);
+    // All clocks are shifted, because the certificates are not valid in the past.
+    let cluster = with_clocks(clocks.map(|ahead| ahead + SKEW_SECS));
     wait_for_skew(&cluster, clocks);
     for (writer, http) in cluster.http_clients().iter().enumerate() {
         let target = item_path("t", &format!("by {writer}"));
@@ -161,7 +162,7 @@ fn wrong_clocks_neither_shorten_a_ttl_nor_hide_a_value_and_fail_readiness() {
         for reader in cluster.http_clients() {
             let read = reader.get(&format!("{target}?quorum=strict&r=3")).expect(200);
             let expiry = humantime::parse_rfc3339(read.header("quorate-expires").unwrap()).unwrap();
-            let remaining = expiry.duration_since(SystemTime::now()).unwrap().as_secs();
+            let remaining = expiry.duration_since(SystemTime::now()).unwrap().as_secs() - SKEW_SECS.unsigned_abs();
             assert!((300..=600).contains(&remaining), "{remaining} s remain of a write through node {writer}");
         }
     }

@@ -267,8 +267,10 @@ fn removing_a_dead_owner_beside_an_unverified_one_needs_accept_loss() {
     cluster.start_node(2);
     cluster.wait_ready(&[0]);
     let remove = ["change", "--remove", "n2", "--dead", "--timeout", "2s"];
-    let refused = cluster_command(&cluster, &remove).expect_code(1);
-    refused.expect_stderr(&["dead members (n2) and unverified or empty members (n3)", "--accept-loss"]);
+    wait_for("the shard of n1 has reported that it is verified", || {
+        let error = cluster_command(&cluster, &remove).expect_code(1).expect_stderr(&["--accept-loss"]).stderr;
+        if error.contains("dead members (n2) and unverified or empty members (n3)") { Ok(()) } else { Err(error) }
+    });
     let accept = [&remove[..], &["--accept-loss"]].concat();
     let plan = cluster_command(&cluster, &accept).expect_code(0).text();
     assert!(plan.contains("as few as 1 of 3 copies verified") && !plan.contains("Every partition"), "{plan}");

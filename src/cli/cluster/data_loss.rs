@@ -30,7 +30,7 @@ pub(super) fn accept_all(registry: MemberRegistry) -> MemberRegistry {
     all.into_iter().fold(registry, |registry, (node, gone)| registry.with_removal(node, gone))
 }
 
-/// Returns the dead and unverified owners of a partition in `layout` if their loss has to be accepted, and none otherwise.
+/// Returns the dead and unverified owners of a partition in `layout` if their loss has yet to be accepted.
 pub(super) fn unapproved_missing_owners(
     registry: &MemberRegistry,
     layout: &Layout,

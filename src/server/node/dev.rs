@@ -324,7 +324,7 @@ impl DevRunner<'_> {
     }
 }
 
-/// Deletes the files of all nodes that are marked as removed. The mark goes last, so this can be interrupted and repeated.
+/// Deletes the files of all nodes that are marked as removed. The mark goes last, so this can be repeated.
 fn delete_removed_nodes(dir: &Path, certs: &Path) -> Result<(), DevError> {
     let check = |path: &Path, deleted: std::io::Result<()>| match deleted {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(DevError::file(path, source)),
