@@ -1,9 +1,9 @@
 //! Detects a recovery that dropped fsynced writes.
 //!
-//! RocksDB replays the write-ahead log up to its first damaged record and reports success, because it cannot tell damage
-//! from the torn tail that a power loss leaves. The *sync watermark* is the sequence number up to which the log is known
-//! to be fsynced, kept in a file of its own. A database that opens below it has lost fsynced writes, whether its log was
-//! damaged, truncated or deleted.
+//! RocksDB replays the write-ahead log up to its first damaged record and reports success, because it cannot tell
+//! damage from the torn tail that a power loss leaves. The *sync watermark* is the sequence number up to which the log
+//! is known to be fsynced, kept in a file of its own. A database that opens below it has lost fsynced writes, whether
+//! its log was damaged, truncated or deleted.
 //!
 //! Such a database is an older state of itself, including its purge epoch and replica configurations. It is therefore
 //! treated like a restored copy: I4 (unknown is not absent).

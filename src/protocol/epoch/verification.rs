@@ -58,7 +58,7 @@ impl fmt::Display for UnverifiedReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Moved => {
-                "this data directory was restored, moved or recovered from a damaged log: this may be an older copy of it"
+                "this data directory was restored, moved or had a damaged log: this may be an older copy of it"
             }
             Self::PowerLoss => "the machine went down, and the node ran without `sync` durability then",
             Self::DiskFailed => "an fsync failed while the node ran without `sync` durability",
