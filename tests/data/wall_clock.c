@@ -1,9 +1,21 @@
 /* A wrong wall clock for one process: loaded in front of libc, it adds WALL_CLOCK_AHEAD seconds to the time of day. The
- * stopwatch stays as it is, as on a machine whose clock was set wrong. */
+ * stopwatch stays as it is, as on a machine whose clock was set wrong. SIGUSR1 adds 20 more minutes. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <signal.h>
 #include <stdlib.h>
 #include <time.h>
+
+static volatile sig_atomic_t jumps;
+
+static void jump(int number) {
+    (void)number;
+    jumps++;
+}
+
+__attribute__((constructor)) static void install(void) {
+    signal(SIGUSR1, jump);
+}
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     static int (*real)(clockid_t, struct timespec *);
@@ -15,7 +27,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     }
     int result = real(clock, time);
     if (result == 0 && clock == CLOCK_REALTIME) {
-        time->tv_sec += ahead;
+        time->tv_sec += ahead + jumps * 20 * 60;
     }
     return result;
 }

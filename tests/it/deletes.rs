@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_protocol::replica::{KeyKind, LOG_BYTES_MAX};
+use quorate_protocol::replica::KeyKind;
 use serde_json::{Value as Json, json};
 
 use crate::clock_skew::set_clock;
@@ -22,7 +22,10 @@ const NEIGHBOR: &str = "/v1/kv/default/k/neighbor";
 fn start(nodes: usize, purge_after: &str) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes, ..ClusterOptions::SMALL });
     cluster.set_purge_after(purge_after);
-    (0..nodes).for_each(|node| cluster.start_node(node));
+    for node in 0..nodes {
+        set_clock(&mut cluster, node, 0);
+        cluster.start_node(node);
+    }
     cluster.create_with(&["--partitions", "4"]).expect_code(0);
     cluster.wait_all_ready();
     cluster
@@ -70,30 +73,29 @@ fn read(cluster: &TestCluster, node: usize, r: usize) -> HttpResponse {
     })
 }
 
+/// Makes two owners of [`ITEM`] forget its write IDs. Their clocks jump by 20 minutes, which is more than the change
+/// log keeps, and then each write to the partition trims a few entries.
+fn expire_change_logs(cluster: &mut TestCluster, owners: &[usize]) {
+    for node in owners {
+        cluster.nodes[*node].signal(Signal::USR1);
+    }
+    for _ in 0..8 {
+        cluster.http(owners[0]).put(&format!("{NEIGHBOR}?quorum=strict"), None, b"").expect(200);
+    }
+}
+
 /// The first put is forwarded to a paused owner and then to another one. The paused owner executes its copy of the
-/// request after the second put and many unrelated writes.
+/// request after the second put, when the change logs have forgotten the first.
 #[test]
 fn forwarded_put_that_resumes_late_does_not_undo_a_newer_put() {
     let mut cluster = start(4, "1h");
-    let ([first, second, _], forwarder) = owners_and_fallback(&cluster);
+    let ([first, second, third], forwarder) = owners_and_fallback(&cluster);
     cluster.http(forwarder).put(&format!("{STRICT_ITEM}&w=3"), None, b"v0").expect(200);
 
     cluster.nodes[first].signal(Signal::STOP);
     cluster.http(forwarder).put(&format!("{STRICT_ITEM}&timeout_ms=10000"), None, b"v1").expect(200);
-    let http = cluster.http(second);
-    http.put(STRICT_ITEM, None, b"v2").expect(200);
-    // A write takes 48 bytes of the change log, and each turn trims only a few entries.
-    for batch in 0..=LOG_BYTES_MAX / 48 / 100 {
-        let put = |n| {
-            let sort = format!("{:064}", batch * 100 + n);
-            let item = json!({"table": "default", "key": "k", "sort": sort, "value": "", "quorum": "strict"});
-            json!({ "put": item })
-        };
-        http.request("POST", "/v1/batch", &[], (0..100).map(put).collect::<Json>().to_string().as_bytes()).expect(200);
-    }
-    for _ in 0..4 {
-        http.put(&format!("{NEIGHBOR}?quorum=strict"), None, b"").expect(200);
-    }
+    cluster.http(second).put(STRICT_ITEM, None, b"v2").expect(200);
+    expire_change_logs(&mut cluster, &[second, third]);
     cluster.nodes[first].signal(Signal::CONT);
 
     cluster.wait_all_writable();
@@ -116,16 +118,8 @@ fn attempts_that_the_change_log_forgot_undo_no_delete_and_no_put() {
     cluster.http(1).request("PUT", STRICT_ITEM, &write_id, b"old").expect(200);
     cluster.http(1).request("DELETE", STRICT_ITEM, &[], &[]).expect(200);
 
-    // The change log forgets a write at the first write that is more than 15 minutes younger.
-    (0..3).for_each(|node| set_clock(&mut cluster, node, 20 * 60));
-    for node in [1, 2] {
-        stop(&mut cluster, node);
-        cluster.start_node(node);
-    }
-    cluster.wait_ready(&[1, 2]);
-    for _ in 0..4 {
-        cluster.http(1).put(NEIGHBOR, None, b"").expect(200);
-    }
+    expire_change_logs(&mut cluster, &[1, 2]);
+    set_clock(&mut cluster, 0, 20 * 60);
     cluster.start_node(0);
     cluster.wait_all_ready();
     read(&cluster, 0, 3).expect(404);
