@@ -2,12 +2,12 @@
 
 use quorate_protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX, VECTOR_ENTRIES_MAX};
 
-/// Bytes of a request's target and headers together. A context has 60 bytes and 16 for each of up to 4,096 entries of
-/// its vector, in base64 about 86 KiB: a client must always be able to hand back what it was given. Ordinary contexts
+/// Bytes of a request's target and headers together. A context has 60 bytes and 24 for each of up to 4,096 entries of
+/// its vector, in base64 about 128 KiB: a client must always be able to hand back what it was given. Ordinary contexts
 /// have a few hundred bytes.
-pub const HEADER_BYTES_MAX: usize = 112 * 1024;
+pub const HEADER_BYTES_MAX: usize = 144 * 1024;
 
-const CONTEXT_CHARACTERS_MAX: usize = (64 + VECTOR_ENTRIES_MAX * 16).div_ceil(3) * 4;
+const CONTEXT_CHARACTERS_MAX: usize = (64 + VECTOR_ENTRIES_MAX * 24).div_ceil(3) * 4;
 const PATH_CHARACTERS_MAX: usize = 3 * (TABLE_BYTES_MAX + KEY_BYTES_MAX + SORT_KEY_BYTES_MAX) + 16;
 const OTHER_CHARACTERS_MIN: usize = 8 * 1024;
 const _: () = assert!(CONTEXT_CHARACTERS_MAX + PATH_CHARACTERS_MAX + OTHER_CHARACTERS_MIN <= HEADER_BYTES_MAX);

@@ -103,7 +103,7 @@ fn context_that_is_garbage_truncated_forged_foreign_or_old_is_refused() {
         (&changed(20, "A"), "forged or damaged"),
         (&changed(0, "B"), "format"),
         (&other, "belongs to another"),
-        (&"A".repeat(90_000), "cut short or padded"),
+        (&"A".repeat(135_000), "cut short or padded"),
     ] {
         for call in [put("/v1/kv/t/k", "y"), delete("/v1/kv/t/k")] {
             let reply = server.send(&call.header("Quorate-Context", text));

@@ -32,16 +32,16 @@ fn read_until_closed(mut stream: TcpStream) -> (Vec<u8>, Duration) {
 fn headers_have_a_bound_that_every_context_fits() {
     let server = TestServer::open();
     // The longest context that there can be: it is judged by the node, not by its length.
-    let token = "A".repeat(87_460);
+    let token = "A".repeat(131_152);
     let longest = put("/v1/kv/t/k", "x").header("Quorate-Context", &token);
     server.send(&longest).assert_error(400, "bad_input", &["format 0"]);
     let over = get("/healthz").header("X-Filler", "x".repeat(HEADER_BYTES_MAX));
-    server.send(&over).assert_error(431, "headers_too_large", &["the limit is 114688"]);
-    let target = get(format!("/healthz?{}", "x".repeat(60_000))).header("X-Filler", "x".repeat(60_000));
+    server.send(&over).assert_error(431, "headers_too_large", &["the limit is 147456"]);
+    let target = get(format!("/healthz?{}", "x".repeat(60_000))).header("X-Filler", "x".repeat(90_000));
     server.send(&target).assert_error(431, "headers_too_large", &[]);
     // Past what is parsed at all, the answer is the same for all.
     let huge = server.send(&get("/healthz").header("X-Filler", "x".repeat(1 << 20)));
-    huge.assert_error(431, "headers_too_large", &["114688 bytes", "100 headers"]);
+    huge.assert_error(431, "headers_too_large", &["147456 bytes", "100 headers"]);
     let many = (0..200).fold(get("/healthz"), |call, at| call.header(&format!("X-{at}"), "x"));
     server.send(&many).assert_error(431, "headers_too_large", &["100 headers"]);
     assert_eq!(server.send(&get("/healthz")).status, 200);
