@@ -202,7 +202,8 @@ impl TestCluster {
     fn export(&self) -> Vec<String> {
         let path = self.path("export.jsonl");
         assert_eq!(self.quorate(&format!("export --output {}", path.display())), CommandOutcome::Success);
-        fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
+        let text = fs::read_to_string(path).unwrap();
+        text.lines().filter(|line| !jsonl::envelope::is_envelope_line(line.as_bytes())).map(str::to_owned).collect()
     }
 }
 
@@ -223,7 +224,10 @@ fn put_get_and_delete_end_as_they_should() {
     assert_eq!(cluster.quorate(&format!("put /wA= @{file} --base64 --sort /w==")), CommandOutcome::Success);
     assert_eq!(
         cluster.export(),
-        [r#"{"table":"default","key_base64":"/wA=","sort_base64":"/w==","value":"from a file","expires_at":null}"#]
+        [concat!(
+            r#"{"table":"default","key_base64":"/wA=","sort_base64":"/w==","value":"from a file","#,
+            r#""written_at":"1970-01-01T00:00:01.005Z","expires_at":null}"#
+        )]
     );
     cluster.fake.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(FailureCode::QuorumNotMet)));
     assert_eq!(cluster.try_quorate("put k third").unwrap_err().0, 5);

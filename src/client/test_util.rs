@@ -22,7 +22,7 @@ use bytes::Bytes;
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{Authority, CertTime, Credentials, Identity, Role};
 use quorate_protocol::replica::ItemKey;
-use quorate_protocol::ring::{KeyHash, Layout, Member, RingParameters, Roster, partition_of};
+use quorate_protocol::ring::{ClusterMetadata, KeyHash, Layout, Member, RingParameters, Roster, Tables, partition_of};
 use quorate_protocol::types::*;
 use quorate_protocol::version;
 use quorate_protocol::version::{ConflictPolicy, Dot, ItemHeader, Siblings, TokenKey, TokenKeys, Version};
@@ -373,7 +373,12 @@ impl FakeCluster {
             Kind::Status => (Kind::StatusReply, encode_control(&status_of(node))),
             Kind::Counts => (Kind::CountsReply, encode_control(&NodeStatsReply::default())),
             Kind::State => (Kind::StateReply, encode_control(&state(node.spec.lock().unwrap().clone()))),
-            Kind::Create => {
+            Kind::Tables => (Kind::TablesReply, Tables::default().to_record()),
+            Kind::Metadata => {
+                let roster = self.view.lock().unwrap().roster.clone();
+                (Kind::MetadataReply, ClusterMetadata::initial(&roster, self.layout()).unwrap().to_record().into())
+            }
+            Kind::Create | Kind::Join => {
                 let (spec, _) = decode_with_layout::<ClusterSpec>(&frame.body, "create").unwrap();
                 *node.spec.lock().unwrap() = Some(spec.clone());
                 (Kind::Created, encode_control(&state(Some(spec))))
@@ -434,6 +439,9 @@ impl FakeCluster {
                 let reply = self.read(node, &request.address, &behavior);
                 answer(Kind::GetReply, reply.to_body())
             }
+            None if kind == Kind::Range => {
+                answer(Kind::RangeReply, range(node, &RangeRequest::decode(frame.body.clone()).unwrap()).to_body())
+            }
             None if kind == Kind::Inspect => {
                 let reply = inspect(node, &InspectRequest::decode(frame.body.clone()).unwrap());
                 answer(Kind::InspectReply, reply.to_body())
@@ -483,7 +491,7 @@ impl FakeCluster {
                 expires_at: put.expires_at.resolve(wall_clock_now()),
                 context_hash: 0,
                 policy_flipped: false,
-                preserved_time: None,
+                preserved_time: put.preserved_time,
                 checksum,
                 value,
             };
@@ -551,6 +559,19 @@ fn inspect(node: &FakeNode, request: &InspectRequest) -> InspectReply {
     let found =
         record.map_or(InspectResult::Absent, |record| InspectResult::Header(ItemHeader::extract(&record).unwrap()));
     InspectReply { result: found, unverified: false, hinted: false }
+}
+
+/// Lists the rest of a key in one page, and leaves it to the client to read each item.
+fn range(node: &FakeNode, request: &RangeRequest) -> EncodedPage {
+    assert!(request.until.is_empty() && !request.reverse && !request.after_first, "not supported: {request:?}");
+    let mut page = EncodedPage { end: true, last_sort_key: Bytes::new(), items: EncodedItems::default() };
+    for (key, _) in node.items.lock().unwrap().range(item_key(&request.first)..) {
+        let (_, address) = ItemKey::from_bytes(key.clone()).unwrap().parts().unwrap();
+        if (address.table(), address.key()) == (request.first.table(), request.first.key()) {
+            page.items.push(address.sort(), None);
+        }
+    }
+    page
 }
 
 /// Pages of at most three keys, so that they are many.
