@@ -195,7 +195,7 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// Sets the write ID, so that this request and earlier ones with the same ID are one write. The default is a new ID.
+    /// Sets the write ID, so that this request and earlier ones with the same ID are one write.
     ///
     /// The request counts as a repeat: it reads a quorum first and leaves a receipt in the item.
     pub const fn write_id(mut self, write_id: WriteId) -> Self {

@@ -23,8 +23,8 @@
 //! A sibling can still hold an attribute that was removed. Two things keep it from coming back:
 //!
 //! - A *removal marker* has the stamp of the removal, and wins over every earlier change of the attribute.
-//! - The *history* is a version vector of the writes whose attributes the writer has read. An attribute that a version's
-//!   history covers and that the version lacks was removed, as in an observed-remove set (Bieniusa et al., 2012).
+//! - The *history* is a version vector of the writes whose attributes the writer has read. If a version lacks an
+//!   attribute that its history covers, it was removed, as in an observed-remove set (Bieniusa et al., 2012).
 //!
 //! The history does not grow with the number of removals, so only the newest [`REMOVAL_MARKERS_MAX`] markers are kept.
 //! Without its marker, a removal no longer wins over a concurrent change that it has not seen. Markers and history

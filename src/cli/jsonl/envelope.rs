@@ -6,8 +6,8 @@
 //! {"export_end":{"lines":1,"xxh128":"5c0e.."}}
 //! ```
 //!
-//! The trailer has the number of item lines and the XXH3-128 of all bytes before it. Input with a header must end with a
-//! matching trailer. Input with neither is a plain list of items.
+//! The trailer has the number of item lines and the XXH3-128 of all bytes before it. Input with a header must end with
+//! a matching trailer. Input with neither is a plain list of items.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read as _, Write};
