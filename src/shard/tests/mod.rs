@@ -3,8 +3,10 @@
 mod anti_entropy;
 mod backups;
 pub(crate) mod cluster;
+mod dead_owners;
 mod disk;
 mod duplicate_dots;
+mod expiry_clock;
 mod headers;
 mod hinted_handoff;
 mod inspect;

@@ -20,7 +20,7 @@ fn remove_nodes(cluster: &mut TestCluster, nodes: &[u16], word: &RemovedBy) {
     mark_gone(cluster, nodes, &Removal { by: word.clone(), accept_loss: false });
 }
 
-fn mark_gone(cluster: &mut TestCluster, nodes: &[u16], gone: &Removal) {
+pub(super) fn mark_gone(cluster: &mut TestCluster, nodes: &[u16], gone: &Removal) {
     let newest = cluster.views.iter().max_by_key(|view| view.layout.id()).unwrap().clone();
     let gone = |at: &u16| (NodeId::new(u128::from(*at) + 1), gone.clone());
     let without = |registry: MemberRegistry, at| {
