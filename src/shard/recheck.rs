@@ -86,8 +86,8 @@ impl Recheck {
         if incarnation.as_ref() != partners.incarnations.get(&pair.peer) {
             partners.incarnations.remove(&pair.peer);
             partners.pending.remove(&pair.peer);
-            // An unverified replica keeps what it got from a partner that is now unreachable. Otherwise its owners would
-            // all have to be up at once.
+            // An unverified replica keeps what it got from a partner that is now unreachable. Otherwise its owners
+            // would all have to be up at once.
             if incarnation.is_some()
                 && let Some(waiting) = cx.local.unverified.get_mut(&pair.partition)
             {

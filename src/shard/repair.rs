@@ -4,9 +4,9 @@
 //! answered and the record is still corrupt, it is quarantined and replaced by the join of their copies. Whatever only
 //! this node had is lost, as it would be with its disk.
 //!
-//! An owner whose copy is corrupt too counts as having nothing, because waiting cannot bring its data back. If W or more
-//! copies are missing from the join, an acknowledged write may be lost, and `quorate_lossy_repairs_total` says so. An
-//! owner whose copy is only unavailable is waited for in that case.
+//! An owner whose copy is corrupt too counts as having nothing, because waiting cannot bring its data back. If W or
+//! more copies are missing from the join, an acknowledged write may be lost, and `quorate_lossy_repairs_total` says so.
+//! An owner whose copy is only unavailable is waited for in that case.
 
 use quorate_protocol::replica::{ItemKey, Mutation, decode_verified};
 use quorate_protocol::version::Siblings;

@@ -91,7 +91,7 @@ impl Cluster {
             let progress = ShardProgress { epoch: applied.unwrap_or_default().epoch, blocker, disturbances };
             let wall_time = WallTime::from_millis(self.now.as_nanos() / 1_000_000 + clock_ahead_ms);
             self.input(at, |tracker, now| {
-                tracker.handle_tick(now, wall_time, &[progress], blocker != Some(PurgeBlocker::Unverified))
+                tracker.handle_tick(now, wall_time, &[progress], blocker != Some(PurgeBlocker::Unverified));
             });
         }
     }

@@ -31,8 +31,8 @@ pub struct PurgeConfig {
     pub me: NodeId,
     /// The least time for which a tombstone is kept. An epoch lasts at least `purge_after / QUIET_EPOCHS`.
     pub purge_after: Duration,
-    /// Whether the operator has accepted that this directory may bring back deleted values. It is then admitted at once,
-    /// however old it is.
+    /// Whether the operator has accepted that this directory may bring back deleted values. It is then admitted at
+    /// once, however old it is.
     pub accept_loss: bool,
 }
 

@@ -234,13 +234,16 @@ mod tests {
                     WriteIdUse { dot, write_id: WriteId::new(id), fingerprint, key_hash: key_hash(&key(at)) }
                 };
                 let uses: Vec<_> = turn.into_iter().map(change).collect();
-                uses.iter().for_each(|used| log.push(*used));
+                for used in &uses {
+                    log.push(*used);
+                }
                 listed.push_back(uses);
                 let mut batch = Batch::default();
                 log.flush_into(PartitionId::new(0), wall_time, &mut batch);
                 listed.drain(..batch.mutations.len() - 1);
                 for (id, key) in (0..27).map(|both: u8| (WriteId::new(u128::from(both / 3)), key(both % 3))) {
-                    let wanted = listed.iter().flatten().filter(|it| (it.write_id, it.key_hash) == (id, key_hash(&key)));
+                    let wanted =
+                        listed.iter().flatten().filter(|it| (it.write_id, it.key_hash) == (id, key_hash(&key)));
                     let found = log.uses_of(id, &key).map(|(dot, _)| dot);
                     prop_assert!(found.eq(wanted.map(|change| change.dot)));
                 }

@@ -432,8 +432,8 @@ impl Siblings {
 
     /// Keeps only the latest of the last-writer-wins versions. Siblings are not affected.
     ///
-    /// A loser's dot enters the vector with its own timestamp, or with `stamp` if that is higher. The winner's timestamp
-    /// would make the join depend on the order of its inputs.
+    /// A loser's dot enters the vector with its own timestamp, or with `stamp` if that is higher. The winner's
+    /// timestamp would make the join depend on the order of its inputs.
     fn resolve_lww(&mut self, initial_policy: ConflictPolicy, stamp: Hlc) {
         if self.versions.len() < 2 {
             return;

@@ -173,7 +173,8 @@ proptest! {
 
     #[test]
     fn words_of_exchanges_come_back_as_they_went(
-        (incarnation, root, leaf, hash) in any::<(u64, u64, u16, u64)>(), inner in prop::collection::vec(any::<u8>(), 0..64),
+        (incarnation, root, leaf, hash) in any::<(u64, u64, u16, u64)>(),
+        inner in prop::collection::vec(any::<u8>(), 0..64),
         (after, until) in (any_bytes(0..99), any_bytes(0..99)),
         sums in prop::collection::vec(any::<u64>(), 0..70), more in any::<bool>(),
         items in prop::collection::vec((any_bytes(0..50), any::<u64>()), 0..9),

@@ -177,7 +177,8 @@ impl ShardEnv {
         self.admitted && (self.purge.epoch.accepts(label) || self.has_bug(InjectedBug::AcceptOldFrames))
     }
 
-    /// Rejects a request while the shard is not admitted, and a request of another member if its purge epoch is too old.
+    /// Rejects a request while the shard is not admitted, and a request of another member if its purge epoch is too
+    /// old.
     pub(crate) fn check_purge_epoch(&mut self, header: &Header) -> Result<(), Failure> {
         let kind = Kind::from_u8(header.kind);
         if !self.admitted && !matches!(kind, Some(Kind::Ping | Kind::Inspect)) {

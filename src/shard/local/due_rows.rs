@@ -87,7 +87,8 @@ impl ShardContext<'_> {
         self.env.is_clock_trusted(self.now).then_some(cutoff)
     }
 
-    /// Returns whether this node can tell which values of `item` have expired. It cannot if its clock is known to be wrong.
+    /// Returns whether this node can tell which values of `item` have expired. It cannot if its clock is known to be
+    /// wrong.
     pub(crate) fn can_judge_expiry(&self, item: &Siblings) -> bool {
         self.env.clock_error_ms(self.now).is_none() || item.due_times().expiry.is_none()
     }

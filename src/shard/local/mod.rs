@@ -5,8 +5,8 @@
 //! ```
 //!
 //! Everything that meets a copy goes through here, so that the rules about copies are in one place: what is below the
-//! purge horizon is not stored, what is damaged stays as it is, a write has its room, and nobody is told of what is not safe
-//! yet.
+//! purge horizon is not stored, what is damaged stays as it is, a write has its room, and nobody is told of what is not
+//! safe yet.
 //!
 //! The [`ShardEvent`]s that machines have for each other wait here until the input ends.
 

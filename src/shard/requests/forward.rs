@@ -15,8 +15,8 @@
 //!
 //! A put that is sent to several owners keeps its write ID, and every attempt after the first is marked as a repeat. A
 //! repeat leaves a receipt in the item, which keeps a delayed attempt from taking effect again: I3 (retries are
-//! idempotent). The first attempt leaves none, so once a repeat has been sent, the first attempt's reply is not relayed.
-//! Its owner is sent a repeat instead.
+//! idempotent). The first attempt leaves none, so once a repeat has been sent, the first attempt's reply is not
+//! relayed. Its owner is sent a repeat instead.
 //!
 //! A node that receives a flagged request although it is not an owner, or is still joining, replies with its replica
 //! configuration, because the two nodes disagree about the owners. If no other owner serves the request, the request
@@ -89,8 +89,8 @@ impl Forwarder {
     /// Turns an operation that this node cannot coordinate into a forwarded request.
     ///
     /// This happens when the local copy is unreadable, when the wall clock cannot be trusted, or when the partition has
-    /// moved. The client gets an error that includes `reason` if the request was already forwarded once, or if all other
-    /// owners are down.
+    /// moved. The client gets an error that includes `reason` if the request was already forwarded once, or if all
+    /// other owners are down.
     pub(super) fn forward_operation(
         &mut self,
         replicator: &mut Replicator,

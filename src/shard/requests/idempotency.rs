@@ -2,7 +2,8 @@
 //!
 //! A client sends the same write ID with every attempt of a write. Before minting a dot, the coordinator looks for
 //! earlier uses of that ID in the item's versions and receipts, in the partition's change log and in the replies to the
-//! pre-read, if there was one. Each use consists of a dot and a [`RequestFingerprint`], which identifies the value and the context.
+//! pre-read, if there was one. Each use consists of a dot and a [`RequestFingerprint`], which identifies the value and
+//! the context.
 //!
 //! | Earlier use of the write ID                 | The request is                                             |
 //! |---------------------------------------------|------------------------------------------------------------|
@@ -105,7 +106,7 @@ pub(super) fn try_handle_retry(
     // count toward W.
     let changed = existing.map_or(!item.is_empty(), |existing| existing.item != *item);
     let (partition, key) = (operation.partition, operation.key.clone());
-    let old_bytes = existing.map_or(0, |existing| existing.stored_bytes());
+    let old_bytes = existing.map_or(0, StoredItem::stored_bytes);
     if changed && let Err(failure) = cx.check_hint_capacity(&key, old_bytes, item.record_bytes()) {
         cx.env.counters.hints_rejected += 1;
         replicator.reject(cx, id, &failure);
@@ -158,7 +159,8 @@ fn classify_write_id(
 ) -> WriteIdStatus {
     let unseen = || prior_writes.iter().filter(|(dot, _)| !client_context.covers(*dot));
     // The value can match while the context differs: the client read the item again and did not find its first attempt.
-    // This counts as a retry only if there is nothing left to replace. Otherwise a delete could be acknowledged while the versions it targets remain readable.
+    // This counts as a retry only if there is nothing left to replace. Otherwise a delete could be acknowledged while
+    // the versions it targets remain readable.
     let same_value = unseen().find(|(_, prior)| prior.is_same_value(fingerprint));
     let retried =
         unseen().find(|(_, prior)| *prior == fingerprint).or_else(|| same_value.filter(|_| has_nothing_to_replace()));

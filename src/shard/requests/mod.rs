@@ -26,8 +26,8 @@
 //! - **Context**: the set of dots that a client has seen for an item. The client receives it as an opaque token with
 //!   each successful get or put and sends it with its next put, which replaces the versions that the context *covers*.
 //!   An item *knows* a dot if it holds that version or has replaced it.
-//! - **Write ID**: an identifier that the client chooses for a write and sends with every attempt. Any attempt after the
-//!   first is a *repeat*, and leaves a *receipt* with the ID in the item.
+//! - **Write ID**: an identifier that the client chooses for a write and sends with every attempt. Any attempt after
+//!   the first is a *repeat*, and leaves a *receipt* with the ID in the item.
 //! - **Pre-read**: a quorum read that the coordinator runs before some puts, to learn which versions to replace and
 //!   whether the write ID has been used already.
 //!
@@ -341,7 +341,8 @@ impl RequestCoordinator {
         if operation.role == CoordinatorRole::Fallback {
             operation.relocate_local_copy(cx.env);
         }
-        // A put that is not a retry and replaces every stored value needs only the item's metadata, which may be cached.
+        // A put that is not a retry and replaces every stored value needs only the item's metadata, which may be
+        // cached.
         let ClientRequest::Put(put) = &operation.request else { return };
         let is_logged = cx.logged_writes((operation.partition, &operation.key), put.request.write_id).next().is_some();
         let header_suffices = |local_item: &Siblings| !is_logged && operation.can_write_from_header(local_item);
@@ -391,8 +392,8 @@ impl RequestCoordinator {
             let next = self.reads.start_read(replicator, cx, id, u8::MAX, ReadPurpose::FetchContext);
             return self.advance(cx, next);
         }
-        // Repeat the pre-read if its replies may predate another attempt of this write (see `overwrite`). The same goes for
-        // a new purge epoch, whose cut can raise a delayed attempt's timestamp above those of later writes.
+        // Repeat the pre-read if its replies may predate another attempt of this write (see `overwrite`). The same goes
+        // for a new purge epoch, whose cut can raise a delayed attempt's timestamp above those of later writes.
         let is_cut_raised = policy == ConflictPolicy::LastWriterWins && put.pre_read_epoch != cx.env.purge.epoch;
         let is_stale = is_cut_raised || is_pre_read_stale(put, &item, policy);
         if extend_context_if_full(put, &item, policy) || is_stale && !cx.env.has_bug(InjectedBug::ConsultOnce) {

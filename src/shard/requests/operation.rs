@@ -47,8 +47,8 @@ pub(crate) struct Operation {
     pub(crate) strictness: Strictness,
     /// Whether another node forwarded this request. A request is never forwarded a second time.
     pub(super) forwarded: bool,
-    /// The oldest purge epoch that the request or any copy that it has read comes from. Its hints get this epoch, and the
-    /// node reports no later epoch while the request is in flight.
+    /// The oldest purge epoch that the request or any copy that it has read comes from. Its hints get this epoch, and
+    /// the node reports no later epoch while the request is in flight.
     pub(super) purge_epoch: PurgeEpoch,
     pub(crate) arrived_at: Instant,
     /// The time at which the current read or replication phase began.

@@ -20,7 +20,8 @@
 //!
 //! Usually the owners agree, and each peer then costs one storage scan and about 60 bytes of traffic. An item also
 //! needs a point read if the local copy is corrupt, is too large for a page, is still waiting for its fsync, or has an
-//! expiry time while this node's clock is wrong. Leaving these cases to gets keeps merging, repair and the other consistency rules in one place (see `read`).
+//! expiry time while this node's clock is wrong. Leaving these cases to gets keeps merging, repair and the other
+//! consistency rules in one place (see `read`).
 //!
 //! Deleted items are compared like any others but are not returned. A page may therefore be empty without being the
 //! last one.

@@ -644,8 +644,8 @@ fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation
     cx.env.counters.overwrites_without_read_quorum += u64::from(quorum_missed && put.remote_item.is_none());
     put.pre_read_vectors = std::mem::take(&mut read.peer_vectors);
     if let Some(previous) = put.remote_item.take() {
-        // This is a context fetch, or a repeated pre-read whose only purpose is to find another attempt of the same write.
-        // Keep the context of the first pre-read, so that the put does not replace writes that raced with it.
+        // This is a context fetch, or a repeated pre-read whose only purpose is to find another attempt of the same
+        // write. Keep the context of the first pre-read, so that the put does not replace writes that raced with it.
         merged.join(&previous, cx.env.initial_policy(operation.address.table()));
         // Allow yet another pre-read only if this one was slow. On a hot key, the repeats would otherwise never end.
         put.pre_read_vectors.retain(|_| read.is_slow);

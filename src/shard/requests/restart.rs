@@ -52,9 +52,9 @@ impl RequestRestarter<'_> {
         if let Err(failure) = cx.env.check_owner_limit(partition) {
             // A write that has been sent may still take effect, and only `fail` says so.
             return if operation.write.is_some() {
-                replicator.fail(cx, id)
+                replicator.fail(cx, id);
             } else {
-                replicator.reject(cx, id, &failure)
+                replicator.reject(cx, id, &failure);
             };
         }
         operation.role = if is_owner { CoordinatorRole::Owner } else { CoordinatorRole::Fallback };

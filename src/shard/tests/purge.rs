@@ -466,7 +466,8 @@ fn fallback_rejects_an_old_context_that_it_cannot_check() {
     assert_values(&mut cluster, &k, &["new", "unseen"]);
 }
 
-/// The coordinator does not know the client's previous write, either because it was purged or because the record is lost.
+/// The coordinator does not know the client's previous write, either because it was purged or because the record is
+/// lost.
 #[test]
 fn old_context_replaces_its_own_write_on_an_owner_without_the_record() {
     for is_lost in [false, true] {

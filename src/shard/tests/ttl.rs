@@ -144,8 +144,8 @@ fn value_that_comes_after_its_item_expired_and_was_purged_is_refused() {
     }
 }
 
-/// An owner that has missed the last write of an item expires what it has. By its time of today its tombstone would have
-/// been the last write.
+/// An owner that has missed the last write of an item expires what it has. By its time of today its tombstone would
+/// have been the last write.
 #[test]
 fn end_of_a_value_is_no_later_than_what_replaced_it_where_the_last_write_wins() {
     let mut cluster = three_nodes(Durability::Os);
