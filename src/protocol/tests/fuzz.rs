@@ -125,7 +125,7 @@ fn item() -> Siblings {
             checksum,
             value,
         };
-        let receipt = Receipt { write_id, fingerprint: version.fingerprint(), dot, stamp: Hlc::ZERO };
+        let receipt = Receipt { write_id, fingerprint: version.fingerprint(), dot, stamp: Hlc::ZERO, dormant: n == 1 };
         item.put(&seen, version, ConflictPolicy::Siblings);
         item.add_receipt(receipt, ConflictPolicy::Siblings);
     }

@@ -12,7 +12,13 @@ fn stamp(millis: u64) -> Hlc {
 }
 
 fn receipt_of(version: &Version) -> Receipt {
-    Receipt { write_id: version.write_id, fingerprint: version.fingerprint(), dot: version.dot, stamp: version.hlc }
+    Receipt {
+        write_id: version.write_id,
+        fingerprint: version.fingerprint(),
+        dot: version.dot,
+        stamp: version.hlc,
+        dormant: false,
+    }
 }
 
 /// Generates the replicas of an item after writes, deletes, expiry and exchanges. With few `write_ids`, many writes are
@@ -183,4 +189,24 @@ fn overwrites_whose_attempts_replace_each_other_both_survive() {
     assert_eq!(all.versions().len(), 3);
     all.put(&CausalContext::of(&all), version(dot(3, 2), 40), KeepSiblings);
     assert_eq!(all.versions().len(), 1);
+}
+
+/// A retry that missed its first attempt overwrites a later write, and another retry then finds the first attempt.
+#[test]
+fn dormant_receipt_drops_no_attempt_until_a_write_covers_its_dot() {
+    for dormant in [true, false] {
+        let first = version(dot(1, 1), 1);
+        let (receipt, retry) =
+            (Receipt { dormant, ..receipt_of(&first) }, Version { dot: dot(2, 1), hlc: Hlc::from_bits(3), ..first });
+        let mut a = item(&[(1, 1)], vec![version(dot(1, 2), 2)]);
+        let mut b = a.clone();
+        b.put(&CausalContext::of(&b), retry, KeepSiblings);
+        b.put(&CausalContext::default(), version(dot(3, 1), 4), KeepSiblings);
+        a.add_receipt(receipt, KeepSiblings);
+        assert_round_trip(&a);
+        b.join(&a, KeepSiblings);
+        assert_eq!(b.version(dot(2, 1)).is_some(), dormant);
+        a.put(&CausalContext::of(&a), version(dot(1, 3), 5), KeepSiblings);
+        assert!(joined(&b, &a, KeepSiblings).has_replaced(dot(2, 1)));
+    }
 }
