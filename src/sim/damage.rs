@@ -45,15 +45,15 @@ pub(crate) fn try_damage(sim: &mut SimCluster, node_idx: u16) -> bool {
 pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
     let Some((partition, key)) = sim.nodes[at].disk.random_item(&mut sim.disk_rng) else { return };
-    let (Some(item), record) = (sim.oracle.item_by_key(&key), sim.nodes[at].disk.stored(partition, &key)) else {
-        return;
-    };
+    let Some(item_idx) = sim.oracle.index_of(&key) else { return };
+    let (item, record) = (&sim.oracle.items[item_idx], sim.nodes[at].disk.stored(partition, &key));
     let has_same = |node: &&SimNode| !node.is_damaged() && node.disk.stored_durably(partition, &key) == record;
     let others = owners(sim, item).filter(|node| node.view.me != sim.nodes[at].view.me).filter(has_same).count();
     if others >= usize::from(sim.options.w) && pending_rebalance(sim).is_none() && try_damage(sim, node_idx) {
         sim.trace(|| Some(format!("n{} loses {}", node_idx + 1, key.escape_ascii())));
         sim.nodes[at].disk.lose_record(partition, &key);
         sim.nodes[at].corrupt = true;
+        sim.oracle.items[item_idx].vanished_on.push(node_idx);
     }
 }
 

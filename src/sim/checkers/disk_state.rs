@@ -8,7 +8,6 @@ use quorate_protocol::types::{NodeId, WriteId};
 use quorate_protocol::version::{Dot, VersionVector};
 use quorate_protocol::wire::{Frame, Kind, PutReply};
 
-use super::convergence::has_true_tree;
 use super::history::ItemHistory;
 use super::violation::{Checker, Violation};
 use crate::cluster::SimCluster;
@@ -167,9 +166,10 @@ pub(crate) fn check_verified_node(sim: &mut SimCluster, node_idx: u16) {
         let is_owed =
             item.owners.contains(&node_idx) && copies.contains(&(node_idx, true)) && copies.iter().any(is_intact_owner);
         let stored = || item.vector_of(node.disk.stored_durably(item.partition, item.key.as_bytes()));
-        // An exchange compares trees, so it cannot find a record that vanished after the tree was built.
-        let has_true_tree = || has_true_tree(sim, node_idx.into(), item.partition);
-        is_owed && !item.is_forgotten(*dot) && stored().is_some_and(|stored| !stored.covers(*dot)) && has_true_tree()
+        is_owed
+            && !item.is_forgotten(*dot)
+            && stored().is_some_and(|stored| !stored.covers(*dot))
+            && !item.vanished_on.contains(&node_idx)
     };
     let Some((_, item, dot, _)) = sim.oracle.acknowledged().find(is_missing) else { return };
     let message =

@@ -80,6 +80,8 @@ pub(crate) struct ItemHistory {
     pub(crate) required: VersionVector,
     /// The writes that were acknowledged, including sloppy ones.
     pub(crate) acked: VersionVector,
+    /// The nodes that have lost this item's record without any error, and so could not take themselves out of quorums.
+    pub(crate) vanished_on: Vec<u16>,
     /// The lowest timestamp in any copy that the purge horizon has yet to pass.
     pub(crate) oldest_stamp: Hlc,
     /// For each version that has so far been stored only in hints, the purge epoch in which it was written.

@@ -143,6 +143,7 @@ impl Oracle {
             index_by_dot: BTreeMap::new(),
             required: VersionVector::new(),
             acked: VersionVector::new(),
+            vanished_on: Vec::new(),
             oldest_stamp: Hlc::MAX,
             hinted_only: BTreeMap::new(),
             rmw_sessions: None,
@@ -154,11 +155,6 @@ impl Oracle {
     /// The place of the item with a storage key.
     pub(crate) fn index_of(&self, key: &Bytes) -> Option<usize> {
         self.by_key.get(key).copied()
-    }
-
-    /// The item with a storage key.
-    pub(crate) fn item_by_key(&self, key: &Bytes) -> Option<&ItemHistory> {
-        self.by_key.get(key).and_then(|at| self.items.get(*at))
     }
 
     /// A node committed a record: every state that any replica ever holds passes here.

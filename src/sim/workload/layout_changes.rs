@@ -175,8 +175,7 @@ impl AdminWorkload {
             remove_node(sim, victim, "it is destroyed, and its loss is accepted");
             sim.nodes[usize::from(victim)].damaged_at = Some(sim.now);
             self.removed.insert(victim);
-            let removal = Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true };
-            registry = registry.with_removal(node_id(victim), removal);
+            registry = registry.with_removal(node_id(victim), accepted_removal());
         }
         sim.stats.accepted_losses += 1;
         sim.oracle.unsafe_partitions.extend(metadata.layout().partitions());
@@ -235,6 +234,10 @@ impl AdminWorkload {
     }
 }
 
+fn accepted_removal() -> Removal {
+    Removal { by: RemovedBy::Admin("ann".to_owned()), accept_loss: true }
+}
+
 /// A node's process ends, and never starts again.
 fn remove_node(sim: &mut SimCluster, node_idx: u16, reason: &str) {
     process::stop(sim, node_idx, reason);
@@ -272,6 +275,11 @@ pub(crate) fn converge_metadata(sim: &mut SimCluster) {
     }
     let all_metadata = sim.nodes.iter().map(|node| node.metadata.clone());
     let Some(mut metadata) = all_metadata.reduce(ClusterMetadata::join) else { return };
+    // A partition without owners starts anew only once the loss of every dead node is accepted.
+    if let Some(node_idx) = sim.declared_dead.filter(|_| sim.stats.accepted_losses > 0) {
+        let removal = MemberRegistry::default().with_removal(node_id(node_idx), accepted_removal());
+        metadata = metadata.next(removal, metadata.layout().clone()).expect("the layout is unchanged");
+    }
     let (layout, registry) = (metadata.layout(), metadata.registry());
     let is_member = |node: NodeId| registry.removal(node).is_none();
     let next = if layout.nodes().iter().any(|node| !is_member(*node)) {
