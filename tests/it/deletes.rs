@@ -11,6 +11,7 @@ use crate::disk_restore::copy;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::HttpResponse;
 use crate::support::process::Signal;
+use crate::support::proxied_cluster::ProxiedCluster;
 use crate::wait_for;
 
 const ITEM: &str = "/v1/kv/default/k";
@@ -38,9 +39,10 @@ fn copies(cluster: &TestCluster) -> Vec<Json> {
     replicas.iter().filter(|replica| replica["role"] == "primary").cloned().collect()
 }
 
-/// Returns the indexes of the three owners of [`ITEM`] in a cluster of four, and that of the other node.
+/// Returns the indexes of the three owners of [`ITEM`], and that of another node.
 fn owners_and_fallback(cluster: &TestCluster) -> ([usize; 3], usize) {
-    let index = |copy: &Json| (0..4).find(|node| copy["name"] == format!("n{}", node + 1)).expect("a member");
+    let index =
+        |copy: &Json| (0..cluster.nodes.len()).find(|node| copy["name"] == format!("n{}", node + 1)).expect("a member");
     let owners: Vec<usize> = copies(cluster).iter().map(index).collect();
     let fallback = (0..4).find(|node| !owners.contains(node)).expect("a fourth node");
     (owners.try_into().expect("three owners"), fallback)
@@ -73,7 +75,7 @@ fn read(cluster: &TestCluster, node: usize, r: usize) -> HttpResponse {
     })
 }
 
-/// Makes two owners of [`ITEM`] forget its write IDs. Their clocks jump by 20 minutes, which is more than the change
+/// Makes owners of [`ITEM`] forget its write IDs. Their clocks jump by 20 minutes, which is more than the change
 /// log keeps, and then each write to the partition trims a few entries.
 fn expire_change_logs(cluster: &mut TestCluster, owners: &[usize]) {
     for node in owners {
@@ -84,21 +86,30 @@ fn expire_change_logs(cluster: &mut TestCluster, owners: &[usize]) {
     }
 }
 
-/// The first put is forwarded to a paused owner and then to another one. The paused owner executes its copy of the
-/// request after the second put, when the change logs have forgotten the first.
+/// The first put is forwarded to an owner that does not answer, and then to another one. The first owner gets its copy
+/// of the request after the second put, when the change logs have forgotten the write. A pause of that owner has the
+/// same effect, but only if it reads its connections in a certain order.
 #[test]
-fn forwarded_put_that_resumes_late_does_not_undo_a_newer_put() {
-    let mut cluster = start(4, "1h");
-    let ([first, second, third], forwarder) = owners_and_fallback(&cluster);
-    cluster.http(forwarder).put(&format!("{STRICT_ITEM}&w=3"), None, b"v0").expect(200);
+fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
+    let mut cluster = ProxiedCluster::start_with(|cluster| (0..5).for_each(|node| set_clock(cluster, node, 0)));
+    let (owners @ [first, second, _], forwarder) = owners_and_fallback(&cluster);
+    let http = cluster.http(forwarder);
+    let wait_for_forwarding = || {
+        wait_for("the first owner coordinates a forwarded put", || {
+            let reply = http.put(NEIGHBOR, None, b"").json();
+            if reply["stored"]["nodes"][0] == format!("n{}", first + 1) { Ok(()) } else { Err(reply.to_string()) }
+        });
+    };
+    wait_for_forwarding();
 
-    cluster.nodes[first].signal(Signal::STOP);
-    cluster.http(forwarder).put(&format!("{STRICT_ITEM}&timeout_ms=10000"), None, b"v1").expect(200);
-    cluster.http(second).put(STRICT_ITEM, None, b"v2").expect(200);
-    expire_change_logs(&mut cluster, &[second, third]);
-    cluster.nodes[first].signal(Signal::CONT);
+    cluster.proxy.cut_one_way(&ProxiedCluster::peers(&[forwarder]), &ProxiedCluster::peers(&[first]));
+    http.put(&format!("{STRICT_ITEM}&w=3&timeout_ms=10000"), None, b"v1").expect(200);
+    cluster.http(second).put(&format!("{STRICT_ITEM}&w=3"), None, b"v2").expect(200);
+    expire_change_logs(&mut cluster, &owners);
+    cluster.proxy.heal();
 
-    cluster.wait_all_writable();
+    // The stream is ordered, so the late request arrives before this one.
+    wait_for_forwarding();
     wait_until_zero(&cluster, first, "quorate_in_flight");
     assert_eq!(read(&cluster, first, 3).expect(200).body, b"v2");
 }
