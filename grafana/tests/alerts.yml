@@ -670,8 +670,8 @@ tests:
         severity: ticket
       exp_annotations:
         summary: 'c: the clock of n1 is 2m 0s off'
-        description: Tables that keep the last write order writes by it. Beyond five minutes the node leaves them to
-          other owners.
+        description: Expiry and last-writer-wins tables depend on the clock. Beyond five minutes, the node forwards such
+          requests to other owners and is not ready.
         runbook: 'On n1 type `timedatectl` and `chronyc tracking`: start the time service, or mend what it follows. No
           restart is needed.'
 - name: a disk that will be full tomorrow

@@ -52,9 +52,14 @@ fn writes_go_on_without_two_of_five_and_every_copy_gets_home() {
     }
     let stored = sum(&cluster, &[0, 1, 2], "quorate_hints_stored_total");
     assert!(stored > 0.0, "partitions with two owners among the dead need hints");
-    // A strict write to such a partition fails, and says what it left behind.
+    wait_for("the members agree that two of them do not answer", || {
+        let found = member_states(&cluster);
+        if found == ["alive", "alive", "unreachable", "unreachable"] { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+    // A strict write to such a partition fails, and says what it left behind. An overwrite, or an attempt that
+    // was first forwarded to a dead owner, would fail at its pre-read and leave nothing.
     let strict = (0..40).map(|key| {
-        let target = format!("{}?quorum=strict&timeout_ms=700", item_path(TABLE, &format!("strict {key}")));
+        let target = format!("{}?quorum=strict&beside=true&timeout_ms=700", item_path(TABLE, &format!("strict {key}")));
         cluster.http(0).put(&target, None, b"strict")
     });
     let rejected: Vec<_> = strict.filter(|response| response.status != 200).collect();
@@ -67,10 +72,6 @@ fn writes_go_on_without_two_of_five_and_every_copy_gets_home() {
     let hinted = honest.filter(|stored| stored["fallbacks"].as_u64() >= Some(1) && stored["primaries"] == 1);
     assert!(hinted.count() > 0, "hints do not count for a strict write, and are there: {rejected:?}");
 
-    wait_for("the members agree that two of them do not answer", || {
-        let found = member_states(&cluster);
-        if found == ["alive", "alive", "unreachable", "unreachable"] { Ok(()) } else { Err(format!("{found:?}")) }
-    });
     wait_for("the other two agree", || {
         let member_count = sum(&cluster, &[0, 1, 2], "quorate_members{state=\"unreachable\"}");
         if member_count > 5.0 { Ok(()) } else { Err(format!("{member_count} of 6")) }

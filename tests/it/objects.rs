@@ -177,6 +177,8 @@ fn chunks_of_a_replaced_object_go_by_themselves() {
         }
         assert_eq!(count_chunks(&client, &runtime), Ok(8));
     }
+    // A scan lists tombstones until they are purged.
+    cluster.set_purge_after("3s");
     // Two hours later.
     for node in 0..3 {
         cluster.nodes[node].kill();
