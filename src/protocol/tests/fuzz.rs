@@ -23,8 +23,8 @@ use quorate_protocol::types::{
     Strictness, WallTime, WriteId,
 };
 use quorate_protocol::version::{
-    CausalContext, ConflictPolicy, Dot, ItemHeader, Receipt, RequestFingerprint, Siblings, TokenKey, TokenKeys,
-    Version, checksum,
+    CausalContext, ConflictPolicy, Dot, ItemHeader, Receipt, ReceiptState, RequestFingerprint, Siblings, TokenKey,
+    TokenKeys, Version, checksum,
 };
 use quorate_protocol::wire::{
     AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, DiskEpoch, EncodedItems, EncodedPage,
@@ -125,7 +125,13 @@ fn item() -> Siblings {
             checksum,
             value,
         };
-        let receipt = Receipt { write_id, fingerprint: version.fingerprint(), dot, stamp: Hlc::ZERO, dormant: n == 1 };
+        let receipt = Receipt {
+            write_id,
+            fingerprint: version.fingerprint(),
+            dot,
+            stamp: Hlc::ZERO,
+            state: if n == 1 { ReceiptState::Dormant } else { ReceiptState::Covered(version.hlc) },
+        };
         item.put(&seen, version, ConflictPolicy::Siblings);
         item.add_receipt(receipt, ConflictPolicy::Siblings);
     }

@@ -25,7 +25,7 @@ pub const VECTOR_ENTRIES_KEPT: usize = 6;
 pub const VECTOR_ENTRIES_WRITABLE: usize = 1024;
 /// Largest version vector that is decoded.
 pub const VECTOR_ENTRIES_MAX: usize = 4096;
-/// Most receipts of repeated writes that an item keeps: 12 KiB in its record.
+/// Most receipts of repeated writes that an item keeps: 14 KiB in its record.
 pub const RECEIPTS_MAX: usize = 256;
 /// Sanity bound of the versions of an item that a peer or a disk presents: merges of siblings may pass `VERSIONS_MAX`.
 pub const MERGED_VERSIONS_MAX: usize = 4096;

@@ -30,11 +30,23 @@ pub struct Receipt {
     pub dot: Dot,
     /// The timestamp of the latest repeat, which decides when the receipt is evicted or purged.
     pub stamp: Hlc,
-    /// Whether `dot` had been replaced before the receipt was issued, and no write has covered it since.
-    ///
-    /// Such a receipt drops no other attempt yet. That attempt may have overwritten the very write that replaced `dot`,
-    /// and then neither would be left.
-    pub dormant: bool,
+    /// Determines whether other attempts of the write are dropped once `dot` is replaced.
+    pub state: ReceiptState,
+}
+
+/// The knowledge that a [`Receipt`] has of the write that replaced its dot. States are joined by maximum.
+///
+/// An attempt of an overwrite can replace writes that the other attempts have not seen. Dropping it is safe only if the
+/// write that replaced the receipt's dot is not among those, or else neither write would be left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReceiptState {
+    /// The dot was replaced before the receipt was issued, by a write that another attempt may have overwritten. No
+    /// attempt is dropped.
+    Dormant,
+    /// The dot was a current version when the receipt was issued.
+    Active,
+    /// The timestamp of the latest write that found the receipt and whose context covered the dot.
+    Covered(Hlc),
 }
 
 impl Receipt {
@@ -104,10 +116,10 @@ impl Receipts {
         self.evict_oldest();
     }
 
-    /// Activates the dormant receipts whose dots a new write covers.
-    pub(super) fn activate(&mut self, context: &CausalContext) {
-        for receipt in self.entries.iter_mut().filter(|receipt| receipt.dormant) {
-            receipt.dormant = !context.covers(receipt.dot);
+    /// Marks the receipts whose dots are covered by a new write with this context and timestamp.
+    pub(super) fn mark_covered(&mut self, context: &CausalContext, stamp: Hlc) {
+        for receipt in self.entries.iter_mut().filter(|receipt| context.covers(receipt.dot)) {
+            receipt.state = receipt.state.max(ReceiptState::Covered(stamp));
         }
     }
 
@@ -127,7 +139,7 @@ impl Receipts {
         match self.entries.binary_search_by_key(&receipt.identity(), Receipt::identity) {
             Ok(at) => {
                 let entry = &mut self.entries[at];
-                (entry.stamp, entry.dormant) = (entry.stamp.max(receipt.stamp), entry.dormant && receipt.dormant);
+                (entry.stamp, entry.state) = (entry.stamp.max(receipt.stamp), entry.state.max(receipt.state));
             }
             Err(at) => self.entries.insert(at, receipt),
         }

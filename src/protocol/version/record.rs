@@ -8,7 +8,7 @@
 //!              | length u32 | checksum u64
 //!              followed by the preserved write time (u64) if flag 4 is set
 //!            only if the item has receipts:
-//!              count u16 | (write id u128 | fingerprint u64 | dot u128 | stamp u64 | dormant u8) per receipt
+//!              count u16 | (write id u128 | fingerprint u64 | dot u128 | stamp u64 | state u8 | u64) per receipt
 //!              | (write id u128 | stamp u64) of the evicted receipts, if there are any
 //!   payloads, in the versions' order
 //! ```
@@ -23,7 +23,9 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Dot, Evicted, Receipt, Receipts, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector};
+use super::{
+    Dot, Evicted, Receipt, ReceiptState, Receipts, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector,
+};
 use crate::types::limits::{MERGED_VERSIONS_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_MAX};
 use crate::types::{Expiry, Hlc, WallTime, WriteId};
 
@@ -33,7 +35,7 @@ const LENGTH_AT: Range<usize> = 1..5;
 const CHECKSUM_AT: Range<usize> = 5..13;
 pub(super) const ENTRY_BYTES: usize = 24;
 pub(super) const VERSION_BYTES: usize = 61;
-const RECEIPT_BYTES: usize = 49;
+const RECEIPT_BYTES: usize = 57;
 const EVICTED_BYTES: usize = 24;
 const FLAG_TOMBSTONE: u8 = 1;
 /// Written by the other policy than the one that the table began with.
@@ -329,7 +331,13 @@ fn encode_receipts(receipts: &Receipts, out: &mut Vec<u8>) {
         out.put_u64(receipt.fingerprint.to_bits());
         out.put_u128(receipt.dot.to_bits());
         out.put_u64(receipt.stamp.to_bits());
-        out.put_u8(receipt.dormant.into());
+        let (state, covered_at) = match receipt.state {
+            ReceiptState::Dormant => (0, Hlc::ZERO),
+            ReceiptState::Active => (1, Hlc::ZERO),
+            ReceiptState::Covered(at) => (2, at),
+        };
+        out.put_u8(state);
+        out.put_u64(covered_at.to_bits());
     }
     if let Some(evicted) = receipts.evicted() {
         out.put_u128(evicted.write_id.as_u128());
@@ -349,7 +357,12 @@ fn decode_receipts(mut rest: &[u8]) -> Result<Receipts, RecordError> {
             fingerprint: RequestFingerprint::from_bits(rest.get_u64()),
             dot: Dot::from_bits(rest.get_u128()),
             stamp: Hlc::from_bits(rest.get_u64()),
-            dormant: bool::try_from(rest.get_u8()).map_err(|_| RecordError::Canonical("invalid receipt flag"))?,
+            state: match (rest.get_u8(), rest.get_u64()) {
+                (0, 0) => ReceiptState::Dormant,
+                (1, 0) => ReceiptState::Active,
+                (2, at) => ReceiptState::Covered(Hlc::from_bits(at)),
+                _ => return Err(RecordError::Canonical("invalid receipt state")),
+            },
         })
     };
     let entries = (0..count).map(receipt).collect::<Result<_, _>>()?;

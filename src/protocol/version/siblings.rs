@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::{CausalContext, Dot, Receipt, Receipts, RequestFingerprint, VectorEntry, VersionVector};
+use super::{CausalContext, Dot, Receipt, ReceiptState, Receipts, RequestFingerprint, VectorEntry, VersionVector};
 use crate::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
 
 /// One write's value, or its tombstone.
@@ -299,7 +299,7 @@ impl Siblings {
             self.vector.add(own, stamp);
         }
         self.insert(version);
-        self.receipts.activate(context);
+        self.receipts.mark_covered(context, stamp);
         self.resolve_lww(initial_policy, stamp);
         self.drop_replaced_attempts(initial_policy);
     }
@@ -416,9 +416,14 @@ impl Siblings {
 
     /// Returns the timestamp at which the write of `version` was replaced under the dot of a receipt, if it was.
     fn replacement_stamp(&self, version: &Version) -> Option<Hlc> {
-        let receipts = self.receipts.of(version.write_id).filter(|receipt| !receipt.dormant);
+        let receipts = self.receipts.of(version.write_id);
         let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));
-        replaced.filter_map(|it| self.vector.entry(it.dot.actor())).map(|entry| entry.stamp).max()
+        let stamp = |receipt: &Receipt| match receipt.state {
+            ReceiptState::Dormant => None,
+            ReceiptState::Active => Some(self.vector.entry(receipt.dot.actor())?.stamp),
+            ReceiptState::Covered(stamp) => Some(stamp),
+        };
+        replaced.filter_map(stamp).max()
     }
 
     /// Adds a version. If its dot is present already, the expired form takes precedence over the value.

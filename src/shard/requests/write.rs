@@ -12,7 +12,9 @@
 use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Expiry, Hlc, WallTime};
-use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, VectorEntry, Version, VersionVector, checksum};
+use quorate_protocol::version::{
+    CausalContext, Dot, Receipt, ReceiptState, Siblings, VectorEntry, Version, VersionVector, checksum,
+};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
 use super::lww::next_timestamp;
@@ -168,7 +170,7 @@ pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item:
             fingerprint: put.fingerprint(),
             dot,
             stamp,
-            dormant: item.has_replaced(dot),
+            state: if item.has_replaced(dot) { ReceiptState::Dormant } else { ReceiptState::Active },
         };
         item.add_receipt(receipt, cx.env.initial_policy(put.request.address.table()));
     }

@@ -17,7 +17,7 @@ fn receipt_of(version: &Version) -> Receipt {
         fingerprint: version.fingerprint(),
         dot: version.dot,
         stamp: version.hlc,
-        dormant: false,
+        state: ReceiptState::Active,
     }
 }
 
@@ -187,6 +187,11 @@ fn overwrites_whose_attempts_replace_each_other_both_survive() {
     assert_laws(&a, &b, &sibling, KeepSiblings);
     let mut all = joined(&joined(&a, &b, KeepSiblings), &sibling, KeepSiblings);
     assert_eq!(all.versions().len(), 3);
+    // An unrelated chain of writes raises the vector entry that covers a receipt's dot.
+    all.put(&CausalContext::default(), version(dot(1, 3), 31), KeepSiblings);
+    all.put(&CausalContext::default().after_write(dot(1, 3), &all), version(dot(1, 4), 32), KeepSiblings);
+    assert_eq!(all.versions().len(), 4);
+    assert_round_trip(&all);
     all.put(&CausalContext::of(&all), version(dot(3, 2), 40), KeepSiblings);
     assert_eq!(all.versions().len(), 1);
 }
@@ -194,10 +199,10 @@ fn overwrites_whose_attempts_replace_each_other_both_survive() {
 /// A retry that missed its first attempt overwrites a later write, and another retry then finds the first attempt.
 #[test]
 fn dormant_receipt_drops_no_attempt_until_a_write_covers_its_dot() {
-    for dormant in [true, false] {
+    for state in [ReceiptState::Dormant, ReceiptState::Active] {
         let first = version(dot(1, 1), 1);
         let (receipt, retry) =
-            (Receipt { dormant, ..receipt_of(&first) }, Version { dot: dot(2, 1), hlc: Hlc::from_bits(3), ..first });
+            (Receipt { state, ..receipt_of(&first) }, Version { dot: dot(2, 1), hlc: Hlc::from_bits(3), ..first });
         let mut a = item(&[(1, 1)], vec![version(dot(1, 2), 2)]);
         let mut b = a.clone();
         b.put(&CausalContext::of(&b), retry, KeepSiblings);
@@ -205,7 +210,7 @@ fn dormant_receipt_drops_no_attempt_until_a_write_covers_its_dot() {
         a.add_receipt(receipt, KeepSiblings);
         assert_round_trip(&a);
         b.join(&a, KeepSiblings);
-        assert_eq!(b.version(dot(2, 1)).is_some(), dormant);
+        assert_eq!(b.version(dot(2, 1)).is_some(), state == ReceiptState::Dormant);
         a.put(&CausalContext::of(&a), version(dot(1, 3), 5), KeepSiblings);
         assert!(joined(&b, &a, KeepSiblings).has_replaced(dot(2, 1)));
     }
