@@ -47,8 +47,8 @@ pub enum NodeError {
     StaleDirectory { path: PathBuf, epoch: PurgeEpoch, cluster_epoch: PurgeEpoch, remedy: StaleRemedy },
     /// The data directory records this node's removal in `metadata`. Nothing changed, and a retry fails too.
     #[error(
-        "this node is no longer a member: {by}; if `quorate cluster progress` still waits for it, remove it with --dead; \
-         to use this machine again, give it a new certificate and an empty data directory"
+        "this node is no longer a member: {by}; if `quorate cluster progress` still waits for it, remove it with \
+         --dead; to use this machine again, give it a new certificate and an empty data directory"
     )]
     Removed { by: RemovedBy, metadata: Box<ClusterMetadata> },
     /// The process may open too few files. Nothing was begun.

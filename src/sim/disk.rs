@@ -443,8 +443,8 @@ impl SimDisk {
         true
     }
 
-    /// Corrupts a change log, a stored Merkle tree or a hint. The store rebuilds a partition with a corrupt log from its
-    /// items, so the next process finds neither log nor tree.
+    /// Corrupts a change log, a stored Merkle tree or a hint. The store rebuilds a partition with a corrupt log from
+    /// its items, so the next process finds neither log nor tree.
     pub(crate) fn corrupt_state(&mut self, rng: &mut SimRng) -> bool {
         let kinds = [KeyKind::Change, KeyKind::Tree, KeyKind::Hint].map(|kind| kind as u8);
         let has_kind = |key: &&Bytes| key.first().is_some_and(|kind| kinds.contains(kind));

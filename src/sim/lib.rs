@@ -44,7 +44,7 @@
 //! | `disk`, `boot_record` | The disk model, and the record from which a restarted process detects data loss |
 //! | `event`, `event_queue`, `input` | Events, their queue, and the inputs of a shard |
 //! | `options`, `delayed_attempts`, `rng` | Options derived from the seed, and independent random streams |
-//! | `mutation`, `scenarios` | Injected bugs, and the settings that expose each of them |
+//! | `mutation`, `scenarios`, `recheck_script` | Injected bugs, and the settings that expose each of them |
 //! | `report`, `trace` | The result of a run, and its event trace |
 //! | [`detector`] | A separate simulation of failure detectors only, with thousands of nodes |
 //! | [`scale`] | Measurement of the cost of a layout change in a large cluster |
@@ -70,6 +70,7 @@ mod node;
 mod options;
 mod process;
 mod purge;
+mod recheck_script;
 mod report;
 mod rng;
 mod run;

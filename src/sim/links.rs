@@ -15,7 +15,7 @@ use crate::mutation::SimBug;
 use crate::network::{CLIENT_LATENCY_NS_MAX, Delivery, InFlightFrame, LinkId, LinkKind, NOTICE_NS_MAX, parse_frame};
 use crate::node::{GossipInput, node_id};
 use crate::options::Fault;
-use crate::trace;
+use crate::{recheck_script, trace};
 
 /// The number of frames that one `Fault::Replay` delivers.
 const REPLAYED_FRAMES_MAX: usize = 20;
@@ -117,6 +117,9 @@ pub(crate) fn respond(sim: &mut SimCluster, shard_id: SimShardId, requester: Req
 }
 
 fn transmit(sim: &mut SimCluster, in_flight: &InFlightFrame) {
+    if sim.options.nemesis.scripted && recheck_script::drops(sim, in_flight) {
+        return;
+    }
     sim.stats.frames += 1;
     sim.stats.bytes += in_flight.bytes.len() as u64;
     if in_flight.bytes.len() > FRAME_BYTES_MAX {

@@ -16,12 +16,16 @@ use crate::options::Fault;
 use crate::rng::SimRng;
 use crate::workload::layout_changes;
 use crate::workload::layout_changes::AdminWorkload;
-use crate::{cloned_node, damage, links, process, purge};
+use crate::{cloned_node, damage, links, process, purge, recheck_script};
 
 /// Breaks one thing, and comes again.
 pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
     if sim.phase != RunPhase::Load {
         return;
+    }
+    if sim.options.nemesis.scripted {
+        recheck_script::step(sim, admins);
+        return sim.events.push((sim.now + 1).next_multiple_of(recheck_script::STEP_NS), SimEvent::InjectFault);
     }
     let options = &sim.options.nemesis;
     let (interval_ms, duration) = (options.interval_ms, options.duration_ms_max);
@@ -44,7 +48,13 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
     sim.events.push(sim.now + next, SimEvent::InjectFault);
 }
 
-fn inject_fault(sim: &mut SimCluster, admins: &mut AdminWorkload, kind: Fault, node_idx: u16, duration_ns: u64) {
+pub(crate) fn inject_fault(
+    sim: &mut SimCluster,
+    admins: &mut AdminWorkload,
+    kind: Fault,
+    node_idx: u16,
+    duration_ns: u64,
+) {
     let at = usize::from(node_idx);
     let other = u16::try_from(sim.nemesis_rng.below(u64::from(sim.options.nodes))).expect("at most 50");
     sim.log(|| format!("nemesis: {kind:?} at n{} (n{}) for {} ms", node_idx + 1, other + 1, duration_ns / MS));
@@ -192,7 +202,7 @@ fn partition(sim: &mut SimCluster, duration_ns: u64) {
     cut_for(sim, cuts, duration_ns);
 }
 
-fn cut_for(sim: &mut SimCluster, cuts: Vec<(u16, u16)>, duration_ns: u64) {
+pub(crate) fn cut_for(sim: &mut SimCluster, cuts: Vec<(u16, u16)>, duration_ns: u64) {
     for (from, to) in &cuts {
         links::cut(sim, *from, *to, true);
     }

@@ -157,7 +157,7 @@ pub struct NetworkOptions {
     /// Chance that a request which was lost with its connection comes over the next one, perhaps to another process.
     /// Harsher than QUIC.
     pub resent: u32,
-    /// Chance that a frame is overtaken for seconds: items are deleted and reaped, and partitions move, meanwhile.
+    /// Chance that a frame is overtaken for seconds: items are deleted and purged, and partitions move, meanwhile.
     /// Harsher than QUIC.
     pub straggle: u32,
 }
@@ -225,6 +225,8 @@ pub struct NemesisOptions {
     pub duration_ms_max: u64,
     /// The length of the lull that follows one fault in five, in milliseconds.
     pub lull_ms: u64,
+    /// Whether the faults follow `recheck_script` instead of being drawn.
+    pub scripted: bool,
     /// Which kinds are on.
     pub kinds: Vec<Fault>,
     /// Whether requests wait in the socket buffers of a paused process, so that their time budget starts only when it
@@ -674,6 +676,7 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         interval_ms: rng.pick(&[20, 100, 500]),
         duration_ms_max: rng.pick(&[50, 500, 3_000]),
         lull_ms: 0,
+        scripted: false,
         kinds: kinds.collect(),
         pause_delays_arrival: SimRng::new(seed, "pauses").chance(500_000),
         power_loss_at_end: durability == Durability::Sync && rng.chance(MILLION / 2),

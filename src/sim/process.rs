@@ -332,9 +332,13 @@ fn commit_now(sim: &mut SimCluster, node_idx: u16, batch: Batch) -> Option<()> {
     }
     disk.commit(batch)?;
     for mutation in item_writes {
+        let known_dots = sim.oracle.newest.len();
         let before = before.insert(mutation.key.clone(), mutation.value.clone()).flatten();
         if let Err(violation) = deletes::check_commit(sim, node_idx, &mutation, before) {
             sim.violation.get_or_insert(violation);
+        }
+        if sim.oracle.newest.len() > known_dots && mutation.key[0] == KeyKind::Item as u8 {
+            disk_state::check_coordinator(sim, node_idx, mutation.partition);
         }
     }
     Some(())

@@ -194,6 +194,16 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (2_000, 10_000);
             (options.load.keys, options.load.sloppy, options.load.think_us_max) = (200, 0, 300_000);
         }
+        InjectedBug::SkipRecheck => {
+            with_purging(options, &[Fault::Change, Fault::LoseDisk]);
+            (options.nodes, options.shards, options.absent_ms, options.nemesis.scripted) = (4, vec![1; 4], 0, true);
+            (options.load.sloppy, options.load.operations) = (0, 600);
+        }
+        InjectedBug::JoinerJudges => {
+            options.disable_faults();
+            with_rebalancing(options, &[Fault::Change]);
+            options.load.think_us_max = 100_000;
+        }
         InjectedBug::ForgetHolding => {
             with_rebalancing(options, &[Fault::Change, Fault::Crash, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys) = (500, 10);

@@ -1,5 +1,6 @@
 //! What dead members take with them. A partition of which they held half of the copies or more moves no further before
-//! an administrator accepts that what only they had is lost (`ring::Ownership`). Unverified copies count toward that half.
+//! an administrator accepts that what only they had is lost (`ring::Ownership`). Unverified copies count toward that
+//! half.
 //!
 //! They are gone for ever, so this may also be said later, and of all of them at once: nothing comes back by waiting.
 
@@ -82,9 +83,9 @@ pub(super) fn check_data_loss(
         false => format!(" and unverified or empty members ({})", labels_of(registry, unverified)),
     };
     bail!(
-        "dead members ({}){unverified} held {} of the {replicas} copies of {} partitions, so acknowledged writes may be \
-         lost; nothing was changed: bring back the members that are not removed yet and wait until all are verified, or \
-         add --accept-loss",
+        "dead members ({}){unverified} held {} of the {replicas} copies of {} partitions, so acknowledged writes may \
+         be lost; nothing was changed: bring back the members that are not removed yet and wait until all are \
+         verified, or add --accept-loss",
         labels_of(registry, dead),
         worst.len(),
         affected.len()

@@ -113,7 +113,8 @@ impl Node {
         self.shared.metadata().map(|metadata| ClusterMetadata::clone(&metadata))
     }
 
-    /// Merges another node's metadata into this node's. Returns whether this node is a member and has stored the result.
+    /// Merges another node's metadata into this node's. Returns whether this node is a member and has stored the
+    /// result.
     fn merge_metadata(&self, metadata: ClusterMetadata) -> bool {
         let (reply_tx, reply_rx) = oneshot::channel();
         self.commands.blocking_send(ControlCommand::Metadata(Box::new(metadata), Some(reply_tx))).is_ok()

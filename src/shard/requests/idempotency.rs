@@ -85,7 +85,7 @@ pub(super) fn try_handle_retry(
         WriteIdStatus::Forgotten => {
             let message = format!(
                 "the item has had more than {RECEIPTS_MAX} retried writes since write id {write_id} was generated, and \
-                 cannot tell whether that write was applied; read the item and write again, and check the client's clock"
+                 cannot tell whether that write was applied; read it, write again, and check the client's clock"
             );
             replicator.reject(cx, id, &Failure::new(FailureCode::OutcomeUnknown, message));
             return true;

@@ -381,7 +381,8 @@ impl RequestCoordinator {
         }
         let Some(operation) = replicator.operation(id) else { return };
         let policy = cx.env.view.policy(operation.address.table());
-        let lacks_context = matches!(&operation.request, ClientRequest::Put(put) if !covers_context(cx, operation, &item, &put.context));
+        let ClientRequest::Put(put) = &operation.request else { return };
+        let lacks_context = !covers_context(cx, operation, &item, &put.context);
         let ClientRequest::Put(put) = &mut operation.request else { return };
         // The client has seen versions that this node has not received. Try once to fetch them from all other owners
         // (`u8::MAX` is capped at their number). A last-writer-wins put replaces them by its timestamp.

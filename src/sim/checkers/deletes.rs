@@ -120,7 +120,8 @@ fn check_all_copies(sim: &SimCluster, at: usize) -> Result<(), Violation> {
     copies_of(sim, item).iter().try_for_each(|(holder, copy)| check_extinct(item, *holder, copy))
 }
 
-/// Checks that a version cannot enter a later epoch by moving from hint to hint. `hint_epoch` is `None` for an owner's copy.
+/// Checks that a version cannot enter a later epoch by moving from hint to hint. `hint_epoch` is `None` for an owner's
+/// copy.
 fn check_hint_age(
     sim: &mut SimCluster,
     at: usize,

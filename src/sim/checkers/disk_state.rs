@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::replica::{ItemKey, KeyKind, Mutation, decode_verified};
-use quorate_protocol::ring::ReplicaConfig;
-use quorate_protocol::types::{NodeId, WriteId};
+use quorate_protocol::ring::{ReplicaConfig, ReplicaRole};
+use quorate_protocol::types::{NodeId, PartitionId, WriteId};
 use quorate_protocol::version::{Dot, VersionVector};
 use quorate_protocol::wire::{Frame, Kind, PutReply};
 
@@ -13,7 +13,7 @@ use super::violation::{Checker, Violation};
 use crate::cluster::SimCluster;
 use crate::event::MS;
 use crate::network::NOTICE_NS_MAX;
-use crate::node::SimNode;
+use crate::node::{SimNode, shard_of};
 use crate::options::Fault;
 use crate::workload::sessions::OperationKind;
 
@@ -212,4 +212,21 @@ pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operati
         node.stopped_at / MS
     );
     sim.report_violation(Checker::Durability, message);
+}
+
+/// Checker 7: H7 (joining owners defer). A node that has just issued a dot for `partition` must not be joining it.
+///
+/// The rule applies only while a current owner is reachable, which is known here if nothing ever fails.
+pub(crate) fn check_coordinator(sim: &mut SimCluster, node_idx: u16, partition: PartitionId) {
+    let has_failures = sim.options.nemesis.kinds != [Fault::Change]
+        || sim.options.network.garbage > 0
+        || sim.stats.unreachable_verdicts > 0
+        || sim.nodes.iter().any(|node| node.removed || node.is_damaged());
+    let Some(shard) = shard_of(&sim.nodes[usize::from(node_idx)], partition).filter(|_| !has_failures) else { return };
+    if shard.moves().iter().any(|status| status.partition == partition && status.role == ReplicaRole::Joining) {
+        sim.report_violation(
+            Checker::Owners,
+            format!("n{} coordinated a write while joining {partition}", node_idx + 1),
+        );
+    }
 }

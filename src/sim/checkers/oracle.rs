@@ -240,7 +240,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks the reply to a read. It must know the writes in `required`, and show nothing that was extinct at `started_at`.
+    /// Checks the reply to a read. It must know the writes in `required`, and show nothing that was extinct at
+    /// `started_at`.
     pub(crate) fn check_read(
         &mut self,
         at: usize,

@@ -184,8 +184,8 @@ fn seeds_that_found_something_find_nothing_now() {
     }
 }
 
-/// A retry missed its first attempt and overwrote later writes. Another retry then left a receipt for the first attempt,
-/// which dropped the only value that was left of them all.
+/// A retry missed its first attempt and overwrote later writes. Another retry then left a receipt for the first
+/// attempt, which dropped the only value that was left of them all.
 #[test]
 fn receipt_for_a_replaced_attempt_loses_no_write() {
     let faults = FaultSet::of(&[Fault::Twin, Fault::Replay, Fault::LosePurgeGossip, Fault::RestoreLoop]);
@@ -340,6 +340,8 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::DropBeforeLastExchange), &[Checker::AckedWrites], 5, 100),
     (SimBug::Shard(InjectedBug::ForgetHolding), &[Checker::Bounds, Checker::AckedWrites], 3, 60),
     (SimBug::Shard(InjectedBug::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 11, 400),
+    (SimBug::Shard(InjectedBug::JoinerJudges), &[Checker::Owners], 0, 100),
+    (SimBug::Shard(InjectedBug::SkipRecheck), &[Checker::AckedWrites, Checker::Sessions], 0, 60),
     (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 2, 100),
     (SimBug::Shard(InjectedBug::LeaveAtOnce), &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes], 47, 400),
     (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 12, 800),
@@ -347,18 +349,11 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
 
 /// Rules that were broken for thousands of seeds without a checker finding it, and what shows them instead. One that is
 /// found belongs into `INJECTED_BUGS` with its bound.
-const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
-    (
-        SimBug::VouchForAnything,
-        "`older_disk_is_known_however_often_it_was_started_without_reaching_anybody`: a lost disk is doubted for what \
+const UNDETECTED_BUGS: &[(SimBug, &str)] = &[(
+    SimBug::VouchForAnything,
+    "`older_disk_is_known_however_often_it_was_started_without_reaching_anybody`: a lost disk is doubted for what \
          it has forgotten, a copied one for where it lies, and nobody puts a volume's snapshot back here",
-    ),
-    (SimBug::Shard(InjectedBug::JoinerJudges), "H7TEST"),
-    (
-        SimBug::Shard(InjectedBug::SkipRecheck),
-        "`partner_that_lost_its_disk_after_its_exchange_does_not_count`: it needs four faults in a fixed order",
-    ),
-];
+)];
 
 #[test]
 fn every_mutation_has_a_bound() {
@@ -374,8 +369,12 @@ fn every_broken_rule_is_found() {
         let overrides = Overrides { bug: Some(*bug), ..Overrides::default() };
         let violation = |seed| run(seed, &overrides).violation.map(|violation| (seed, violation));
         // A broken rule may break another promise first; what counts is that its own checker sees it too.
+        // A write that a read misses is reported by the black-box checker first.
+        let is_expected = |checker| {
+            checkers.contains(&checker) || checker == Checker::BlackBox && checkers.contains(&Checker::AckedWrites)
+        };
         let mut violations = [*pinned].into_iter().chain(0..*seeds).filter_map(violation);
-        match violations.find(|(_, violation)| checkers.contains(&violation.checker)) {
+        match violations.find(|(_, violation)| is_expected(violation.checker)) {
             Some((seed, violation)) => {
                 println!("{bug}: seed {seed}: {violation}\n");
                 // A world that fails by itself finds every rule broken, and proves nothing of any.

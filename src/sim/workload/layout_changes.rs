@@ -159,6 +159,14 @@ impl AdminWorkload {
         self.commit_layout(sim, node_idx, &metadata, MemberRegistry::default(), remaining);
     }
 
+    /// Commits a layout of exactly these nodes, on the first of them.
+    pub(crate) fn assign_to(&mut self, sim: &mut SimCluster, owners: &[u16]) {
+        let metadata = sim.nodes[usize::from(owners[0])].metadata.clone();
+        let mut nodes = self.remaining_nodes(sim);
+        nodes.retain(|it| owners.contains(&sim.index_of(it.node)));
+        self.commit_layout(sim, owners[0], &metadata, MemberRegistry::default(), nodes);
+    }
+
     /// Destroys up to N nodes at once, and removes them with `--dead --accept-loss`.
     ///
     /// Earlier writes may be lost. The cluster must still converge, keep causality and not undo a purged delete.
