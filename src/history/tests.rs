@@ -35,7 +35,7 @@ fn completed(policy: Policy, writes: impl IntoIterator<Item = Write>) -> ItemHis
 macro_rules! assert_read {
     ($history:expr, $began:expr, $values:expr, $expected:pat) => {
         let result = $history.check_read(&read($began, &$values));
-        assert!(matches!(result, $expected), "{result:?}");
+        let $expected = result else { panic!("{result:?}") };
     };
 }
 

@@ -269,10 +269,10 @@ fn cluster_is_whole_after_a_kill_a_stop_and_a_restart_of_all() {
 fn cluster_is_whole_after_a_cut_and_both_sides_are_served() {
     let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
     run_fault(&mut cluster, &strict, "short cut", ExpectedService::Available, |cluster| {
-        cut_two_ways(cluster, SHORT_FAULT)
+        cut_two_ways(cluster, SHORT_FAULT);
     });
     run_fault(&mut cluster, &strict, "cut", ExpectedService::Available, |cluster| {
-        cut_two_ways(cluster, PARTITION_DURATION)
+        cut_two_ways(cluster, PARTITION_DURATION);
     });
 }
 

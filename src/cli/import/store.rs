@@ -122,7 +122,7 @@ async fn put_all(
             // This run wrote the line before it was interrupted, and somebody has replaced or deleted it since: what
             // the read has shown is newer than the line.
             Err(error) if options.attempt == Attempt::Repeat && error.code() == Some(FailureCode::Conflict) => {
-                counts.already_stored += 1
+                counts.already_stored += 1;
             }
             Err(error) => return Err(error),
         }

@@ -20,7 +20,7 @@
 //!    member lost data, moved a partition or restarted.
 //!
 //! Safety depends on the number of epochs and not on their duration, so a wrong clock can delay a purge but cannot
-//! cause one. The design combines ScyllaDB's `tombstone_gc = repair` with Cassandra's `check_data_resurrection`.
+//! cause one. The design combines Scylla's `tombstone_gc = repair` with Cassandra's `check_data_resurrection`.
 
 mod gossip;
 mod tracker;

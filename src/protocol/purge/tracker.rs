@@ -215,7 +215,7 @@ impl PurgeTracker {
     pub fn handle_gossip(&mut self, now: Instant, from: NodeId, gossip: PurgeGossip) {
         let is_valid = gossip.quiet_cuts.len() < QUIET_EPOCHS as usize && gossip.state.horizon <= gossip.state.cut;
         let Some(latest) = self.peers.get_mut(&from).filter(|_| is_valid) else { return };
-        *latest = Some((now, gossip.clone()));
+        let (_, gossip) = latest.insert((now, gossip)).clone();
         if self.stale.is_some() {
             return;
         }

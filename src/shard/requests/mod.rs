@@ -544,7 +544,7 @@ impl RequestCoordinator {
             Some(LocalReadPurpose::ReadRepair { address, merged, purge_epoch })
                 if cx.env.accepts_epoch(purge_epoch) =>
             {
-                return cx.repair(&address, partition, key, merged, local);
+                return cx.repair(&address, partition, key, *merged, local);
             }
             Some(LocalReadPurpose::ReadRepair { .. }) | None => return,
         };

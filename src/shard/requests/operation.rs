@@ -251,7 +251,7 @@ pub(crate) enum LocalReadPurpose {
     /// The item that the operation is replicating will be merged into the copy.
     Merge(u64),
     /// The result of a get that has already been answered will be merged into the copy.
-    ReadRepair { address: Address, merged: StoredItem, purge_epoch: PurgeEpoch },
+    ReadRepair { address: Address, merged: Box<StoredItem>, purge_epoch: PurgeEpoch },
 }
 
 /// The reason for a quorum read.

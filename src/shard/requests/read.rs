@@ -621,7 +621,11 @@ impl ReadCoordinator {
                 LocalRead::Ready(local) => cx.repair(address, partition, key, merged, local),
                 LocalRead::Pending => {
                     let (address, purge_epoch) = (address.clone(), operation.purge_epoch);
-                    self.local_reads.insert(LocalReadPurpose::ReadRepair { address, merged, purge_epoch });
+                    self.local_reads.insert(LocalReadPurpose::ReadRepair {
+                        address,
+                        merged: Box::new(merged),
+                        purge_epoch,
+                    });
                 }
                 LocalRead::QueueFull => cx.env.counters.responses_ignored += 1,
             }

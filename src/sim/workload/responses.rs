@@ -196,7 +196,7 @@ fn handle_failure(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u6
     }
     match failure.code {
         FailureCode::TooLarge | FailureCode::TooManySiblings | FailureCode::Conflict => {
-            abandon_operation(sim, object_workload, id, &failure.message)
+            abandon_operation(sim, object_workload, id, &failure.message);
         }
         _ => retry(sim, object_workload, id, &failure.message),
     }
