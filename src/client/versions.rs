@@ -82,13 +82,20 @@ pub struct Value {
     pub written_at: WallTime,
     /// The same to the last bit, by which data models tell the later of two writes.
     pub hlc: Hlc,
+    /// Whether an import restored this value, with its original write time.
+    pub is_imported: bool,
     /// When it is over, and not shown any more, if ever.
     pub expires_at: Option<WallTime>,
 }
 
 impl<'a> From<&'a Value> for StampedValue<'a> {
-    fn from(Value { bytes, dot, hlc, expires_at, .. }: &'a Value) -> Self {
-        Self { stamp: WriteStamp { hlc: *hlc, dot: *dot }, expires_at: *expires_at, value: bytes }
+    fn from(Value { bytes, dot, hlc, expires_at, is_imported, .. }: &'a Value) -> Self {
+        Self {
+            stamp: WriteStamp { hlc: *hlc, dot: *dot },
+            expires_at: *expires_at,
+            value: bytes,
+            is_imported: *is_imported,
+        }
     }
 }
 

@@ -211,14 +211,18 @@ impl Attributes {
     /// # Errors
     /// [`RecordError::NotARecord`].
     pub fn read<'a>(versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Result<Self, RecordError> {
-        let decode = |StampedValue { stamp, expires_at, value }| {
+        let decode = |StampedValue { stamp, expires_at, value, is_imported }| {
             let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
-            Ok(Self { expiry: expires_at.unwrap_or(NEVER), ..one })
+            Ok((Self { expiry: expires_at.unwrap_or(NEVER), ..one }, is_imported))
         };
-        let versions: Vec<Self> = versions.into_iter().map(Into::into).map(decode).collect::<Result<_, _>>()?;
+        let (versions, imported): (Vec<Self>, Vec<bool>) =
+            versions.into_iter().map(Into::into).map(decode).collect::<Result<_, _>>()?;
         let mut all = versions.iter().fold(Self::default(), Self::merge);
         for (name, state) in &mut all.by_name {
-            if versions.iter().any(|version| version.has_removed(name, state)) {
+            // An import brings back old dots, which the history of a later write covers whether or not it read them.
+            let mut versions = versions.iter().zip(&imported);
+            let is_restored = versions.clone().any(|(it, imported)| *imported && it.by_name.get(name) == Some(state));
+            if versions.any(|(it, imported)| (*imported || !is_restored) && it.has_removed(name, state)) {
                 state.value = None;
             }
         }

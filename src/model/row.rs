@@ -256,7 +256,7 @@ impl Cell {
     pub fn read<'a>(sort: &Bytes, versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Option<Self> {
         let (column, time) = parse_sort_key(sort)?;
         let latest = versions.into_iter().map(Into::into).max_by_key(|entry| entry.stamp);
-        let StampedValue { stamp, expires_at, value } = latest?;
+        let StampedValue { stamp, expires_at, value, .. } = latest?;
         let time = time.unwrap_or(Timestamp(stamp.hlc.wall_time().as_millis().saturating_mul(1_000)));
         Some(Self { column, time, expires_at, value: value.clone(), sort: sort.clone() })
     }

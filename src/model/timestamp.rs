@@ -13,18 +13,25 @@ pub struct StampedValue<'a> {
     pub expires_at: Option<WallTime>,
     /// What was written.
     pub value: &'a Bytes,
+    /// Whether an import restored the value.
+    pub is_imported: bool,
 }
 
 impl<'a> From<&'a Version> for StampedValue<'a> {
     fn from(version: &'a Version) -> Self {
-        Self { stamp: WriteStamp::from_version(version), expires_at: version.expires_at.time(), value: &version.value }
+        Self {
+            stamp: WriteStamp::from_version(version),
+            expires_at: version.expires_at.time(),
+            value: &version.value,
+            is_imported: version.preserved_time.is_some(),
+        }
     }
 }
 
 /// One that is never over.
 impl<'a> From<(WriteStamp, &'a Bytes)> for StampedValue<'a> {
     fn from((stamp, value): (WriteStamp, &'a Bytes)) -> Self {
-        Self { stamp, expires_at: None, value }
+        Self { stamp, expires_at: None, value, is_imported: false }
     }
 }
 

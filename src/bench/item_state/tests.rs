@@ -120,6 +120,7 @@ fn range_is_checked_item_by_item_those_too_that_it_leaves_out() {
         state.end_write(key, number, true);
         let bytes = values.tagged(ValueTag { key, sequence: number.unwrap() }, 100, state.arena());
         let value = Value {
+            is_imported: false,
             bytes,
             dot: Dot::new(ActorId::new(1), 1),
             write_id: WriteId::new(1),

@@ -8,6 +8,7 @@ use super::*;
 
 fn value(bytes: &'static str, counter: u64) -> Value {
     Value {
+        is_imported: false,
         bytes: Bytes::from_static(bytes.as_bytes()),
         dot: Dot::new(ActorId::new(1), counter),
         write_id: WriteId::new(1),

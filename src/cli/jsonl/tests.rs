@@ -52,6 +52,7 @@ fn bad_lines_say_what_is_wrong() {
 #[test]
 fn what_is_written_is_read_back() {
     let value = |bytes: &'static [u8], counter| Value {
+        is_imported: false,
         bytes: Bytes::from_static(bytes),
         dot: Dot::new(ActorId::new(9), counter),
         write_id: WriteId::new(1),
@@ -92,6 +93,7 @@ fn what_is_written_is_read_back() {
 #[test]
 fn siblings_are_written_from_the_oldest_to_the_latest() {
     let value = |(text, counter, stamp): (&'static str, u64, u64)| Value {
+        is_imported: false,
         bytes: text.into(),
         dot: Dot::new(ActorId::new(9), counter),
         write_id: WriteId::new(1),

@@ -148,6 +148,7 @@ fn record_is_over_with_the_last_of_its_versions() {
             stamp: stamp(1, counter),
             expires_at: end.map(WallTime::from_millis),
             value: &value,
+            is_imported: false,
         };
         let read = Attributes::read((1..).zip(ends).map(version)).unwrap();
         read.expires_at().map(WallTime::as_millis)
@@ -233,4 +234,23 @@ fn record_that_siblings_have_overfilled_can_still_be_updated() {
     let merged = read(&[write(&set("extra", "new"), &siblings, 3)]);
     assert_eq!(merged.get("extra").unwrap(), "new");
     assert_eq!(set("more", "").apply_to(&merged), Err(RecordError::TooManyAttributes(ATTRIBUTES_MAX + 2)));
+}
+
+#[test]
+fn imported_record_keeps_its_attributes_beside_one_written_after_its_delete() {
+    let write_twice = |first: u64, names: [&str; 2]| {
+        let [one, two] = names.map(|name| {
+            let mut update = RecordUpdate::default();
+            update.set(name, "v");
+            update
+        });
+        let current = Attributes::read([(stamp(first, first), &one.encode_blind().unwrap())]).unwrap();
+        two.apply_to(&current).unwrap()
+    };
+    let (exported, newer) = (write_twice(1, ["a", "b"]), write_twice(4, ["c", "d"]));
+    for (is_imported, expected) in [(true, "abcd"), (false, "bcd")] {
+        let old = StampedValue { is_imported, ..(stamp(2, 6), &exported).into() };
+        let record = Attributes::read([old, (stamp(5, 5), &newer).into()]).unwrap();
+        assert_eq!(record.iter().map(|(name, _)| name).collect::<String>(), expected);
+    }
 }

@@ -46,7 +46,17 @@ impl RecordUpdate {
         let mut rounds = 0;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let (value, mode, token) = self.prepare(items, &record, quorum, remaining).await?;
+            let [jitter, ..] = items.random_id().to_le_bytes();
+            let delay = backoff(RETRY_DELAY_MIN, rounds, RETRY_DELAY_MAX) * u32::from(jitter) / 256;
+            rounds += 1;
+            let (value, mode, token) = match self.prepare(items, &record, quorum, remaining).await {
+                // The write-backs of many strict reads of one large item can fill the queues between its owners.
+                Err(error) if I::is_unavailable(&error) && Instant::now() + delay + timeout / 2 < deadline => {
+                    sleep(delay).await;
+                    continue;
+                }
+                prepared => prepared?,
+            };
             let expires_at = ttl.map_or(Ok(Expiry::NEVER), Expiry::relative)?;
             let request = quorum.put((record.clone(), write_id), mode, (value, expires_at), token);
             let error = match items.put_attempt(request, attempt).await {
@@ -61,13 +71,10 @@ impl RecordUpdate {
                 Some(FailureCode::Conflict) if is_own_id && attempt == Attempt::Repeat => true,
                 _ => return Err(error),
             };
-            let [jitter, ..] = items.random_id().to_le_bytes();
-            let delay = backoff(RETRY_DELAY_MIN, rounds, RETRY_DELAY_MAX) * u32::from(jitter) / 256;
             if Instant::now() + delay >= deadline {
                 return Err(RecordError::Contended(timeout.as_millis()).into());
             }
             sleep(delay).await;
-            rounds += 1;
             (write_id, attempt) =
                 if needs_new_id { (items.new_write_id(), Attempt::First) } else { (write_id, Attempt::Repeat) };
         }

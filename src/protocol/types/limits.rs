@@ -14,6 +14,8 @@ pub const VALUE_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub const VERSIONS_MAX: usize = 64;
 /// Most value bytes that client puts may build up in one item.
 pub const ITEM_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Most value bytes that an import restores in one item: what three owners can have accepted independently.
+pub const IMPORTED_ITEM_BYTES_MAX: usize = 3 * ITEM_BYTES_MAX;
 /// An item that reaches so many is counted for operators; its puts are answered as ever.
 pub const VERSIONS_WARN: usize = 16;
 /// An item whose past reaches so many entries is counted for operators.
@@ -53,7 +55,7 @@ pub const HLC_AHEAD_MAX: std::time::Duration = std::time::Duration::from_secs(30
 
 const _: () = assert!(VALUE_BYTES_MAX_DEFAULT <= VALUE_BYTES_MAX);
 const _: () = assert!(VALUE_BYTES_MAX < ITEM_BYTES_MAX);
-const _: () = assert!(ITEM_BYTES_MAX * 2 < FRAME_BYTES_MAX);
+const _: () = assert!(IMPORTED_ITEM_BYTES_MAX < FRAME_BYTES_MAX);
 const _: () = assert!(VERSIONS_WARN < VERSIONS_MAX);
 const _: () = assert!(VECTOR_ENTRIES_KEPT < VECTOR_ENTRIES_WARN);
 const _: () = assert!(VECTOR_ENTRIES_MAX * 24 < 128 * 1024 - KEY_BYTES_MAX - SORT_KEY_BYTES_MAX);

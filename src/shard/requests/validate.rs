@@ -4,7 +4,9 @@
 //! in `write::validate_put`.
 
 use quorate_protocol::types::Address;
-use quorate_protocol::types::limits::{ITEM_BYTES_MAX, REPLICAS_MAX, VECTOR_ENTRIES_WRITABLE, VERSIONS_MAX};
+use quorate_protocol::types::limits::{
+    IMPORTED_ITEM_BYTES_MAX, ITEM_BYTES_MAX, REPLICAS_MAX, VECTOR_ENTRIES_WRITABLE, VERSIONS_MAX,
+};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, Header, PutRequest};
 
@@ -81,7 +83,10 @@ pub(super) fn validate_item_limits(
     let surviving = item.versions().iter().filter(|version| !context.covers(version.dot));
     let (count, bytes) = surviving.fold((0, 0), |(count, bytes), version| (count + 1, bytes + version.value.len()));
     // An import has to restore all siblings that the owners have accepted independently of each other.
-    let limit = if request.preserved_time.is_some() { VERSIONS_MAX * REPLICAS_MAX } else { VERSIONS_MAX };
+    let (limit, bytes_max) = match request.preserved_time {
+        Some(_) => (VERSIONS_MAX * REPLICAS_MAX, IMPORTED_ITEM_BYTES_MAX),
+        None => (VERSIONS_MAX, ITEM_BYTES_MAX),
+    };
     if count >= limit {
         let message = format!(
             "the item has {count} concurrent versions; the limit is {limit}: read it, merge them, and write the \
@@ -90,13 +95,33 @@ pub(super) fn validate_item_limits(
         return Err(Failure::new(FailureCode::TooManySiblings, message));
     }
     let bytes = bytes + request.value.len();
-    if bytes > ITEM_BYTES_MAX {
+    if bytes > bytes_max {
         let message = format!(
-            "the item's {} versions would have {bytes} bytes; the limit is {ITEM_BYTES_MAX}: read it, merge them, and \
+            "the item's {} versions would have {bytes} bytes; the limit is {bytes_max}: read it, merge them, and \
              write the result with the context of that read",
             count + 1
         );
         return Err(Failure::new(FailureCode::TooManySiblings, message));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use quorate_protocol::types::Hlc;
+
+    use super::*;
+    use crate::tests::cluster::{address, put_request};
+
+    #[test]
+    fn import_may_restore_more_bytes_than_a_put_may_build_up() {
+        let value = vec![0; ITEM_BYTES_MAX + 1].into();
+        let put = PutRequest { value, ..put_request(&address("k"), 1, "", &Bytes::new()) };
+        let import = PutRequest { preserved_time: Some(Hlc::from_bits(1)), ..put.clone() };
+        let is_valid = |put| {
+            validate_item_limits(&Siblings::default(), &CausalContext::default(), put, ConflictPolicy::Siblings).is_ok()
+        };
+        assert_eq!([&put, &import].map(is_valid), [false, true]);
+    }
 }

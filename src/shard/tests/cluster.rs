@@ -596,7 +596,7 @@ fn decode(bytes: &Bytes) -> Frame {
     frame
 }
 
-pub(super) fn address(key: &str) -> Address {
+pub(crate) fn address(key: &str) -> Address {
     table_address("t", key)
 }
 
@@ -605,7 +605,7 @@ pub(super) fn table_address(table: &str, key: &str) -> Address {
     Address::new(bytes(table), bytes(key), Bytes::new()).unwrap()
 }
 
-pub(super) fn put_request(address: &Address, id: u128, value: &str, token: &Bytes) -> PutRequest {
+pub(crate) fn put_request(address: &Address, id: u128, value: &str, token: &Bytes) -> PutRequest {
     let write_id = WriteId::new(id);
     let value = Bytes::copy_from_slice(value.as_bytes());
     PutRequest {

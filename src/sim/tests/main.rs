@@ -72,7 +72,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// Fresh seeds of every run: a defect of one seed in two thousand must not live for weeks.
 const FRESH_SEED_COUNT: u64 = 1_000;
 /// What the first 200 seeds draw, as one number: draws are integers, so it is the same on every machine.
-const OPTIONS_HASH: u64 = 0x9e04_bae5_3caa_8178;
+const OPTIONS_HASH: u64 = 0x3bb2_f666_6c7c_c042;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
