@@ -91,7 +91,9 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         }
         InjectedBug::KeepActorOfLostRecord => {
             with_faults(options, &[Fault::BitRot, Fault::HeaderRot, Fault::Reset], options.durability);
-            (options.nemesis.interval_ms, options.load.keys, options.load.blind_writers) = (20, 3, 4);
+            (options.nemesis.interval_ms, options.load.keys, options.load.blind_writers) = (20, 1, 4);
+            // The corrupt copy must hold a write that reached no other owner.
+            (options.nodes, options.initial_nodes, options.shards, options.network.loss) = (3, 3, vec![1; 3], 300_000);
         }
         // Writes that wait for an answer for so long that another owner is asked, and the next write is made.
         InjectedBug::ConsultOnce => {
@@ -117,9 +119,13 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.n, options.r, options.w) = (5, 3, 3);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (1_000, 3_000);
         }
+        // A fallback delivers its hint, and then receives an older one that has only some of its dots.
         InjectedBug::KeepStandInActor => {
-            with_faults(options, &[Fault::Partition, Fault::OneWayCut, Fault::Crash], options.durability);
-            (options.load.keys, options.load.sloppy) = (3, 1_000_000);
+            with_faults(options, &[Fault::Partition, Fault::Crash, Fault::Replay], options.durability);
+            (options.nodes, options.initial_nodes, options.shards, options.purge_tick_ms) = (4, 4, vec![1; 4], 60_000);
+            (options.n, options.r, options.w, options.hint_bytes_max) = (2, 1, 1, 1_000_000);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (200, 1_500);
+            (options.load.keys, options.load.sloppy, options.load.think_us_max) = (1, 1_000_000, 300_000);
         }
         _ => purge_scenario(options, shard_bug),
     }
@@ -151,8 +157,7 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         InjectedBug::AnswerUnderAnyName
         | InjectedBug::CountOldCrewOnly
         | InjectedBug::SettleUncompared
-        | InjectedBug::KeepHintsOfFormerOwners
-        | InjectedBug::LeaveAtOnce => {
+        | InjectedBug::KeepHintsOfFormerOwners => {
             with_rebalancing(options, &[Fault::Change, Fault::OneWayCut, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys, options.load.chain_writers) = (500, 10, 4);
         }
@@ -204,6 +209,7 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_rebalancing(options, &[Fault::Change]);
             options.load.think_us_max = 100_000;
         }
+        InjectedBug::LeaveAtOnce => with_single_replica_rebalancing(options, &[Fault::Change]),
         InjectedBug::ForgetHolding => {
             with_rebalancing(options, &[Fault::Change, Fault::Crash, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys) = (500, 10);

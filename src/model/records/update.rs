@@ -43,22 +43,29 @@ impl RecordUpdate {
     ) -> Result<PutReply, I::Error> {
         let deadline = Instant::now() + timeout;
         let is_own_id = attempt == Attempt::First;
-        let mut rounds = 0;
+        // Many updates of one large record can fill the queues between its owners, and then miss their quorums at once.
+        let may_be_congested = |error: &I::Error, delay: Duration| {
+            I::failure_code(error) == Some(FailureCode::QuorumNotMet) && Instant::now() + delay + timeout / 2 < deadline
+        };
+        let (mut rounds, mut unconfirmed) = (0, None);
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let [jitter, ..] = items.random_id().to_le_bytes();
             let delay = backoff(RETRY_DELAY_MIN, rounds, RETRY_DELAY_MAX) * u32::from(jitter) / 256;
             rounds += 1;
-            let (value, mode, token) = match self.prepare(items, &record, quorum, remaining).await {
-                // The write-backs of many strict reads of one large item can fill the queues between its owners.
-                Err(error) if I::is_unavailable(&error) && Instant::now() + delay + timeout / 2 < deadline => {
+            let prepared = match unconfirmed.take() {
+                Some(prepared) => Ok(prepared),
+                None => self.prepare(items, &record, quorum, remaining).await,
+            };
+            let (value, mode, token) = match prepared {
+                Err(error) if may_be_congested(&error, delay) => {
                     sleep(delay).await;
                     continue;
                 }
                 prepared => prepared?,
             };
             let expires_at = ttl.map_or(Ok(Expiry::NEVER), Expiry::relative)?;
-            let request = quorum.put((record.clone(), write_id), mode, (value, expires_at), token);
+            let request = quorum.put((record.clone(), write_id), mode, (value.clone(), expires_at), token.clone());
             let error = match items.put_attempt(request, attempt).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
@@ -69,6 +76,10 @@ impl RecordUpdate {
                 // The item now rejects delayed attempts with this ID. If one was applied, the new write supersedes it.
                 Some(FailureCode::OutcomeUnknown) if is_own_id => true,
                 Some(FailureCode::Conflict) if is_own_id && attempt == Attempt::Repeat => true,
+                _ if may_be_congested(&error, delay) => {
+                    unconfirmed = Some((value, mode, token));
+                    false
+                }
                 _ => return Err(error),
             };
             if Instant::now() + delay >= deadline {

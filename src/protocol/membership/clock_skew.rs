@@ -77,11 +77,17 @@ impl ClockBounds {
     /// this, because a clock that is not known to be wrong may just not have been compared yet.
     #[must_use]
     pub fn confirms(&self, instant: Instant, wall_time: WallTime, tolerance: Duration) -> bool {
-        let error = match self.only_sample {
-            Some(theirs) => clock_origin(instant, wall_time).abs_diff(theirs),
-            None => self.error(instant, wall_time).unsigned_abs(),
-        };
-        *self != Self::NONE && Duration::from_millis(error) <= tolerance
+        *self != Self::NONE && Duration::from_millis(self.disagreement(instant, wall_time).unsigned_abs()) <= tolerance
+    }
+
+    /// Returns [`Self::error`], or the difference from the only other clock that has been read. Either may be the wrong
+    /// one.
+    #[must_use]
+    pub fn disagreement(&self, instant: Instant, wall_time: WallTime) -> i64 {
+        match self.only_sample {
+            Some(theirs) => clock_origin(instant, wall_time).saturating_sub(theirs),
+            None => self.error(instant, wall_time),
+        }
     }
 }
 

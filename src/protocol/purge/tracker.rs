@@ -119,6 +119,8 @@ pub struct PurgeTracker {
     peers: BTreeMap<NodeId, Option<(Instant, PurgeGossip)>>,
     members_hash: u64,
     entered_at: Instant,
+    /// The time at which an epoch last advanced the horizon, or else the start of the process.
+    advanced_at: Instant,
     report: Result<PurgeReport, PurgeBlocker>,
     verified: bool,
     /// Reports up to and including this epoch are disturbed.
@@ -156,6 +158,7 @@ impl PurgeTracker {
             peers: BTreeMap::new(),
             members_hash: 0,
             entered_at: now,
+            advanced_at: now,
             report: Err(PurgeBlocker::NotAdmitted),
             verified: false,
             disturbed_until: PurgeEpoch::NONE,
@@ -290,6 +293,15 @@ impl PurgeTracker {
         }
     }
 
+    /// Returns the age of the horizon, or `None` if there is none yet. A horizon that wrong clocks have put into the
+    /// future is as old as its last advance, so that a stall is still noticed.
+    #[must_use]
+    pub fn horizon_age(&self, now: Instant, wall_time: WallTime) -> Option<Duration> {
+        let horizon = self.record.state.horizon;
+        (horizon != Hlc::ZERO)
+            .then(|| Hlc::at(wall_time).ahead_of(horizon.wall_time()).max(now.since(self.advanced_at)))
+    }
+
     /// Admits the directory in its own epoch, without asking another member.
     fn admit_as_is(&mut self, now: Instant) {
         let state = PurgeState { epoch: self.record.state.epoch.max(PurgeEpoch::FIRST), ..self.record.state };
@@ -374,6 +386,9 @@ impl PurgeTracker {
         // its previous disk may let the others advance once more without it.
         let lead = if self.record.admitted { 1 } else { 2 };
         let joinable = self.record.joinable.max(state.epoch.plus(lead));
+        if state.horizon > self.record.state.horizon {
+            self.advanced_at = now;
+        }
         self.record = PurgeRecord { state, quiet_cuts, admitted: true, joinable };
         (self.entered_at, self.report) = (now, Err(PurgeBlocker::Pending));
         self.persist();

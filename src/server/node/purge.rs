@@ -1,12 +1,11 @@
 //! The driver of [`PurgeTracker`]: stores its record, sends its gossip and passes its state to the shards.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::{DiskOrigin, PurgeConfig, PurgeOutput, PurgeTracker, StaleDisk};
 use quorate_protocol::ring::Roster;
-use quorate_protocol::types::{Hlc, Instant, NodeId};
+use quorate_protocol::types::{Instant, NodeId};
 use quorate_protocol::wire::{Kind, PurgeSummary, encode_control};
 
 use super::control_thread::ControlPlane;
@@ -76,12 +75,10 @@ impl ControlPlane {
 fn summarize(tracker: &PurgeTracker, shared: &NodeShared) -> PurgeSummary {
     let now = shared.clock.now();
     let status = tracker.status(now.instant);
-    let age_ms = |horizon: Hlc| now.wall_time.as_millis().saturating_sub(horizon.wall_time().as_millis());
-    let horizon_age = Some(status.state.horizon).filter(|horizon| *horizon != Hlc::ZERO).map(age_ms);
     PurgeSummary {
         admitted: tracker.is_admitted(),
         purge_after: shared.config.purge_after,
-        horizon_age: horizon_age.map(Duration::from_millis),
+        horizon_age: tracker.horizon_age(now.instant, now.wall_time),
         status,
     }
 }

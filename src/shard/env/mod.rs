@@ -204,14 +204,19 @@ impl ShardEnv {
 
     /// Returns by how many milliseconds this node's clock is ahead of most members' (negative if behind), if that is
     /// more than `ShardConfig::skew_max`.
+    ///
+    /// While only one of several members has answered, its clock stands for them all. In a cluster of two, no third
+    /// member could ever settle the dispute, so each node keeps to its own clock.
     pub(crate) fn clock_error_ms(&self, now: Now) -> Option<i64> {
-        let error = self.clock_bounds.error(now.instant, now.wall_time);
-        (Duration::from_millis(error.unsigned_abs()) > self.config.skew_max).then_some(error)
+        let error = self.clock_bounds.disagreement(now.instant, now.wall_time);
+        (Duration::from_millis(error.unsigned_abs()) > self.config.skew_max && self.view.others().nth(1).is_some())
+            .then_some(error)
     }
 
     /// Returns the wall time, or that of most members if this node's clock is known to be wrong.
     pub(crate) fn corrected_wall_time(&self, now: Now) -> WallTime {
-        WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(self.clock_error_ms(now).unwrap_or(0)))
+        let error = self.clock_error_ms(now).map_or(0, |_| self.clock_bounds.error(now.instant, now.wall_time));
+        WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(error))
     }
 
     /// Returns whether other members confirm this node's clock, or there are no other members.

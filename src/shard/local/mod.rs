@@ -508,6 +508,25 @@ impl ShardContext<'_> {
         self.local.verify_if_complete(self.env, pair.partition);
     }
 
+    /// Logs the versions of `theirs` that arrive after a newer one. This replica acknowledges them but may never store
+    /// them, and a retry has to find them all the same: I3 (retries are idempotent).
+    pub(crate) fn log_late_writes(
+        &mut self,
+        (partition, key): (PartitionId, &ItemKey),
+        ours: &Siblings,
+        theirs: &Siblings,
+    ) {
+        let newest = ours.hlc();
+        for version in theirs.versions().iter().filter(|it| it.hlc <= newest && ours.version(it.dot).is_none()) {
+            if let Some(log) = self.local.partitions.get_mut(&partition)
+                && log.uses_of(version.write_id, key).next().is_none()
+            {
+                log.record(key, version);
+                self.local.items.dirty_partitions.insert(partition);
+            }
+        }
+    }
+
     /// Returns the writes to an item that the change log has under `write_id`.
     pub(crate) fn logged_writes(
         &self,

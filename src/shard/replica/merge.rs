@@ -155,6 +155,9 @@ impl ReplicaWriter {
                 return;
             }
         };
+        if let Some(ours) = ours.as_ref().filter(|_| !key.is_hint()) {
+            cx.log_late_writes((partition, key), &ours.item, &theirs.item);
+        }
         let before = ours.as_ref().map_or(0, StoredItem::stored_bytes);
         if let Some(joined) = cx.joined(address, ours.as_ref(), theirs) {
             let after = joined.record.len();

@@ -46,7 +46,7 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
     if let Err(error) = request.expires_at.validate(now) {
         return Err(Failure::new(FailureCode::BadInput, error.to_string()));
     }
-    if let Some(ahead) = request.preserved_time.map(|time| time.ahead_of(now))
+    if let Some(ahead) = request.preserved_time.map(|time| time.ahead_of(above_cut(cx, now)))
         && ahead > HLC_AHEAD_MAX
     {
         let (ahead, limit) = (ahead.as_secs(), HLC_AHEAD_MAX.as_secs());

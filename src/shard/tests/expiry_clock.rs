@@ -45,6 +45,16 @@ fn node_with_a_wrong_clock_leaves_expiry_times_to_other_owners() {
 }
 
 #[test]
+fn node_that_its_only_reachable_peer_contradicts_does_not_judge_expiry() {
+    let (mut cluster, put) = (TestCluster::new(3, 3, Durability::Os), expiring_put(1));
+    cluster.crash(2);
+    set_peer_clocks(&mut cluster, &[-HOUR_MS]);
+    cluster.put(0, &put).unwrap_put();
+    assert_eq!(cluster.get(0, &put.address, 2).unwrap_get().versions.len(), 1);
+    assert_eq!(shard(&cluster, 0).counters().forwarded_to_owner, 2);
+}
+
+#[test]
 fn expired_value_is_dropped_only_if_another_member_confirms_the_clock() {
     let cases: [(u8, &[i64], u64); 6] =
         [(2, &[], 0), (2, &[-HOUR_MS], 0), (2, &[0], 1), (3, &[], 0), (3, &[0], 1), (3, &[-HOUR_MS, -HOUR_MS], 0)];
