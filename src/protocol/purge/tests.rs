@@ -333,3 +333,11 @@ proptest! {
         prop_assert!(cluster.state().horizon > before.cut);
     }
 }
+
+#[test]
+fn horizon_in_the_future_ages_while_it_stands_still() {
+    let cluster = Cluster::steady();
+    let age =
+        cluster.nodes[0].tracker.as_ref().unwrap().horizon_age(cluster.now.after(99 * EPOCH), WallTime::from_millis(0));
+    assert_eq!(age, Some(99 * EPOCH));
+}

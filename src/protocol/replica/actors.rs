@@ -29,13 +29,21 @@ impl DotIssuer {
         Self { base, issued: 0 }
     }
 
+    /// Returns whether this issuer issued `dot`, and has issued others since.
+    #[must_use]
+    pub fn issued_earlier(&self, dot: Dot) -> bool {
+        dot.counter() < self.issued && self.first_counter(dot).is_some()
+    }
+
+    /// Returns the first counter of the actor of `dot`, if this issuer issued it.
+    fn first_counter(&self, dot: Dot) -> Option<u64> {
+        let first = dot.actor().as_u64().wrapping_sub(self.base);
+        (1 <= first && first <= dot.counter() && dot.counter() <= self.issued).then_some(first)
+    }
+
     /// Returns the dot for a new version of the record `stored`, which must be this node's own copy.
     pub fn next_dot(&mut self, stored: Option<&Siblings>) -> Dot {
-        let first_counter = |dot: Dot| {
-            let first = dot.actor().as_u64().wrapping_sub(self.base);
-            (1 <= first && first <= dot.counter() && dot.counter() <= self.issued).then_some(first)
-        };
-        let mut newest = stored.into_iter().flat_map(Siblings::dots).filter_map(first_counter).max();
+        let mut newest = stored.into_iter().flat_map(Siblings::dots).filter_map(|dot| self.first_counter(dot)).max();
         loop {
             self.issued += 1;
             let dot = Dot::new(ActorId::new(self.base.wrapping_add(newest.take().unwrap_or(self.issued))), self.issued);

@@ -209,6 +209,15 @@ impl ShardContext<'_> {
         if self.shrink(&mut stored) && before.map_or(stored.item.is_empty(), |it| it.item.same_metadata(&stored.item)) {
             return;
         }
+        // A write of this node is coming back, so its record was lost. This copy may lack the actor's later dots: I1
+        // (dots are unique).
+        if before.is_none()
+            && let Some(issuer) = self.local.issuers.get(&(partition, None))
+            && stored.item.versions().iter().any(|version| issuer.issued_earlier(version.dot))
+            && !self.env.has_bug(InjectedBug::KeepActorOfLostRecord)
+        {
+            self.local.rotate_actors(partition);
+        }
         self.env.counters.versions_warned += u64::from(stored.item.versions().len() == VERSIONS_WARN);
         self.env.counters.vector_warned += u64::from(stored.item.vector().len() == VECTOR_ENTRIES_WARN);
         let log = self.local.partitions.get_mut(&partition).expect("an item is stored only in a local partition");

@@ -390,6 +390,33 @@ fn silently_lost_record_is_restored_and_not_taken_for_a_delete() {
 }
 
 #[test]
+fn write_over_an_older_copy_of_a_lost_record_does_not_cover_the_lost_value() {
+    let (mut cluster, k, _) = with_value();
+    drop_merges_to(&mut cluster, 2);
+    put(&mut cluster, 0, &k, 2, "lost");
+    let location = locate(&cluster, &k);
+    cluster.nodes[0].disk.items.remove(&location);
+    // A read repairs node 0 from the owner that missed the second write.
+    isolate(&mut cluster, 1);
+    assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), ["old"]);
+    heal_network(&mut cluster);
+    let token = cluster.put(0, &put_request(&k, 3, "new", &Bytes::new())).unwrap_put().token;
+    cluster.put(0, &delete_request(&k, 4, &token)).unwrap_put();
+    assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["old", "lost"]);
+}
+
+#[test]
+fn write_time_that_the_cut_put_into_the_future_can_be_imported() {
+    let (mut cluster, k, _) = with_value();
+    shift_clocks(&mut cluster, 4);
+    cluster.purge();
+    shift_clocks(&mut cluster, -4);
+    put(&mut cluster, 0, &k, 2, "new");
+    let preserved_time = Some(cluster.stored_item(0, &k).hlc());
+    cluster.put(0, &PutRequest { preserved_time, ..put_request(&k, 3, "imported", &Bytes::new()) }).unwrap_put();
+}
+
+#[test]
 fn write_over_a_silently_lost_record_does_not_cover_the_lost_value() {
     let (mut cluster, k, _) = with_value();
     let location = locate(&cluster, &k);
