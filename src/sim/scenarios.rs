@@ -95,14 +95,6 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             // The corrupt copy must hold a write that reached no other owner.
             (options.nodes, options.initial_nodes, options.shards, options.network.loss) = (3, 3, vec![1; 3], 300_000);
         }
-        // Writes that wait for an answer for so long that another owner is asked, and the next write is made.
-        InjectedBug::ConsultOnce => {
-            with_stragglers(options, &[], 300_000);
-            (options.nodes, options.initial_nodes, options.shards) = (6, 6, vec![1; 6]);
-            (options.log_bytes_max, options.nemesis.clock_skew_ms_max) = (LOG_BYTES_MAX, 50);
-            (options.load.keys, options.load.blind_writers, options.load.think_us_max) = (3, 20, 500_000);
-            (options.load.batch_max, options.load.overwrite, options.load.late_retries) = (1, 500_000, 0);
-        }
         // Forwarded attempts that arrive after a later attempt has been acknowledged and has left the change logs.
         InjectedBug::OmitReceipts | InjectedBug::AcceptFirstAttemptReply => {
             with_stragglers(options, &[], 200_000);

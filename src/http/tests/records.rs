@@ -37,7 +37,10 @@ fn change_is_written_beside_what_nobody_could_read() {
     assert_eq!(server.send(&get(CART)).assert_status(200).json(), json!({"attributes": {"bread": "3"}}));
     server.backend.fail(FailureCode::QuorumNotMet, "the owners are away", Vec::new());
     let strict = call("PATCH", format!("{CART}?quorum=strict")).body("{}");
-    server.send(&strict).assert_error(503, "quorum_not_met", &["the owners are away"]);
+    // A strict update reads again instead, and so merges the siblings.
+    assert_eq!(server.send(&strict).assert_status(200).json()["versions"], 1);
+    server.backend.fail(FailureCode::Unreadable, "the disk is failing", Vec::new());
+    server.send(&strict).assert_error(503, "unreadable", &["the disk is failing"]);
 }
 
 #[test]

@@ -341,3 +341,13 @@ fn horizon_in_the_future_ages_while_it_stands_still() {
         cluster.nodes[0].tracker.as_ref().unwrap().horizon_age(cluster.now.after(99 * EPOCH), WallTime::from_millis(0));
     assert_eq!(age, Some(99 * EPOCH));
 }
+
+#[test]
+fn restored_directory_without_peers_is_admitted_only_with_accept_loss() {
+    for accept_loss in [false, true] {
+        let mut cluster = Cluster { accept_loss, ..Cluster::new(1) };
+        cluster.restore(0, cluster.nodes[0].stored.clone());
+        cluster.run(2);
+        assert_eq!(cluster.nodes[0].applied.is_some(), accept_loss);
+    }
+}

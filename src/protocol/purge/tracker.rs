@@ -205,7 +205,11 @@ impl PurgeTracker {
         if std::mem::replace(&mut self.members_hash, members_hash) != members_hash {
             self.disturb();
             self.report = self.report.and(Err(PurgeBlocker::Pending));
-            self.admit_if_all_wait(now);
+            // A restored directory that knows no other member may date from before they joined.
+            let may_predate_peers = previous.is_empty() && self.peers.is_empty();
+            if !may_predate_peers || self.record.state.epoch == PurgeEpoch::NONE {
+                self.admit_if_all_wait(now);
+            }
         }
     }
 

@@ -183,7 +183,7 @@ impl ShardEnv {
         let kind = Kind::from_u8(header.kind);
         if !self.admitted && !matches!(kind, Some(Kind::Ping | Kind::Inspect)) {
             let message = "this node has an empty or restored data directory and has not yet learned the purge epoch \
-                           from another member; retry, or use another node";
+                           from another member; retry, use another node, or start an only member with --accept-loss";
             return Err(Failure::new(FailureCode::Unreadable, message));
         }
         let is_from_member = header.forwarded() || kind.is_some_and(|kind| !kind.is_allowed_from(SenderRole::Client));

@@ -157,7 +157,8 @@ fn retry_of_a_replaced_write_is_confirmed_when_its_id_is_fsynced() {
 /// that owner, and won over all that was acknowledged since.
 #[test]
 fn late_retry_is_known_by_an_owner_at_which_its_first_attempt_lost_to_a_later_write() {
-    for (broken, visible) in [(None, "since"), (Some(InjectedBug::OmitReceipts), "first")] {
+    // Without a receipt, the change log of that owner still has the write.
+    for broken in [None, Some(InjectedBug::OmitReceipts)] {
         let mut cluster = three_nodes();
         cluster.inject_bug(broken);
         let k = table_address("latest", "k");
@@ -175,7 +176,7 @@ fn late_retry_is_known_by_an_owner_at_which_its_first_attempt_lost_to_a_later_wr
         cluster.put(1, &overwrite_request(&k, 3, "since")).unwrap_put();
         cluster.drop_filter = Box::new(|packet| packet.to == 0 || packet.from == 0);
         cluster.put(2, &first).unwrap_put();
-        assert_eq!(values(&cluster.get(2, &k, 2).unwrap_get()), [visible]);
+        assert_eq!(values(&cluster.get(2, &k, 2).unwrap_get()), ["since"]);
     }
 }
 

@@ -402,7 +402,7 @@ fn write_over_an_older_copy_of_a_lost_record_does_not_cover_the_lost_value() {
     heal_network(&mut cluster);
     let token = cluster.put(0, &put_request(&k, 3, "new", &Bytes::new())).unwrap_put().token;
     cluster.put(0, &delete_request(&k, 4, &token)).unwrap_put();
-    assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["old", "lost"]);
+    assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["lost", "old"]);
 }
 
 #[test]

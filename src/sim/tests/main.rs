@@ -275,7 +275,7 @@ fn collector_takes_what_no_object_names_and_nothing_else() {
 /// A protocol change alters the runs. If the pinned seed then misses its bug, the test searches the seeds below the
 /// bound and prints the one to pin instead. The bound is several times what a search has needed.
 const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
-    (SimBug::ReuseActor, &[Checker::Siblings, Checker::Bounds], 8, 60),
+    (SimBug::ReuseActor, &[Checker::Siblings, Checker::Bounds], 35, 200),
     (SimBug::NewIdOnRetry, &[Checker::Siblings], 0, 60),
     (
         SimBug::ErrorAsAbsent,
@@ -287,7 +287,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::JudgeByNewDurability, &[Checker::AckedWrites, Checker::Sessions], 0, 800),
     (SimBug::OverlookCopies, &[Checker::AckedWrites, Checker::Sessions], 121, 800),
     (SimBug::Shard(InjectedBug::PassLatch), &[Checker::AckedWrites, Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::KeepActorOfLostRecord), &[Checker::Siblings, Checker::AckedWrites], 230, 800),
+    (SimBug::Shard(InjectedBug::KeepActorOfLostRecord), &[Checker::Siblings, Checker::AckedWrites], 40, 800),
     (SimBug::Shard(InjectedBug::CompareBeforeFsync), &[Checker::Durability], 0, 60),
     (SimBug::BlessRot, &[Checker::Siblings], 25, 400),
     (SimBug::RetrySync, &[Checker::Durability], 5, 400),
@@ -305,15 +305,19 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::StoreElsewhere, &[Checker::Owners], 0, 60),
     (SimBug::LoseHint, &[Checker::AckedWrites, Checker::Durability], 41, 60),
     (SimBug::CountHintsAsOwners, &[Checker::Durability], 0, 60),
-    (SimBug::Shard(InjectedBug::KeepStandInActor), &[Checker::Siblings, Checker::AckedWrites, Checker::Bounds], 8, 200),
+    (
+        SimBug::Shard(InjectedBug::KeepStandInActor),
+        &[Checker::Siblings, Checker::AckedWrites, Checker::Bounds],
+        18,
+        200,
+    ),
     (SimBug::SkipTreeLeaf, &[Checker::Convergence], 0, 200),
     (SimBug::BelieveStaleTree, &[Checker::Convergence], 0, 400),
     (SimBug::Shard(InjectedBug::TrustHead), &[Checker::Siblings], 0, 400),
     (SimBug::Shard(InjectedBug::WriteBesideHead), &[Checker::Siblings], 0, 60),
     (SimBug::KeepOldHead, &[Checker::AckedWrites, Checker::Siblings, Checker::Sessions], 12, 60),
     (SimBug::Shard(InjectedBug::ReplaceOwnCopy), &[Checker::Siblings], 0, 60),
-    (SimBug::Shard(InjectedBug::ForgetWrites), &[Checker::Siblings], 1, 400),
-    (SimBug::Shard(InjectedBug::ConsultOnce), &[Checker::Siblings], 111, 400),
+    (SimBug::Shard(InjectedBug::ForgetWrites), &[Checker::Siblings], 4, 400),
     (SimBug::Shard(InjectedBug::CountGoneCopies), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::JoinByNewPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
     (SimBug::CollectByMajority, &[Checker::AckedWrites], 99, 150),
@@ -339,26 +343,33 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     // Partitions on the move, by the rules of `protocol::ring::ownership` and `shard::rebalance`.
     (SimBug::Shard(InjectedBug::AnswerUnderAnyName), &[Checker::Convergence], 0, 60),
     (SimBug::Shard(InjectedBug::ReadOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 386, 1_500),
-    (SimBug::Shard(InjectedBug::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 122, 800),
-    (SimBug::Shard(InjectedBug::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 265, 400),
+    (SimBug::Shard(InjectedBug::CountOldCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 411, 800),
+    (SimBug::Shard(InjectedBug::StoreMergeOnOldCrewOnly), &[Checker::Sessions], 389, 1_500),
     (SimBug::Shard(InjectedBug::CompareSettledCrewOnly), &[Checker::AckedWrites, Checker::Sessions], 89, 400),
     (SimBug::Shard(InjectedBug::DropBeforeLastExchange), &[Checker::AckedWrites], 6, 100),
     (SimBug::Shard(InjectedBug::ForgetHolding), &[Checker::Bounds, Checker::AckedWrites], 3, 60),
-    (SimBug::Shard(InjectedBug::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 2, 400),
+    (SimBug::Shard(InjectedBug::SettleUncompared), &[Checker::AckedWrites, Checker::Sessions], 29, 400),
     (SimBug::Shard(InjectedBug::JoinerJudges), &[Checker::Owners], 0, 100),
     (SimBug::Shard(InjectedBug::SkipRecheck), &[Checker::AckedWrites, Checker::Sessions], 0, 60),
     (SimBug::Shard(InjectedBug::KeepHintsOfFormerOwners), &[Checker::Convergence, Checker::AckedWrites], 2, 100),
     (SimBug::Shard(InjectedBug::LeaveAtOnce), &[Checker::Convergence, Checker::AckedWrites, Checker::Deletes], 47, 400),
-    (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 220, 800),
+    (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 432, 800),
 ];
 
 /// Rules that were broken for thousands of seeds without a checker finding it, and what shows them instead. One that is
 /// found belongs into `INJECTED_BUGS` with its bound.
-const UNDETECTED_BUGS: &[(SimBug, &str)] = &[(
-    SimBug::VouchForAnything,
-    "`older_disk_is_known_however_often_it_was_started_without_reaching_anybody`: a lost disk is doubted for what \
+const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
+    (
+        SimBug::VouchForAnything,
+        "`older_disk_is_known_however_often_it_was_started_without_reaching_anybody`: a lost disk is doubted for what \
          it has forgotten, a copied one for where it lies, and nobody puts a volume's snapshot back here",
-)];
+    ),
+    (
+        SimBug::Shard(InjectedBug::ConsultOnce),
+        "`attempt_that_is_overtaken_by_another_one_does_not_win_over_what_came_after_that`: \
+         the later write nearly always brings the receipt along",
+    ),
+];
 
 #[test]
 fn every_mutation_has_a_bound() {
