@@ -369,6 +369,8 @@ impl Rebalancer {
         let all_responded = view.others().all(|peer| state.responded.contains(&peer));
         let others = PeerView { registry: &view.registry, absent: &self.absent, all_reported: all_responded };
         inject_skipped_exchanges(cx, state);
+        // If all other owners are dead, no exchange will come to end the verification.
+        cx.local.verify_if_complete(cx.env, partition);
         state.ownership.set_unverified(cx.is_unverified(partition));
         state.ownership.set_paused(view.layout.is_paused());
         let actions = state.ownership.actions(others);

@@ -351,15 +351,16 @@ impl Ownership {
         (all_warm && next.owners().len() <= OWNERS_MAX).then_some(next)
     }
 
-    /// Whether all who had the partition are gone, and an administrator has said that what they had may be lost. Who is
-    /// to own it begins anew then, for there is no settled owner who could. The last owners may be others than those
-    /// that this node ever heard of: so no loss may be left that nobody has accepted. A member that still has a copy
-    /// gives it to the new owners; until then they do without.
+    /// Returns whether this node has to add the desired replica set itself, because no current owner is left to add one
+    /// and no owner of the newest set is left to be promoted.
+    ///
+    /// The last owners may be nodes that this one has never heard of, so the loss of every dead member must have been
+    /// accepted. A member that still has a copy gives it to the new owners.
     fn is_orphaned(&self, peers: PeerView<'_>) -> bool {
         let is_removed = |node: &NodeId| peers.registry.removal(*node).is_some();
         peers.all_reported
             && self.desired.owners().contains(&self.me)
-            && self.config.owners().iter().all(is_removed)
+            && self.config.current().owners().iter().chain(self.newest().owners()).all(is_removed)
             && peers.registry.removals().all(|removal| removal.by == RemovedBy::Itself || removal.accept_loss)
     }
 

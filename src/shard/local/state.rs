@@ -261,7 +261,7 @@ impl LocalState {
 
     /// Marks a partition as verified if no exchange is outstanding, and no acknowledged write can be missing other than
     /// by a loss that an administrator has accepted.
-    pub(super) fn verify_if_complete(&mut self, env: &ShardEnv, partition: PartitionId) {
+    pub(crate) fn verify_if_complete(&mut self, env: &ShardEnv, partition: PartitionId) {
         if !self.unverified.get(&partition).is_some_and(BTreeSet::is_empty) {
             return;
         }

@@ -33,6 +33,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (954, "the oracle took a dot beside a delete for one that the delete replaced"),
     (143, "a hint was weighed without what its coordinator had read of other hints"),
     (1_379, "a read showed the first attempt of a write that was later acknowledged under another dot"),
+    (1_009_051_890_882_019, "the last owner stayed unverified although the loss of all others had been accepted"),
     (4_576, "the checker of gossip did not allow for the news with which everybody starts"),
     (11_074, "the same, in another run of less than a second"),
     (6_000_064, "a retry was taken for a write that the log knew and a damaged copy had taken along"),
@@ -191,6 +192,16 @@ fn receipt_for_a_replaced_attempt_loses_no_write() {
     let faults = FaultSet::of(&[Fault::Twin, Fault::Replay, Fault::LosePurgeGossip, Fault::RestoreLoop]);
     let report = run(112, &Overrides { nodes: Some(6), faults: Some(faults), ..Overrides::default() });
     assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+}
+
+/// The only surviving owner was in a pending set that was not the newest, and no node could continue the move.
+#[test]
+fn move_continues_after_the_current_and_the_newest_owners_are_lost() {
+    let faults = "AcceptLoss,Change,LoseDisk,RestoreBackup,BitRot,Partition".parse().ok();
+    for seed in [240, 384] {
+        let report = run(seed, &Overrides { nodes: Some(7), faults, ..Overrides::default() });
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+    }
 }
 
 /// What an entry that was stripped long ago can do shows late.
