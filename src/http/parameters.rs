@@ -151,7 +151,8 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
         if !(is_precondition || is_write && [CONTEXT, WRITE_ID].contains(&name)) {
             continue;
         }
-        let Some(route) = route() else { break };
+        // A method that the route does not have gets its own error.
+        let Some(route) = route().filter(|route| route.methods().contains(parts.method.as_str())) else { break };
         return Err(match (name, route) {
             (CONTEXT | WRITE_ID, Route::Items) => continue,
             (CONTEXT | WRITE_ID, Route::Batch) => {

@@ -68,6 +68,9 @@ pub(crate) struct ShardDriver<'db> {
     turns: TurnStats,
     /// When a report was pinned up last.
     published_at: Instant,
+    /// Whether the published report lists an unverified partition. Removal plans depend on it, so a change is published
+    /// at once.
+    published_unverified: bool,
     /// Something has happened since.
     report_stale: bool,
     /// The purge progress that was published last.
@@ -106,6 +109,7 @@ impl<'db> ShardDriver<'db> {
             stop_at: None,
             turns: TurnStats::default(),
             published_at: Instant::default(),
+            published_unverified: false,
             report_stale: true,
             purge_progress: None,
             failed_sends: Vec::new(),
@@ -183,7 +187,9 @@ impl<'db> ShardDriver<'db> {
     /// is pinned up after it: `wait` wakes up for that once.
     fn publish_report(&mut self) {
         let now = self.clock.now();
-        if self.report_stale && now.instant.since(self.published_at) >= PUBLISH_INTERVAL {
+        let unverified = self.shard.unverified_partitions().next().is_some();
+        let has_changed = std::mem::replace(&mut self.published_unverified, unverified) != unverified;
+        if has_changed || self.report_stale && now.instant.since(self.published_at) >= PUBLISH_INTERVAL {
             self.inbox.status_cache().publish(self.report(now));
             (self.published_at, self.report_stale) = (now.instant, false);
         }
