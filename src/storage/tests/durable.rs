@@ -82,7 +82,8 @@ fn store_that_can_write_no_files_any_more_is_closed_all_the_same() {
     let closing = std::thread::spawn(|| store.close());
     // The first memtable is being written, the others wait for it.
     wait_for("a table file", || tables() > before);
-    std::fs::remove_dir_all(temp_dir.path()).unwrap();
+    // RocksDB may create the next file while the directory is being emptied.
+    wait_for("the directory is removed", || std::fs::remove_dir_all(temp_dir.path()).is_ok());
     closing.join().unwrap().unwrap();
 }
 
