@@ -243,7 +243,10 @@ impl ItemHistory {
             let Some(read_at) = (entry.acked < overwritten_before).then_some(NEVER).or(covered[index]) else {
                 continue;
             };
-            for &seen in entry.context() {
+            // A sloppy last-writer-wins put may not find its client's previous write, and wins over it only while the
+            // table keeps that policy.
+            let must_replace = entry.write.quorum == Quorum::Strict || self.policy != Policy::Changing;
+            for &seen in entry.context().iter().filter(|_| must_replace) {
                 covered[seen] = covered[seen].max(entry.write.context.as_ref().map(|context| context.read_at));
             }
             if self.replaces_current(entry) && entry.write.quorum == Quorum::Strict {

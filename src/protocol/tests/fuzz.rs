@@ -23,8 +23,8 @@ use quorate_protocol::types::{
     Strictness, WallTime, WriteId,
 };
 use quorate_protocol::version::{
-    CausalContext, ConflictPolicy, Dot, ItemHeader, Receipt, ReceiptState, RequestFingerprint, Siblings, TokenKey,
-    TokenKeys, Version, checksum,
+    CausalContext, ConflictPolicy, Dot, ItemHeader, Receipt, RequestFingerprint, Siblings, TokenKey, TokenKeys,
+    Version, checksum,
 };
 use quorate_protocol::wire::{
     AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, DiskEpoch, EncodedItems, EncodedPage,
@@ -130,7 +130,7 @@ fn item() -> Siblings {
             fingerprint: version.fingerprint(),
             dot,
             stamp: Hlc::ZERO,
-            state: if n == 1 { ReceiptState::Dormant } else { ReceiptState::Covered(version.hlc) },
+            covered_at: (n == 1).then_some(Hlc::from_bits(1)),
         };
         item.put(&seen, version, ConflictPolicy::Siblings);
         item.add_receipt(receipt, ConflictPolicy::Siblings);

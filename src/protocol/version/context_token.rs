@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   version u8 = 2 | key id u8 | address hash u128 | hlc u64 | own dot u128 (0 for none)
-//!   | count u16 | (actor u64 | counter u64 | stamp u64) per entry | mac u128
+//!   | open receipt: 1 bit | count: 15 bits | (actor u64 | counter u64 | stamp u64) per entry | mac u128
 //! ```
 //!
 //! The own dot is for the context that a *write* answers with. Its client has seen what it handed in, and its own new
@@ -30,6 +30,8 @@ use crate::types::{Address, Hlc};
 
 const FORMAT: u8 = 2;
 const FIXED_BYTES: usize = 1 + 1 + 16 + 8 + 16 + 2 + 16;
+/// The bit of the entry count that stands for [`CausalContext::has_open_receipt`].
+const OPEN_RECEIPT: u16 = 1 << 15;
 /// Where the own dot lies.
 const OWN_DOT: std::ops::Range<usize> = 26..42;
 /// Longest token, bytes.
@@ -125,7 +127,10 @@ impl CausalContext {
         match item.versions() {
             // Nothing is beside the write: all that the item's past covers is replaced already.
             [only] if only.dot == dot => Self::of(item),
-            _ => Self { vector: self.vector.clone(), own: Some(dot), hlc: item.hlc() },
+            _ => {
+                let context = Self { own: Some(dot), hlc: item.hlc(), ..self.clone() };
+                Self { has_open_receipt: item.receipts().has_open(&context), ..context }
+            }
         }
     }
 
@@ -161,13 +166,14 @@ impl CausalContext {
         let hlc = Hlc::from_bits(body.get_u64());
         let own = Dot::from_bits(body.get_u128());
         let own = (own.counter() > 0).then_some(own);
-        let count = usize::from(body.get_u16());
+        let count = body.get_u16();
+        let (has_open_receipt, count) = (count & OPEN_RECEIPT != 0, usize::from(count & !OPEN_RECEIPT));
         if count > VECTOR_ENTRIES_MAX || body.remaining() != count * ENTRY_BYTES {
             return Err(ContextError::Length(token.len()));
         }
         let entries = (0..count).map(|_| VectorEntry::decode(&mut body)).collect();
         let vector = VersionVector::from_sorted(entries).ok_or(ContextError::Length(token.len()))?;
-        Ok(Self { vector, own, hlc })
+        Ok(Self { vector, own, hlc, has_open_receipt })
     }
 
     /// Whether a token is that of a client which was shown an item of which nothing is known. For words to people:
@@ -212,23 +218,24 @@ impl TokenSigner {
     /// The token for a client, bound to the item with this sort key.
     #[must_use]
     pub fn token(&self, context: &CausalContext, sort: &[u8]) -> Bytes {
-        let CausalContext { vector, own, hlc } = context;
+        let CausalContext { vector, own, hlc, has_open_receipt } = context;
         let mut token = Vec::with_capacity(FIXED_BYTES + vector.len() * ENTRY_BYTES);
-        self.encode(&mut token, (*hlc, *own), vector.entries().iter().copied(), sort);
+        let flags = if *has_open_receipt { OPEN_RECEIPT } else { 0 };
+        self.encode(&mut token, (*hlc, *own, flags), vector.entries().iter().copied(), sort);
         token.into()
     }
 
     /// Appends the token for a client that is shown this, and says how many bytes it has.
     pub fn encode_single(&self, out: &mut Vec<u8>, single: &SingleValue<'_>, sort: &[u8]) -> usize {
         let start = out.len();
-        self.encode(out, (single.version.hlc, None), single.context_entries(), sort);
+        self.encode(out, (single.version.hlc, None, 0), single.context_entries(), sort);
         out.len() - start
     }
 
     fn encode(
         &self,
         out: &mut Vec<u8>,
-        (hlc, own): (Hlc, Option<Dot>),
+        (hlc, own, flags): (Hlc, Option<Dot>, u16),
         entries: impl Iterator<Item = VectorEntry>,
         sort: &[u8],
     ) {
@@ -246,7 +253,7 @@ impl TokenSigner {
             entry.encode(out);
             count = count.saturating_add(1);
         }
-        out[count_at..count_at + 2].copy_from_slice(&count.to_be_bytes());
+        out[count_at..count_at + 2].copy_from_slice(&(count | flags).to_be_bytes());
         let mac = mac(&out[start..], &self.key);
         out.put_u128(mac);
     }

@@ -6,8 +6,8 @@
 //! and has two effects wherever the other attempt turns up:
 //!
 //! - A coordinator that reads the receipt does not execute the write again.
-//! - If the other attempt already has a dot of its own, the join drops that version once the receipt's dot has been
-//!   replaced (see [`Siblings::join`](super::Siblings::join)).
+//! - If the other attempt already has a dot of its own, the join drops that version once a later write has
+//!   covered the receipt (see [`Siblings::join`](super::Siblings::join)).
 //!
 //! # Limitations
 //!
@@ -30,23 +30,13 @@ pub struct Receipt {
     pub dot: Dot,
     /// The timestamp of the latest repeat, which decides when the receipt is evicted or purged.
     pub stamp: Hlc,
-    /// Determines whether other attempts of the write are dropped once `dot` is replaced.
-    pub state: ReceiptState,
-}
-
-/// The knowledge that a [`Receipt`] has of the write that replaced its dot. States are joined by maximum.
-///
-/// An attempt of an overwrite can replace writes that the other attempts have not seen. Dropping it is safe only if the
-/// write that replaced the receipt's dot is not among those, or else neither write would be left.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ReceiptState {
-    /// The dot was replaced before the receipt was issued, by a write that another attempt may have overwritten. No
-    /// attempt is dropped.
-    Dormant,
-    /// The dot was a current version when the receipt was issued.
-    Active,
-    /// The timestamp of the latest write that found the receipt and whose context covered the dot.
-    Covered(Hlc),
+    /// The timestamp of the latest write that found this receipt and whose context covered `dot`. Until there is one,
+    /// the receipt is *open*, and no other attempt is dropped.
+    ///
+    /// That `dot` has been replaced is not enough. Another attempt of an overwrite may in turn have replaced the write
+    /// that did so, and dropping it would lose both. It cannot have replaced a write that found the receipt, because it
+    /// would have found the receipt too.
+    pub covered_at: Option<Hlc>,
 }
 
 impl Receipt {
@@ -116,10 +106,15 @@ impl Receipts {
         self.evict_oldest();
     }
 
+    /// Returns whether `context` covers the dot of an open receipt.
+    pub(super) fn has_open(&self, context: &CausalContext) -> bool {
+        self.entries.iter().any(|receipt| receipt.covered_at.is_none() && context.covers(receipt.dot))
+    }
+
     /// Marks the receipts whose dots are covered by a new write with this context and timestamp.
     pub(super) fn mark_covered(&mut self, context: &CausalContext, stamp: Hlc) {
         for receipt in self.entries.iter_mut().filter(|receipt| context.covers(receipt.dot)) {
-            receipt.state = receipt.state.max(ReceiptState::Covered(stamp));
+            receipt.covered_at = receipt.covered_at.max(Some(stamp));
         }
     }
 
@@ -139,7 +134,8 @@ impl Receipts {
         match self.entries.binary_search_by_key(&receipt.identity(), Receipt::identity) {
             Ok(at) => {
                 let entry = &mut self.entries[at];
-                (entry.stamp, entry.state) = (entry.stamp.max(receipt.stamp), entry.state.max(receipt.state));
+                (entry.stamp, entry.covered_at) =
+                    (entry.stamp.max(receipt.stamp), entry.covered_at.max(receipt.covered_at));
             }
             Err(at) => self.entries.insert(at, receipt),
         }

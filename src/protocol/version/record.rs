@@ -8,7 +8,7 @@
 //!              | length u32 | checksum u64
 //!              followed by the preserved write time (u64) if flag 4 is set
 //!            only if the item has receipts:
-//!              count u16 | (write id u128 | fingerprint u64 | dot u128 | stamp u64 | state u8 | u64) per receipt
+//!              count u16 | (write id u128 | fingerprint u64 | dot u128 | stamp u64 | covered at u64) per receipt
 //!              | (write id u128 | stamp u64) of the evicted receipts, if there are any
 //!   payloads, in the versions' order
 //! ```
@@ -23,9 +23,7 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
-    Dot, Evicted, Receipt, ReceiptState, Receipts, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector,
-};
+use super::{Dot, Evicted, Receipt, Receipts, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector};
 use crate::types::limits::{MERGED_VERSIONS_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_MAX};
 use crate::types::{Expiry, Hlc, WallTime, WriteId};
 
@@ -35,7 +33,7 @@ const LENGTH_AT: Range<usize> = 1..5;
 const CHECKSUM_AT: Range<usize> = 5..13;
 pub(super) const ENTRY_BYTES: usize = 24;
 pub(super) const VERSION_BYTES: usize = 61;
-const RECEIPT_BYTES: usize = 57;
+const RECEIPT_BYTES: usize = 56;
 const EVICTED_BYTES: usize = 24;
 const FLAG_TOMBSTONE: u8 = 1;
 /// Written by the other policy than the one that the table began with.
@@ -331,13 +329,7 @@ fn encode_receipts(receipts: &Receipts, out: &mut Vec<u8>) {
         out.put_u64(receipt.fingerprint.to_bits());
         out.put_u128(receipt.dot.to_bits());
         out.put_u64(receipt.stamp.to_bits());
-        let (state, covered_at) = match receipt.state {
-            ReceiptState::Dormant => (0, Hlc::ZERO),
-            ReceiptState::Active => (1, Hlc::ZERO),
-            ReceiptState::Covered(at) => (2, at),
-        };
-        out.put_u8(state);
-        out.put_u64(covered_at.to_bits());
+        out.put_u64(receipt.covered_at.map_or(0, Hlc::to_bits));
     }
     if let Some(evicted) = receipts.evicted() {
         out.put_u128(evicted.write_id.as_u128());
@@ -351,21 +343,14 @@ fn decode_receipts(mut rest: &[u8]) -> Result<Receipts, RecordError> {
         return Ok(Receipts::default());
     }
     let count = decode_count(&mut rest, "receipts", RECEIPTS_MAX, RECEIPT_BYTES)?;
-    let receipt = |_| {
-        Ok(Receipt {
-            write_id: WriteId::new(rest.get_u128()),
-            fingerprint: RequestFingerprint::from_bits(rest.get_u64()),
-            dot: Dot::from_bits(rest.get_u128()),
-            stamp: Hlc::from_bits(rest.get_u64()),
-            state: match (rest.get_u8(), rest.get_u64()) {
-                (0, 0) => ReceiptState::Dormant,
-                (1, 0) => ReceiptState::Active,
-                (2, at) => ReceiptState::Covered(Hlc::from_bits(at)),
-                _ => return Err(RecordError::Canonical("invalid receipt state")),
-            },
-        })
+    let receipt = |_| Receipt {
+        write_id: WriteId::new(rest.get_u128()),
+        fingerprint: RequestFingerprint::from_bits(rest.get_u64()),
+        dot: Dot::from_bits(rest.get_u128()),
+        stamp: Hlc::from_bits(rest.get_u64()),
+        covered_at: Some(Hlc::from_bits(rest.get_u64())).filter(|at| *at != Hlc::ZERO),
     };
-    let entries = (0..count).map(receipt).collect::<Result<_, _>>()?;
+    let entries = (0..count).map(receipt).collect();
     let evicted = match rest.len() {
         0 => None,
         EVICTED_BYTES => {

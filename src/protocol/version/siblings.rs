@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::{CausalContext, Dot, Receipt, ReceiptState, Receipts, RequestFingerprint, VectorEntry, VersionVector};
+use super::{CausalContext, Dot, Receipt, Receipts, RequestFingerprint, VectorEntry, VersionVector};
 use crate::types::{ActorId, Address, ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
 
 /// One write's value, or its tombstone.
@@ -220,7 +220,8 @@ impl Siblings {
 
     /// What a client has seen that is shown this item.
     pub(super) fn causal_context(&self) -> CausalContext {
-        CausalContext { vector: self.context(), own: None, hlc: self.hlc() }
+        let context = CausalContext { vector: self.context(), hlc: self.hlc(), ..CausalContext::default() };
+        CausalContext { has_open_receipt: self.receipts.has_open(&context), ..context }
     }
 
     /// Whether everything that the client has seen is known here.
@@ -418,12 +419,7 @@ impl Siblings {
     fn replacement_stamp(&self, version: &Version) -> Option<Hlc> {
         let receipts = self.receipts.of(version.write_id);
         let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));
-        let stamp = |receipt: &Receipt| match receipt.state {
-            ReceiptState::Dormant => None,
-            ReceiptState::Active => Some(self.vector.entry(receipt.dot.actor())?.stamp),
-            ReceiptState::Covered(stamp) => Some(stamp),
-        };
-        replaced.filter_map(stamp).max()
+        replaced.filter_map(|receipt| receipt.covered_at).max()
     }
 
     /// Adds a version. If its dot is present already, the expired form takes precedence over the value.

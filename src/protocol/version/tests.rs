@@ -359,7 +359,7 @@ mod token {
         let mut vector = VersionVector::new();
         vector.add(dot(9, 4), Hlc::from_bits(2));
         vector.add(dot(3, 2), Hlc::from_bits(2));
-        CausalContext { vector, own: Some(dot(5, 6)), hlc: Hlc::from_bits(77) }
+        CausalContext { vector, own: Some(dot(5, 6)), hlc: Hlc::from_bits(77), has_open_receipt: true }
     }
 
     #[test]

@@ -38,7 +38,8 @@
 //!    this node coordinates it after all (`coordinate_as_fallback`).
 //! 2. **Admit.** `start_put` checks disk space, value size, checksum and context token, and registers an `Operation`.
 //! 3. **Pre-read, if needed.** `prepare_put` reads from R owners if the put replaces "the current value" instead of a
-//!    context, if the table is last-writer-wins, or if the put is a repeat. Other puts skip this step.
+//!    context, if the table is last-writer-wins, or if the put is a repeat or replaces one. Other puts
+//!    skip this step.
 //! 4. **Read the local copy.** `advance` reads the coordinator's own copy of the item and passes it to
 //!    `coordinate_write`.
 //! 5. **Detect retries.** If the write ID belongs to an earlier attempt of this request, `try_handle_retry` keeps that
@@ -308,8 +309,10 @@ impl RequestCoordinator {
         // In a last-writer-wins table every put needs a pre-read. Otherwise a delayed attempt of a write that already
         // succeeded elsewhere would get the newest timestamp and replace everything that its client has written since.
         let policy = cx.env.view.policy(operation.address.table());
-        let needs_pre_read =
-            put.request.mode.reads_first() || policy == ConflictPolicy::LastWriterWins || put.is_repeat;
+        let needs_pre_read = put.request.mode.reads_first()
+            || policy == ConflictPolicy::LastWriterWins
+            || put.is_repeat
+            || put.client_context.has_open_receipt;
         put.pre_read_epoch = cx.env.purge.epoch;
         let r = if cx.env.has_bug(InjectedBug::ReplaceOwnCopy) { 1 } else { put.r };
         if let Some(reason) = clock_skew_error(cx).filter(|_| needs_clock(cx, &put.request)) {

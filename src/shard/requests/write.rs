@@ -12,9 +12,7 @@
 use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Expiry, Hlc, WallTime};
-use quorate_protocol::version::{
-    CausalContext, Dot, Receipt, ReceiptState, Siblings, VectorEntry, Version, VersionVector, checksum,
-};
+use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, VectorEntry, Version, VersionVector, checksum};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
 use super::lww::next_timestamp;
@@ -165,13 +163,8 @@ pub(super) fn apply_write(
 pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item: &mut Siblings) {
     if put.is_repeat && !cx.env.has_bug(InjectedBug::OmitReceipts) {
         let stamp = Hlc::at(above_cut(cx, cx.env.corrected_wall_time(cx.now)));
-        let receipt = Receipt {
-            write_id: put.request.write_id,
-            fingerprint: put.fingerprint(),
-            dot,
-            stamp,
-            state: if item.has_replaced(dot) { ReceiptState::Dormant } else { ReceiptState::Active },
-        };
+        let receipt =
+            Receipt { write_id: put.request.write_id, fingerprint: put.fingerprint(), dot, stamp, covered_at: None };
         item.add_receipt(receipt, cx.env.initial_policy(put.request.address.table()));
     }
 }

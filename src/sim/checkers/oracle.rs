@@ -514,7 +514,7 @@ impl Oracle {
         let write_context = match &sent.context {
             ContextSource::Client(context) => WriteContext { context: context.clone(), concurrent: Vec::new() },
             ContextSource::Coordinator => WriteContext {
-                context: CausalContext { vector: state.vector().clone(), own: None, hlc: Hlc::ZERO },
+                context: CausalContext { vector: state.vector().clone(), ..CausalContext::default() },
                 concurrent: state.versions().iter().map(|stored_dots| stored_dots.dot).collect(),
             },
         };

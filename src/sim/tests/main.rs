@@ -34,6 +34,8 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (143, "a hint was weighed without what its coordinator had read of other hints"),
     (1_379, "a read showed the first attempt of a write that was later acknowledged under another dot"),
     (1_009_051_890_882_019, "the last owner stayed unverified although the loss of all others had been accepted"),
+    (1_798_354_341_211, "the checker expected a sloppy last-writer-wins put to replace a sibling that it never found"),
+    (1_798_354_342_738, "an attempt was dropped because of a write that it had itself overwritten"),
     (4_576, "the checker of gossip did not allow for the news with which everybody starts"),
     (11_074, "the same, in another run of less than a second"),
     (6_000_064, "a retry was taken for a write that the log knew and a damaged copy had taken along"),

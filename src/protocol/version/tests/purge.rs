@@ -17,7 +17,7 @@ fn receipt_of(version: &Version) -> Receipt {
         fingerprint: version.fingerprint(),
         dot: version.dot,
         stamp: version.hlc,
-        state: ReceiptState::Active,
+        covered_at: None,
     }
 }
 
@@ -198,20 +198,18 @@ fn overwrites_whose_attempts_replace_each_other_both_survive() {
 
 /// A retry that missed its first attempt overwrites a later write, and another retry then finds the first attempt.
 #[test]
-fn dormant_receipt_drops_no_attempt_until_a_write_covers_its_dot() {
-    for state in [ReceiptState::Dormant, ReceiptState::Active] {
-        let first = version(dot(1, 1), 1);
-        let (receipt, retry) =
-            (Receipt { state, ..receipt_of(&first) }, Version { dot: dot(2, 1), hlc: Hlc::from_bits(3), ..first });
-        let mut a = item(&[(1, 1)], vec![version(dot(1, 2), 2)]);
-        let mut b = a.clone();
-        b.put(&CausalContext::of(&b), retry, KeepSiblings);
-        b.put(&CausalContext::default(), version(dot(3, 1), 4), KeepSiblings);
-        a.add_receipt(receipt, KeepSiblings);
-        assert_round_trip(&a);
-        b.join(&a, KeepSiblings);
-        assert_eq!(b.version(dot(2, 1)).is_some(), state == ReceiptState::Dormant);
-        a.put(&CausalContext::of(&a), version(dot(1, 3), 5), KeepSiblings);
-        assert!(joined(&b, &a, KeepSiblings).has_replaced(dot(2, 1)));
-    }
+fn open_receipt_drops_no_attempt_until_a_write_covers_its_dot() {
+    let first = version(dot(1, 1), 1);
+    let (receipt, retry) = (receipt_of(&first), Version { dot: dot(2, 1), hlc: Hlc::from_bits(3), ..first });
+    let mut a = item(&[(1, 1)], vec![version(dot(1, 2), 2)]);
+    let mut b = a.clone();
+    b.put(&CausalContext::of(&b), retry, KeepSiblings);
+    b.put(&CausalContext::default(), version(dot(3, 1), 4), KeepSiblings);
+    a.add_receipt(receipt, KeepSiblings);
+    assert_round_trip(&a);
+    b.join(&a, KeepSiblings);
+    assert!(b.version(dot(2, 1)).is_some() && CausalContext::of(&a).has_open_receipt);
+    a.put(&CausalContext::of(&a), version(dot(1, 3), 5), KeepSiblings);
+    assert!(joined(&b, &a, KeepSiblings).has_replaced(dot(2, 1)));
+    assert!(!CausalContext::of(&a).has_open_receipt);
 }
