@@ -34,6 +34,7 @@ const FRAMES_SLACK: u64 = 20;
 /// Checker 3: what is not equal yet, in words.
 pub(crate) fn find_divergence(sim: &SimCluster) -> Option<String> {
     pending_rebalance(sim)
+        .or_else(|| outdated_node(sim))
         .or_else(|| undelivered_hints(sim))
         .or_else(|| unverified_node(sim))
         .or_else(|| unexpired_value(sim))
@@ -103,6 +104,14 @@ pub(crate) fn check_convergence(sim: &mut SimCluster) {
     let Some(description) = find_divergence(sim) else { return };
     let message = format!("{} s after everything was mended {description}", CONVERGENCE_NS_MAX / 1_000_000_000);
     sim.report_violation(Checker::Convergence, message);
+}
+
+/// Returns a node that is still asking who has taken over a partition from removed owners.
+fn outdated_node(sim: &SimCluster) -> Option<String> {
+    sim.nodes.iter().zip(1..).find_map(|(node, number)| {
+        let status = node.shards.iter().find_map(|it| it.shard.as_ref()?.moves().pop())?;
+        Some(format!("n{number} has not finished {status:?}"))
+    })
 }
 
 /// Every hint gets home.
