@@ -56,6 +56,10 @@ pub(crate) fn check_commit(
     let Some(before) = before.and_then(|record| decode_verified(&item.address, &record).ok()) else { return Ok(()) };
     if before.dots().any(|dot| !after.knows(dot)) {
         item.apply_horizon(&before, sim.purge.horizon, sim.now);
+        // One commit can replace a version and prune the resulting vector entry, so that neither record shows it.
+        let mut unpruned = before.clone();
+        unpruned.join(&after, item.initial_policy);
+        item.apply_horizon(&unpruned, sim.purge.horizon, sim.now);
         if let Some(dot) = before.dots().find(|dot| !after.knows(*dot) && !item.is_forgotten(*dot)) {
             let (node, address) = (node_idx + 1, &item.address);
             let message = format!("n{node} dropped {dot} of {address:?}, which the purge horizon has not passed");

@@ -37,6 +37,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_354_341_211, "the checker expected a sloppy last-writer-wins put to replace a sibling that it never found"),
     (1_798_354_342_738, "an attempt was dropped because of a write that it had itself overwritten"),
     (1_798_354_972_886, "the checker did not wait for a node to learn who had replaced a dead owner"),
+    (1_798_354_985_327, "the checker missed a last-writer-wins loser that one commit replaced and pruned"),
     (4_576, "the checker of gossip did not allow for the news with which everybody starts"),
     (11_074, "the same, in another run of less than a second"),
     (6_000_064, "a retry was taken for a write that the log knew and a damaged copy had taken along"),
