@@ -4,7 +4,7 @@
 //! one cluster, whoever answers.
 //!
 //! *Caveats.* A scan is no snapshot: what is written meanwhile may be seen or not. Deleted items are listed until they
-//! are purged; a get tells. Items that were written with a smaller W than the cluster's, or to stand-ins, are found as
+//! are purged; a get tells. Items that were written with a smaller W than the cluster's, or to fallbacks, are found as
 //! far as their owners have caught up.
 
 use std::sync::Arc;
